@@ -160,6 +160,12 @@ JOBS = (
     third_party("clients", "third-party clients of Consul and etcd", CLIENTS, packages="curl jq"),
     third_party("patroni", "Patroni's own acceptance tests", f"{CLIENTS} patroni"),
     third_party(
+        "engines",
+        "DNS follows the containers of real Docker and Podman",
+        "python -m tests.compat.engines",
+        packages=f"{ENGINES} busybox-static docker.io slirp4netns",
+    ),
+    third_party(
         "compose", "the image under Compose", f".ci/with-podman --netavark {CLIENTS} containers", packages=ENGINES
     ),
     third_party(
@@ -180,6 +186,7 @@ JOBS = (
         "short runs without thresholds, to check that the benchmarks work",
         f"{BENCH}.dns --seconds 2 --rounds 1 --no-thresholds",
         f"{BENCH}.checks --checks 50 --interval 2 --seconds 4",
+        f"{BENCH}.containers --containers 50 --seconds 2",
         f"{BENCH}.failover --kills 3 --stops 3",
         f"{BENCH}.leases --scale 0.02 --seconds 4 --stores coordd",
         f"{BENCH}.ranges --keys 5000",

@@ -285,8 +285,8 @@ class Agent:
             self._join(),
         ):
             self._start(forever)
-        socket = self._settings.containers.socket
-        self._spawn(ContainerEngine(socket, self._registrar, self._local_requests.require_for_http).run())
+        containers, require = self._settings.containers, self._local_requests.require_for_http
+        self._spawn(ContainerEngine(containers, self._registrar, require, lambda: self._host.node).run())
         self._runner.reconcile(time.time())
         if self._registry.services:
             # The agent's previous run put this host into maintenance mode. Until the catalog shows

@@ -398,6 +398,9 @@ class ContainerSettings:
         default="",
         form=OPTIONAL_SOCKET,
     )
+    environment: bool = setting(
+        "also read environment variables such as SERVICE_NAME=web as labels, as Registrator does", default=False
+    )
 
 
 @table

@@ -15,7 +15,8 @@ and from container labels. If two sources use the same id:
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
 import msgspec
 
@@ -39,6 +40,8 @@ from coordd.services.service import SERVICE, value_error
 MAX_SERVICES = limits.AGENT_SERVICES.size
 MAX_CHECKS = limits.AGENT_CHECKS.size
 _MAX_CHECKS_PER_SERVICE = limits.SERVICE_CHECKS.size
+HEALTHCHECK_NAME = "HEALTHCHECK of the container"
+_T = TypeVar("_T")
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -71,6 +74,8 @@ class ServiceWithChecks(msgspec.Struct, frozen=True):
     """Name of the container whose labels describe the service, or ""."""
     holders: dict[str, Holder] = {}
     digest: str = ""
+    container_checks: tuple[str, ...] = ()
+    """The ids of the checks that come from the container. Requests may add others."""
 
 
 class LocalService(msgspec.Struct, frozen=True):
@@ -83,6 +88,7 @@ class LocalService(msgspec.Struct, frozen=True):
     holders: dict[str, Holder] = {}
     digest: str = ""
     """Identifies the definition if it is a holder's, or ""."""
+    container_checks: tuple[str, ...] = ()
 
 
 class LocalCheck(msgspec.Struct, frozen=True):
@@ -418,6 +424,7 @@ def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWi
         service.container,
         service.holders,
         service.digest,
+        service.container_checks,
     )
 
 
@@ -431,44 +438,65 @@ def with_named_checks(service: ServiceWithChecks) -> ServiceWithChecks:
 
 
 def apply_containers(
-    known: Registrations, services: Sequence[ServiceWithChecks]
+    known: Registrations, services: Sequence[ServiceWithChecks], undecided: Collection[str] = ()
 ) -> tuple[Registrations, dict[str, str]]:
     """Replace all container services with these, which must have passed through
-    `with_named_checks`.
+    `with_named_checks`. In a conflict, the earlier one in `services` wins.
 
-    Services from files or requests are kept. Returns the new registrations (the same object if
-    nothing changed) and the errors of rejected services by container.
+    Services from files or requests are kept, and so are those of the containers named in
+    `undecided`. Returns the new registrations (the same object if nothing changed) and the errors of
+    rejected services by container.
     """
-    wanted = {entry.definition.id for entry in services}
-    gone = {key for key, entry in known.services.items() if entry.container and key not in wanted}
-    kept = {key: entry for key, entry in known.services.items() if key not in gone}
-    checks = {key: check for key, check in known.checks.items() if check.service_id not in gone}
-    maintenance = {key: reason for key, reason in known.maintenance.items() if key not in gone}
+    kept = {key: entry for key, entry in known.services.items() if not entry.container or entry.container in undecided}
+    unchanged = {entry.definition.id for entry in services if _is_same(known.services.get(entry.definition.id), entry)}
+    checks = {
+        key: check
+        for key, check in known.checks.items()
+        if check.service_id in kept
+        or (before := known.services.get(check.service_id)) is None
+        or (check.service_id in unchanged and not _is_from_container(check, before))
+    }
     errors: dict[str, str] = {}
     for incoming in services:
         key = incoming.definition.id
-        service = LocalService(incoming.definition, later=incoming.later, container=incoming.container)
         own = {spec.id: LocalCheck(spec, key) for spec in incoming.checks}
-        before = kept.get(key)
-        if before == service and own.items() <= checks.items():
-            continue
-        if error := _conflict(key, before, own, checks, len(kept)):
+        if error := _conflict(key, kept, own, checks):
             errors[incoming.container] = error
             continue
-        if before is not None:
-            checks = {name: check for name, check in checks.items() if check.service_id != key}
-        kept[key] = service
-        checks |= own
+        service = LocalService(
+            incoming.definition, later=incoming.later, container=incoming.container, container_checks=tuple(own)
+        )
+        # A new object would count as a new registration, and restart the timer of a critical service.
+        kept[key] = _same_object(known.services.get(key), service)
+        checks |= {name: _same_object(known.checks.get(name), check) for name, check in own.items()}
+    gone = known.services.keys() - kept.keys()
+    checks = {key: check for key, check in checks.items() if check.service_id not in gone}
+    maintenance = {key: reason for key, reason in known.maintenance.items() if key not in gone}
     changed = Registrations(kept, checks, maintenance, known.kept_maintenance)
     return known if changed == known else changed, errors
 
 
+def _is_same(before: LocalService | None, incoming: ServiceWithChecks) -> bool:
+    """Return whether a service differs at most in its checks, so that those from requests still apply."""
+    return before is not None and (before.definition, before.later) == (incoming.definition, incoming.later)
+
+
+def _is_from_container(check: LocalCheck, service: LocalService) -> bool:
+    # Version 0.3 did not save `container_checks`, and left HEALTHCHECK's check behind.
+    return check.spec.id in service.container_checks or check.spec.name == HEALTHCHECK_NAME
+
+
+def _same_object(before: _T | None, now: _T) -> _T:
+    return before if before is not None and before == now else now
+
+
 def _conflict(
-    service_id: str, before: LocalService | None, own: Iterable[str], checks: Mapping[str, LocalCheck], services: int
+    service_id: str, services: Mapping[str, LocalService], own: Iterable[str], checks: Mapping[str, LocalCheck]
 ) -> str | None:
-    if before is not None and not before.container:
-        return f"service {service_id} is registered by {before.file or 'a program'} already"
-    if before is None and services >= MAX_SERVICES:
+    if (other := services.get(service_id)) is not None:
+        source = f"container {other.container}" if other.container else other.file or "a program"
+        return f"service {service_id} is registered by {source} already"
+    if len(services) >= MAX_SERVICES:
         return f"this agent has {MAX_SERVICES} services, which is its limit"
     taken = next((checks[key] for key in own if key in checks and checks[key].service_id != service_id), None)
     return f"check id {taken.spec.id} is in use by {_owner(taken)}" if taken else None
@@ -566,7 +594,7 @@ def from_bytes(content: bytes) -> Registrations:
     return Registrations(
         {
             row.definition.id: LocalService(
-                row.definition, "", row.token, row.later, row.container, row.holders, row.digest
+                row.definition, "", row.token, row.later, row.container, row.holders, row.digest, row.container_checks
             )
             for row in saved.services
         },

@@ -8,8 +8,9 @@ substituted.
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
+PREFIX = "SERVICE_"
 _LABEL = re.compile(r"SERVICE_(?:(\d{1,5})_)?(.+)")
 _FIELDS = ("id", "name", "tags", "port", "ignore")
 _CHECK = "registrator_check."
@@ -23,6 +24,17 @@ _RENAMED = {
     "grpc_use_tls": "tls",
 }
 _FLAGS = ("tls", "tls_skip_verify")
+
+
+def from_environment(variables: Iterable[str]) -> dict[str, str]:
+    """Return the variables, given as NAME=VALUE, that Registrator reads as labels."""
+    pairs = (variable.partition("=") for variable in variables)
+    return {name: text for name, _, text in pairs if text and _LABEL.fullmatch(name)}
+
+
+def is_name(label: str) -> bool:
+    """Return whether the label names a service."""
+    return (parts := _LABEL.fullmatch(label)) is not None and parts[2].lower() == "name"
 
 
 def read(labels: Mapping[str, str]) -> Iterator[tuple[int, str, str]]:

@@ -170,6 +170,8 @@ AGENT_CHECKS = Limit("an agent's registry", 16_384, "checks")
 SERVICE_CHECKS = Limit("a service at an agent", 64, "checks")
 AGENT_HOLDERS = Limit("an agent's registry", 16_384, "holders", note="Each `with Service(...)` block is one.")
 SERVICE_HOLDERS = Limit("a service at an agent", 1024, "holders")
+CONTAINER_LIST = Limit("a list from Docker or Podman", 16 * MIB, is_stream=True)
+CONTAINER_INSPECTION = Limit("a container's inspection or event", 4 * MIB, is_stream=True)
 
 HTTP_CONNECTIONS = Limit("an agent's HTTP API", 20_000, "connections", setting="http.connections")
 HTTP_HOST_CONNECTIONS = Limit(

@@ -5,11 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from coordd.errors import DiskFullError, RequestError, StorageError
-from coordd.messages.command import ServiceDefinition
+from coordd.errors import DiskFullError, StorageError
 from coordd_agent.services import persistence
-from coordd_agent.services.container_engine import ContainerEngine
-from coordd_agent.services.registrations import ServiceWithChecks
 from coordd_agent.services.store import write_durably
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -69,16 +66,3 @@ async def test_deregistration_survives_a_restart_once_saved(
     await host.kill()
     await host.start()
     assert await services(host) == left
-
-
-async def test_stopped_container_is_removed_although_a_new_one_is_refused(
-    cluster: SimulatedCluster, disk: Disk
-) -> None:
-    host = await cluster.start_agent()
-    old, new = (ServiceWithChecks(ServiceDefinition(name, name), container=name) for name in ("old", "new"))
-    engine = ContainerEngine("", host.agent._registrar, lambda checks: None)
-    await engine._register([old], {})
-    disk.error = DiskFullError
-    with pytest.raises(RequestError, match="is full"):
-        await engine._register([new], {})
-    assert await services(host) == set()

@@ -1,51 +1,79 @@
-"""Services from container labels, and their registration as containers start and stop."""
+"""Which services a container's labels define, and at which addresses. Each container varies a recorded inspection."""
 
-import asyncio
-import contextlib
 import json
-import logging
-import tempfile
-from collections.abc import AsyncIterator, Iterable, Iterator
-from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs
 
 import msgspec
 import pytest
 
-from coordd.errors import ConfigError, DeniedError
+from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
-from coordd.messages.command import ServiceDefinition
-from coordd_agent.services import container_engine, containers
-from coordd_agent.services.container_engine import ContainerEngine
-from coordd_agent.services.containers import describe_all, read_containers, services_of
-from coordd_agent.services.persistence import Persistence
-from coordd_agent.services.registrar import Registrar
-from coordd_agent.services.registrations import ServiceWithChecks, register
-from coordd_agent.services.registry import Registry
-from coordd_agent.services.services_files import Files, read_files
-from tests.support.waiting import eventually
-from tests.unit.agent.support.tasks import running
+from coordd_agent.services import container_inventory
+from coordd_agent.services.container_addresses import HOST
+from coordd_agent.services.container_inventory import Host, Snapshot, Wanted, wanted_services
+from coordd_agent.services.container_replies import Container, read_inspection, read_summaries
+from coordd_agent.services.containers import Description
+from coordd_agent.services.registrations import ServiceWithChecks
+from tests.compat.engines.replay import recording_of, state_of
 
-PUBLISHED = [{"PrivatePort": 8080, "PublicPort": 32768, "IP": "0.0.0.0", "Type": "tcp"}]
-TWO = [*PUBLISHED, {"PrivatePort": 9090, "PublicPort": 32769, "Type": "tcp"}]
+Ports = dict[str, list[dict[str, str]] | None]
 
 
-def row(labels: dict[str, str] | None, ports: list[dict[str, Any]] | None = None, **more: Any) -> dict[str, Any]:
-    """Return a container as Docker's API lists it."""
-    networks = {"Networks": {"bridge": {"IPAddress": "172.17.0.2", "GlobalIPv6Address": ""}}}
-    given = {"Names": ["/web-1"], "State": "running", "Labels": labels, "Ports": ports, "NetworkSettings": networks}
-    return given | more
+def on(*bindings: tuple[str, int]) -> list[dict[str, str]]:
+    return [{"HostIp": ip, "HostPort": str(port)} for ip, port in bindings]
+
+
+PUBLISHED: Ports = {"8080/tcp": on(("0.0.0.0", 32768), ("::", 32768))}
+TWO: Ports = PUBLISHED | {"9090/tcp": on(("", 32769))}
+
+
+def inspection(labels: dict[str, str] | None, ports: Ports | None = None, **parts: dict[str, Any]) -> dict[str, Any]:
+    """Return Docker's inspection of a container, with the given fields of its parts replaced."""
+    reply = state_of(recording_of("docker"), "two start", "web1").inspection | {"Name": "/web-1"}
+    reply["Config"] |= {"Labels": labels, "ExposedPorts": {port: {} for port in ports or ()}}
+    reply["NetworkSettings"]["Ports"] = ports
+    reply["NetworkSettings"]["Networks"]["bridge"]["IPAddress"] = "172.17.0.2"
+    for name, fields in parts.items():
+        reply[name] |= fields
+    return reply
+
+
+def container(reply: dict[str, Any], *, reads_environment: bool = False) -> Container:
+    parsed = read_inspection(json.dumps(reply).encode(), reads_environment=reads_environment)
+    assert parsed is not None
+    return parsed
+
+
+def wanted(*containers: Container, ipv6: str | None = None, is_podman_4: bool = False) -> Wanted:
+    host = Host(frozenset({"back"}), ipv6, is_podman_4)
+    return wanted_services(Snapshot({each.id: each for each in containers}, {}, host), {})
+
+
+def description(*given: Any, ipv6: str | None = None, reads_environment: bool = False, **parts: Any) -> Description:
+    parsed = container(inspection(*given, **parts), reads_environment=reads_environment)
+    described = wanted(parsed, ipv6=ipv6).described.get("web-1")
+    return described.description if described else Description()
 
 
 def services(*given: Any, **more: Any) -> dict[str, ServiceWithChecks]:
-    parsed, errors = read_containers(json.dumps([row(*given, **more)]).encode())
-    assert not errors
-    return {service.definition.name: service for container in parsed for service in services_of(container)}
+    found, error = description(*given, **more)
+    if error:
+        raise ConfigError(error)
+    return {service.definition.name: service for service in found}
 
 
 def reached(by_name: dict[str, ServiceWithChecks]) -> dict[str, tuple[str, int]]:
     return {name: (service.definition.address, service.definition.port) for name, service in by_name.items()}
+
+
+def networks(**addresses: str) -> dict[str, Any]:
+    endpoints = {name: {"GlobalIPv6Address" if ":" in ip else "IPAddress": ip} for name, ip in addresses.items()}
+    return {"NetworkSettings": {"Networks": endpoints}}
+
+
+def mode(name: str, *exposed: str) -> dict[str, Any]:
+    config = {"Config": {"ExposedPorts": {port: {} for port in exposed}}} if exposed else {}
+    return {"HostConfig": {"NetworkMode": name}, **networks(), **config}
 
 
 @pytest.mark.parametrize(
@@ -83,21 +111,25 @@ def test_labels_define_a_service_and_its_check(labels: dict[str, str]) -> None:
     ("ports", "more", "expected"),
     [
         (PUBLISHED, {}, ("", 32768)),
-        ([{"PrivatePort": 8080, "PublicPort": 80, "IP": "10.0.0.5"}], {}, ("10.0.0.5", 80)),
-        ([{"PrivatePort": 8080, "PublicPort": 80, "IP": "127.0.0.1"}], {}, ("172.17.0.2", 8080)),
-        ([{"PrivatePort": 8080}], {}, ("172.17.0.2", 8080)),
+        ({"8080/tcp": on(("10.0.0.5", 80))}, {}, ("10.0.0.5", 80)),
+        ({"8080/tcp": on(("127.0.0.1", 80))}, {}, ("172.17.0.2", 8080)),
+        ({"8080/tcp": on(("::1", 80), ("", 81))}, {}, ("", 81)),
+        ({"8080/tcp": on(("::", 80))}, {}, ("172.17.0.2", 8080)),
+        ({"8080/tcp": on(("::", 80))}, {"ipv6": "2001:db8::1"}, ("2001:db8::1", 80)),
+        ({"8080/tcp": on(("::", 80), ("0.0.0.0", 81))}, {"ipv6": "2001:db8::1"}, ("", 81)),
+        ({"8080/tcp": on(("0.0.0.0", 81), ("::", 80))}, {"ipv6": HOST}, ("", 80)),
+        ({"8080/tcp": None}, {}, ("172.17.0.2", 8080)),
         (None, {}, ("172.17.0.2", 8080)),
-        ([], {"NetworkSettings": {"Networks": None}}, ("", 8080)),
-        (
-            None,
-            {"NetworkSettings": {"Networks": {"ingress": {"IPAddress": "10.0.0.3"}, "b": {"IPAddress": "10.0.1.3"}}}},
-            ("10.0.1.3", 8080),
-        ),
-        (None, {"NetworkSettings": {"Networks": {"six": {"GlobalIPv6Address": "fd00::2"}}}}, ("fd00::2", 8080)),
+        (None, mode("host"), ("", 8080)),
+        (PUBLISHED, mode("pasta"), ("", 32768)),
+        (PUBLISHED, mode("slirp4netns:allow_host_loopback=true"), ("", 32768)),
+        (None, networks(ingress="10.0.0.3", jobs="10.0.1.3"), ("10.0.1.3", 8080)),
+        (None, networks(front="10.0.0.3", back="10.0.1.3", db="10.0.2.3"), ("10.0.2.3", 8080)),
+        (None, networks(six="fd00::2"), ("fd00::2", 8080)),
     ],
 )
 def test_address_and_port_are_reachable_from_other_hosts(
-    ports: list[dict[str, Any]], more: dict[str, Any], expected: tuple[str, int]
+    ports: Ports, more: dict[str, Any], expected: tuple[str, int]
 ) -> None:
     by_name = services({"coordd.name": "web", "coordd.port": "8080", "coordd.check.tcp": "true"}, ports, **more)
     assert reached(by_name) == {"web": expected}
@@ -128,8 +160,8 @@ def test_several_ports_are_several_services(labels: dict[str, str], expected: di
 
 
 def test_unpublished_port_counts_only_if_none_is_published() -> None:
-    assert list(services({"coordd.name": "web"}, [*PUBLISHED, {"PrivatePort": 9090}])) == ["web"]
-    assert reached(services({"coordd.name": "web"}, [{"PrivatePort": 9090}])) == {"web": ("172.17.0.2", 9090)}
+    assert list(services({"coordd.name": "web"}, PUBLISHED | {"9090/tcp": None})) == ["web"]
+    assert reached(services({"coordd.name": "web"}, {"9090/tcp": None})) == {"web": ("172.17.0.2", 9090)}
     assert reached(services({"coordd.name": "job"})) == {"job": ("172.17.0.2", 0)}
 
 
@@ -192,11 +224,8 @@ def test_registrator_labels_allow_escaped_commas_and_treat_region_as_metadata() 
 
 
 def test_port_with_tcp_and_udp_gives_two_services() -> None:
-    both = [PUBLISHED[0] | {"PublicPort": 32781, "Type": "udp"}, *PUBLISHED]
-    (container,), _ = read_containers(
-        json.dumps([row({"coordd.name": "dns", "coordd.check.tcp": "true"}, both)]).encode()
-    )
-    tcp, udp = services_of(container)
+    both = {"8080/udp": on(("", 32781))} | PUBLISHED
+    tcp, udp = description({"coordd.name": "dns", "coordd.check.tcp": "true"}, both).services
     assert [(service.definition.id, service.definition.port, service.definition.tags) for service in (tcp, udp)] == [
         ("container:web-1:8080", 32768, ()),
         ("container:web-1:8080:udp", 32781, ("udp",)),
@@ -204,257 +233,118 @@ def test_port_with_tcp_and_udp_gives_two_services() -> None:
     assert [[check.tcp for check in service.checks] for service in (tcp, udp)] == [["localhost:32768"], []]
 
 
-def test_container_in_a_shared_network_namespace_uses_its_owners_address() -> None:
-    nowhere = {"NetworkSettings": {"Networks": {}}}
-    vpn = row(None, PUBLISHED, Names=["/vpn"], Id="5f0c")
-    for port, expected in (("8080", ("", 32768)), ("7000", ("172.17.0.2", 7000))):
-        guest = row(
-            {"coordd.name": "web", "coordd.port": port}, HostConfig={"NetworkMode": "container:5f0c"}, **nowhere
-        )
-        (container,), _ = read_containers(json.dumps([vpn, guest]).encode())
-        (web,) = services_of(container)
-        assert (web.definition.address, web.definition.port) == expected
+@pytest.mark.parametrize("bound", [on(("", 53)), None])
+@pytest.mark.parametrize("tags", ["a", "a,udp"])
+def test_udp_port_has_the_tag_once(bound: list[dict[str, str]] | None, tags: str) -> None:
+    dns = services({"coordd.name": "dns", "coordd.tags": tags}, {"53/udp": bound})["dns"].definition
+    assert (dns.id, dns.tags) == ("container:web-1:53", ("a", "udp"))
 
 
-def test_unhealthy_container_is_critical() -> None:
-    def statuses(status: str) -> list[str]:
-        return [check.status for check in services({"coordd.name": "web"}, PUBLISHED, Status=status)["web"].checks]
-
-    assert statuses("Up 5 minutes (unhealthy)") == ["critical"]
-    assert statuses("Up 5 minutes (healthy)") == statuses("Up 5 minutes") == []
-
-
-def test_malformed_and_stopped_containers_are_skipped() -> None:
-    malformed = row({"coordd.name": "odd"}, Names=7)
-    stopped, paused = (row({"coordd.name": "web"}, Names=[f"/{state}"], State=state) for state in ("exited", "paused"))
-    linked = row({"coordd.name": "web"}, Names=["/other/alias", "/own"])
-    parsed, errors = read_containers(json.dumps([malformed, stopped, paused, linked]).encode())
-    assert [container.name for container in parsed] == ["own"]
-    assert list(errors) == ["number 0"]
+def test_label_selects_a_network_for_all_ports_or_one() -> None:
+    two = networks(a="10.0.0.3", back="10.0.1.3")
+    labels = {"coordd.8080.name": "web", "coordd.9090.name": "admin"}
+    assert reached(services(labels | {"coordd.network": "back"}, TWO, **two))["web"] == ("10.0.1.3", 8080)
+    assert reached(services(labels | {"coordd.9090.network": "a"}, TWO, **two)) == {
+        "web": ("", 32768),
+        "admin": ("10.0.0.3", 9090),
+    }
+    assert description(labels | {"coordd.network": "b"}, TWO, **two) == (
+        (),
+        "network = 'b': the container is only connected to a, back",
+    )
 
 
-def test_unchanged_container_is_not_validated_again() -> None:
-    def listed(name: str) -> bytes:
-        return json.dumps([row({"coordd.name": name}), row({"coordd.nmae": "x"}, Names=["/odd"])]).encode()
-
-    first, _ = describe_all(listed("web"), {})
-    assert first["odd"].error.startswith("no label names the service")
-    again, _ = describe_all(listed("web"), first)
-    assert all(again[name] is first[name] for name in ("web-1", "odd"))
-    changed, _ = describe_all(listed("db"), first)
-    assert changed["web-1"].services[0].definition.name == "db"
+@pytest.mark.parametrize("name", ["none", "bridge", "ns:/run/netns/a", "container:gone", "slirp4netns", "unheard-of"])
+def test_container_without_an_address_does_not_get_the_hosts(name: str) -> None:
+    labels = {"coordd.name": "web", "coordd.port": "9000"}
+    found, error = description(labels, PUBLISHED, **mode(name))
+    assert (found, error.partition(":")[0]) == ((), "port 9000 can't be reached")
+    assert reached(services(labels | {"coordd.address": "10.0.0.9"}, **mode(name))) == {"web": ("10.0.0.9", 9000)}
 
 
-def test_container_limit_keeps_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(containers, "MAX_CONTAINERS", 2)
-    rows = [row({"coordd.name": "web"}, Names=[f"/c{created}"], Created=created) for created in (4, 3, 2, 1)]
-    parsed, errors = read_containers(json.dumps(rows).encode())
-    assert [container.name for container in parsed] == ["c1", "c2"]
-    assert list(errors) == ["c3"]
+def test_unreachable_port_leaves_the_others_registered() -> None:
+    found, error = description({"coordd.8080.name": "web", "coordd.9090.name": "admin"}, PUBLISHED, **mode("pasta"))
+    assert [service.definition.name for service in found] == ["web"]
+    assert error.startswith("port 9090 can't be reached")
 
 
-# --- following a container engine ---
+def test_host_network_uses_exposed_ports_and_keeps_the_plain_name() -> None:
+    web = {"coordd.name": "web"}
+    assert reached(services(web, **mode("host"))) == {"web": ("", 0)}
+    assert reached(services(web, **mode("host", "80/tcp"))) == {"web": ("", 80)}
+    assert reached(services(web, **mode("host", "80/tcp", "443/tcp"))) == {
+        "web": ("", 0),
+        "web-80": ("", 80),
+        "web-443": ("", 443),
+    }
 
 
-WEB, DB = "container:web:80", "container:db:80"
+def test_huge_range_of_ports_is_refused() -> None:
+    ports: Ports = {f"{port}/udp": on(("", port)) for port in range(10_000, 15_000)}
+    assert description({"coordd.name": "rtp"}, ports).error.endswith("choose one with coordd.port")
 
 
-class FakeDocker:
-    """Serves the part of Docker's API that the agent uses, on a Unix socket."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.containers: dict[str, dict[str, Any]] = {}
-        self.lists = 0
-        self.status = "200 OK"
-        self.content: bytes | None = None
-        """Replaces the list of containers in responses."""
-        self._events: set[asyncio.StreamWriter] = set()
-
-    def run(self, name: str, **labels: str) -> None:
-        """Start a container."""
-        described = {"coordd.name": name, "coordd.port": "80"} | {
-            f"coordd.{key.replace('__', '.')}": text for key, text in labels.items()
-        }
-        self.containers[name] = row(described, Names=[f"/{name}"])
-        self.send_event()
-
-    def stop(self, name: str) -> None:
-        del self.containers[name]
-        self.send_event()
-
-    def send_event(self) -> None:
-        for writer in self._events:
-            writer.write(b'{"Type":"container"}\n')
-
-    @contextlib.asynccontextmanager
-    async def listening(self) -> AsyncIterator[None]:
-        server = await asyncio.start_unix_server(self._answer, self.path)
-        try:
-            yield
-        finally:
-            server.close()
-            for writer in self._events:
-                writer.close()
-            await eventually(lambda: not self._events)
-            self.path.unlink(missing_ok=True)
-
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        request = (await reader.readuntil(b"\r\n\r\n")).decode()
-        version = "Api-Version: 1.44\r\n" if request.startswith("GET /_ping ") else ""
-        writer.write(f"HTTP/1.0 {self.status}\r\nContent-Type: application/json\r\n{version}\r\n".encode())
-        if request.startswith("GET /v1.44/events?"):
-            # Docker and Podman name the exit event differently.
-            assert {"die", "died"} <= set(
-                json.loads(parse_qs(request.split()[1].partition("?")[2])["filters"][0])["event"]
-            )
-            self._events.add(writer)
-            with contextlib.suppress(OSError):  # the agent may disconnect during an event
-                await reader.read()
-            self._events.discard(writer)
-        elif not version:
-            assert request.startswith("GET /v1.44/containers/json HTTP/1.0\r\n")
-            self.lists += 1
-            writer.write(json.dumps(list(self.containers.values())).encode() if self.content is None else self.content)
-        writer.close()
-
-
-class ContainerRegistration:
-    """The parts of an agent that registration needs."""
-
-    def __init__(self, data: Path, files: Files | None = None) -> None:
-        self.registry = Registry()
-        self.persistence = Persistence(data)
-        self.registrar = Registrar(self.registry, self.persistence, None, files or Files([], {}))
-
-    @property
-    def services(self) -> set[str]:
-        return set(self.registry.services)
-
-    @contextlib.asynccontextmanager
-    async def following(self, socket: Path | str) -> AsyncIterator[None]:
-        async with running(self.registrar.run(), ContainerEngine(str(socket), self.registrar, _require).run()):
-            yield
-        self.persistence.close()
-
-
-def _require(checks: Iterable[CheckSpec]) -> None:
-    if any(check.disk for check in checks):
-        raise DeniedError("a check with disk reveals details of this host")
-
-
-@pytest.fixture
-def engine() -> Iterator[FakeDocker]:
-    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
-        yield FakeDocker(Path(directory) / "engine.sock")
-
-
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(container_engine, "_MIN_BACKOFF_S", 0.01)
-
-
-async def test_services_come_and_go_with_their_containers(engine: FakeDocker, tmp_path: Path) -> None:
-    agent = ContainerRegistration(tmp_path)
-    engine.run("web", check__http="/health")
-    async with engine.listening(), agent.following(engine.path):
-        await eventually(lambda: agent.services == {WEB})
-        assert agent.registry.checks[f"service:{WEB}"].spec.http == "http://172.17.0.2:80/health"
-        # Its scripts count as from a request and not from a file, since the author of an image controls its labels.
-        assert not agent.registry.registered.checks[f"service:{WEB}"].file
-        engine.run("db")
-        await eventually(lambda: agent.services == {WEB, DB})
-        engine.stop("web")
-        await eventually(lambda: agent.services == {DB})
-        assert not agent.registry.checks
-
-
-async def test_registrations_survive_engine_and_agent_restarts(
-    engine: FakeDocker, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    agent = ContainerRegistration(tmp_path)
-    engine.run("web")
-    async with agent.following(engine.path):
-        async with engine.listening():
-            await eventually(lambda: agent.services == {WEB})
-        await eventually(lambda: "containers can't be followed" in caplog.text)
-        assert agent.services == {WEB}
-        engine.containers.clear()
-        engine.run("db")
-        async with engine.listening():  # the list has the changes that were missed
-            await eventually(lambda: agent.services == {DB})
-    again = ContainerRegistration(tmp_path)
-    assert again.services == {DB}
-    async with again.following(""):  # disabled
-        await eventually(lambda: not again.services)
-
-
-async def test_container_cannot_replace_another_service(
-    engine: FakeDocker, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    (tmp_path / "db.toml").write_text(f'[[services]]\nname = "db"\nid = "{DB}"\n')
-    agent = ContainerRegistration(tmp_path / "data", read_files(tmp_path))
-    async with engine.listening(), agent.following(engine.path):
-        await agent.registrar.change(lambda known: register(known, ServiceDefinition(WEB, "mine")))
-        for name in ("web", "db", "api"):
-            engine.run(name)
-        await eventually(lambda: "container:api:80" in agent.services)
-        assert agent.registry.services[WEB].definition.name == "mine"
-        assert agent.registry.services[DB].file
-        engine.containers.clear()
-        engine.send_event()
-        await eventually(lambda: agent.services == {WEB, DB})
-    assert f"container web is not registered: service {WEB} is registered by a program already" in caplog.text
-    assert f"container db is not registered: service {DB} is registered by {tmp_path}/db.toml already" in caplog.text
-
-
-async def test_invalid_container_is_logged_once_and_blocks_no_other(
-    engine: FakeDocker, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    agent = ContainerRegistration(tmp_path)
-    engine.run("odd", weight_passing="0")
-    engine.run("nosy", check__disk="/home")
-    async with engine.listening(), agent.following(engine.path):
-        for name in ("web", "db"):
-            engine.run(name)
-            await eventually(lambda name=name: f"container:{name}:80" in agent.services)
-    assert agent.services == {WEB, DB}
-    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    assert sorted(line.partition(" = ")[0] for line in errors) == [
-        "container nosy is not registered: a check with disk reveals details of this host",
-        "container odd is not registered: weight_passing",
-    ]
-
-
-@pytest.mark.processes
 @pytest.mark.parametrize(
-    ("status", "content", "problem"),
-    [
-        ("403 Forbidden", None, "http status 403 forbidden"),
-        ("200 OK", b"[{", "truncated"),
-        ("200 OK", b"{}", "expected `array`"),
-        ("200 OK", b" " * 2_000, "its list has more than 2000 bytes"),
-    ],
+    ("part", "field"),
+    [("HostConfig", "NetworkMode"), ("NetworkSettings", "Networks"), ("NetworkSettings", "Ports"), ("State", "Status")],
 )
-async def test_invalid_engine_response_changes_nothing(
-    engine: FakeDocker,
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
-    status: str,
-    content: bytes | None,
-    problem: str,
+def test_missing_field_is_an_error_and_no_default(part: str, field: str) -> None:
+    reply = inspection({"coordd.name": "web"})
+    del reply[part][field]
+    with pytest.raises(ValueError, match=f"missing required field `{field}`"):
+        container(reply)
+
+
+def test_network_is_shared_through_a_chain_of_containers() -> None:
+    vpn = container(inspection(None, PUBLISHED) | {"Id": "a1", "Name": "/vpn"})
+    middle = container(inspection(None, **mode("container:vpn")) | {"Id": "b2", "Name": "/middle"})
+    guest = container(inspection({"coordd.name": "web", "coordd.port": "8080"}, **mode("container:b2")))
+    (web,) = wanted(vpn, middle, guest).described["web-1"].description.services
+    assert web.definition.port == 32768
+    circle = msgspec.structs.replace(vpn, network_mode="container:web-1")
+    assert "which is not running" in wanted(circle, middle, guest).errors["web-1"]
+
+
+@pytest.mark.parametrize(
+    ("is_podman_4", "restarts", "is_reached"), [(True, 1, True), (True, 0, False), (False, 1, False)]
+)
+def test_only_podman_4s_restart_policy_keeps_a_shared_network(
+    is_podman_4: bool, restarts: int, is_reached: bool
 ) -> None:
-    monkeypatch.setattr(container_engine, "_MAX_LIST_BYTES", 2_000)
-    agent = ContainerRegistration(tmp_path)
-    engine.run("web")
-    async with engine.listening(), agent.following(engine.path):
-        await eventually(lambda: agent.services == {WEB})
-        engine.status, engine.content = status, content
-        engine.send_event()
-        await eventually(lambda: problem in caplog.text)
-        assert agent.services == {WEB}
-        engine.status, engine.content = "200 OK", None
-        engine.run("db")
-        await eventually(lambda: agent.services == {WEB, DB})
-    assert caplog.text.count(problem) == 1
+    owner = inspection(None, State={"StartedAt": "2099-01-01T00:00:00Z"})
+    owner |= {"Id": "a1", "Name": "/vpn", "RestartCount": restarts}
+    guest = container(inspection({"coordd.name": "web"}, **mode("container:a1")))
+    assert (not wanted(container(owner), guest, is_podman_4=is_podman_4).errors) == is_reached
+
+
+@pytest.mark.parametrize(
+    ("health", "statuses"), [("starting", ["critical"]), ("unhealthy", ["critical"]), ("healthy", []), ("", [])]
+)
+def test_container_is_critical_until_it_is_healthy(health: str, statuses: list[str]) -> None:
+    web = services({"coordd.name": "web"}, PUBLISHED, State={"Health": {"Status": health}})["web"]
+    assert [check.status for check in web.checks] == statuses
+
+
+def test_environment_is_read_only_on_request_and_labels_win() -> None:
+    config = {"Env": ["PATH=/bin", "SERVICE_NAME=old", "SERVICE_TAGS=a=b", "SERVICE_EMPTY="]}
+    assert services(None, PUBLISHED, Config=config) == {}
+    assert services({"SERVICE_NAME": "web"}, PUBLISHED, Config=config)["web"].definition.tags == ()
+    web = services({"SERVICE_NAME": "web"}, PUBLISHED, Config=config, reads_environment=True)["web"].definition
+    assert (web.tags, web.meta) == (("a=b",), {})
+    assert services(None, PUBLISHED, Config={"Env": ["SERVICE_KEY=secret"]}, reads_environment=True) == {}
+
+
+def test_malformed_row_is_inspected_and_hides_no_other() -> None:
+    state = state_of(recording_of("docker"), "two start", "web1")
+    assert state.row is not None
+    summaries = read_summaries(json.dumps([state.row | {"Names": 7}, state.row]).encode(), b"[]")
+    assert [summary.agrees_with(container(state.inspection)) for summary in summaries] == [False, True]
+
+
+def test_unchanged_container_is_not_described_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    web = container(inspection({"coordd.name": "web"}))
+    first = wanted(web)
+    monkeypatch.delattr(container_inventory, "describe")
+    assert (
+        wanted_services(Snapshot({web.id: web}, {}, Host(frozenset({"back"}), None, False)), first.described) == first
+    )
