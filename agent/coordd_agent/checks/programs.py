@@ -37,8 +37,9 @@ async def script(spec: CheckSpec, network: Network) -> Outcome:
 
 
 async def _is_running(container: str) -> bool:
-    result = await run_program(("docker", "inspect", "--format", "{{.State.Running}}", container))
-    return result.code == 0 and result.output.strip() == "true"
+    # `.State.Running` is also true for a paused or restarting container.
+    result = await run_program(("docker", "inspect", "--format", "{{.State.Status}}", container))
+    return result.code == 0 and "running" in result.output.splitlines()  # other lines are the client's warnings
 
 
 async def systemd(spec: CheckSpec, network: Network) -> Outcome:
@@ -47,10 +48,11 @@ async def systemd(spec: CheckSpec, network: Network) -> Outcome:
     state = dict(line.split("=", 1) for line in result.output.splitlines() if "=" in line)
     if result.code != 0 or "ActiveState" not in state:
         return Outcome("critical", f"systemctl show failed: {result.output.strip() or f'exit code {result.code}'}")
-    if state.get("LoadState") == "not-found":
+    is_serving = state["ActiveState"] in _SERVING
+    if state.get("LoadState") == "not-found" and not is_serving:  # a unit keeps running after its file is deleted
         return Outcome("critical", f"{spec.unit}: there is no such unit")
     text = f"{spec.unit}: {state['ActiveState']} ({state.get('SubState', '')})"
-    return Outcome("passing" if state["ActiveState"] in _SERVING else "critical", text)
+    return Outcome("passing" if is_serving else "critical", text)
 
 
 class Result(NamedTuple):

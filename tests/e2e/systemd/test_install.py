@@ -110,6 +110,24 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
             app(run)
 
 
+def test_unit_check_follows_a_real_unit(installed: dict[str, Container]) -> None:
+    """The agent runs `systemctl` as its own user, within the restrictions of its unit."""
+    h1, file = installed["h1"], "/run/systemd/system/job.service"
+
+    def register(output: str) -> None:
+        """Register the check anew, so that no earlier result is read."""
+        h1.shell("coordctl services register job --unit job.service --interval 200ms")
+        wait_for(lambda: f"job.service: {output}" in h1.shell("coordctl checks list --local"), output)
+        h1.shell("coordctl services deregister job")
+
+    h1.shell(f"printf '[Service]\\nExecStart=/bin/sleep infinity\\n' > {file}; systemctl daemon-reload")
+    register("inactive (dead)")
+    h1.shell(f"systemctl start job; rm {file}; systemctl daemon-reload")
+    register("active (running)")
+    h1.shell("systemctl stop job")
+    register("there is no such unit")
+
+
 def test_restart_waits_while_another_server_is_down(installed: dict[str, Container]) -> None:
     alpha, gamma = installed["alpha"], installed["gamma"]
     restart = first_block("upgrade.md", "Upgrade").splitlines()[1]

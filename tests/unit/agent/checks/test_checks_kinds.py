@@ -26,6 +26,7 @@ from coordd_agent.services.runner import Probe, probe_of
 from tests.support.check_targets import Handler, answering, listening, refusing
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually, wait_for
+from tests.unit.agent.checks.recorded_programs import DOCKER, SYSTEMCTL, write_program
 
 NETWORK = Network(allow_link_local=False)
 
@@ -257,52 +258,45 @@ async def test_missing_script_raises() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("inspected", "code", "status"),
-    [("echo true", 1, "warning"), ("echo false", 1, "critical"), ("exit 1", 1, "critical"), ("exit 1", 0, "passing")],
-)
-async def test_stopped_container_is_critical(
-    inspected: str, code: int, status: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("situation", DOCKER)
+async def test_docker_check_is_critical_unless_its_container_runs(
+    situation: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`docker exec` also exits with 1 if the container does not exist, which would only be a warning."""
-    docker = tmp_path / "docker"
-    docker.write_text(f'#!/bin/sh\n[ "$1" = exec ] && exit {code}\n{inspected}\n')
-    docker.chmod(0o755)
+    """`docker exec` also exits with 1 if it can't run the command, which would only be a warning."""
+    write_program(tmp_path / "docker", DOCKER[situation])
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    assert (await script(CheckSpec(script=("docker", "exec", "c1", "true")), NETWORK)).status == status
-
-
-FAKE_SYSTEMCTL = """#!/bin/sh
-[ "$1 $2 $3" = "show --property=LoadState,ActiveState,SubState --" ] || exit 9
-case "$4" in
-  nobus) echo "System has not been booted with systemd"; exit 1 ;;
-  absent) echo LoadState=not-found; echo ActiveState=inactive; echo SubState=dead ;;
-  *) echo LoadState=loaded; echo "ActiveState=$4"; echo SubState=sub ;;
-esac
-"""
+    status = "passing" if "check passes" in situation else "warning" if "check warns" in situation else "critical"
+    assert (await script(CheckSpec(script=("docker", "exec", "c1", "check")), NETWORK)).status == status
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("unit", "status", "output"),
     [
-        ("active", "passing", "active: active (sub)"),
-        ("reloading", "passing", "reloading: reloading (sub)"),
-        ("activating", "critical", "activating: activating (sub)"),
-        ("failed", "critical", "failed: failed (sub)"),
+        ("running", "passing", "running: active (running)"),
+        ("oneshot", "passing", "oneshot: active (exited)"),
+        ("reloading", "passing", "reloading: reloading (reload)"),
+        ("masked-while-running", "passing", "masked-while-running: active (running)"),
+        ("deleted-while-running", "passing", "deleted-while-running: active (running)"),
+        ("starting", "critical", "starting: activating (start-pre)"),
+        ("crashing", "critical", "crashing: activating (auto-restart)"),
+        ("stopping", "critical", "stopping: deactivating (stop)"),
+        ("stopped", "critical", "stopped: inactive (dead)"),
+        ("failed", "critical", "failed: failed (failed)"),
+        ("invalid", "critical", "invalid: inactive (dead)"),
+        ("masked", "critical", "masked: inactive (dead)"),
         ("absent", "critical", "absent: there is no such unit"),
-        ("nobus", "critical", "systemctl show failed: System has not been booted with systemd"),
+        ("tpl@", "critical", "systemctl show failed: Failed to get properties: Unit name tpl@.service is neither"),
+        ("no-systemd", "critical", "systemctl show failed: System has not been booted with systemd"),
     ],
 )
 async def test_systemd_unit_must_be_active(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unit: str, status: str, output: str
 ) -> None:
-    """`systemctl` is faked, since test hosts run without systemd."""
-    program = tmp_path / "systemctl"
-    program.write_text(FAKE_SYSTEMCTL)
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
-    assert await systemd(CheckSpec(unit=unit), NETWORK) == (status, output)
+    write_program(tmp_path / "systemctl", SYSTEMCTL)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    outcome = await systemd(CheckSpec(unit=unit), NETWORK)
+    assert (outcome.status, outcome.output[: len(output)]) == (status, output)
 
 
 # --- this host --------------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from tests.support import fork_server
 from tests.support.mounts import with_name_server
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
+from tests.unit.agent.checks.recorded_programs import SYSTEMCTL, write_program
 from tests.unit.agent.support.processes import HOST, AgentProcess
 
 pytestmark = pytest.mark.processes
@@ -83,15 +84,14 @@ def test_every_kind_of_check_is_registered_and_passes(tmp_path: Path, web: str, 
         "ttl": ["1h"],
         "alias": ["http"],
         "alias-node": ["h1"],
-        "unit": ["nginx.service"],
+        "unit": ["running"],
         "process": [psutil.Process().name()],
         "listener": [web.rpartition(":")[2]],
         "disk": ["/", "--warning-above", "100", "--critical-above", "100"],
         "memory": ["--warning-above", "100", "--critical-above", "100"],
         "load": ["--warning-above", "100000", "--critical-above", "100000"],
     }
-    (tmp_path / "systemctl").write_text("#!/bin/sh\necho ActiveState=active\n")
-    (tmp_path / "systemctl").chmod(0o755)
+    write_program(tmp_path / "systemctl", SYSTEMCTL)
     with pytest.MonkeyPatch.context() as patch, silent:
         kinds = {kind.field.removesuffix("_ms").replace("_", "-") for kind in KINDS if not kind.files_only}
         assert options.keys() == kinds, "each kind of check has a row in `options`"
