@@ -32,12 +32,10 @@ def memory(files: Path = _FILES) -> Memory:
     limit = _number(files, _LIMIT)
     if limit is None or limit >= machine.total:
         return Memory(machine.total, machine.used)
-    # The kernel reclaims inactive page cache before it runs out of memory.
-    reclaimable = sum(
-        int(value)
-        for key, value in (line.split() for line in _text(files, _STATISTICS).splitlines())
-        if key == "inactive_file"
-    )
+    # The kernel reclaims inactive page cache before it runs out of memory. The usage includes child cgroups, and in
+    # cgroup v1 only the `total_` statistics do.
+    statistics = dict(line.split() for line in _text(files, _STATISTICS).splitlines())
+    reclaimable = int(statistics.get("total_inactive_file", statistics.get("inactive_file", 0)))
     return Memory(limit, max(0, (_number(files, _USED) or 0) - reclaimable))
 
 

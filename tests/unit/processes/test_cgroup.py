@@ -10,17 +10,20 @@ from coordd.processes.cgroup import Memory, cpus, memory, own_limit
 MIB = 1 << 20
 V2 = {
     "memory.max": "268435456\n",
-    "memory.current": f"{200 * MIB}\n",
-    "memory.stat": f"anon 1\ninactive_file {72 * MIB}\n",
+    "memory.current": "76079104\n",
+    "memory.stat": "anon 69632\nfile 75628544\ninactive_anon 12288\ninactive_file 75628544\nactive_file 0\n",
     "cpu.max": "50000 100000\n",
 }
+"""Recorded on Linux 6.1, after a child cgroup had read a large file. `memory.stat` is shortened."""
 V1 = {
     "memory/memory.limit_in_bytes": "268435456\n",
-    "memory/memory.usage_in_bytes": f"{200 * MIB}\n",
-    "memory/memory.stat": f"cache 1\ninactive_file {72 * MIB}\ntotal_inactive_file {72 * MIB}\n",
+    "memory/memory.usage_in_bytes": "266981376\n",
+    "memory/memory.stat": "cache 0\nrss 0\ninactive_file 0\nactive_file 0\nhierarchical_memory_limit 268435456\n"
+    "total_cache 266424320\ntotal_rss 0\ntotal_inactive_file 266362880\ntotal_active_file 61440\n",
     "cpu/cpu.cfs_quota_us": "50000\n",
     "cpu/cpu.cfs_period_us": "100000\n",
 }
+"""Recorded on Linux 7.3, after a child cgroup had written a large file. `memory.stat` is shortened."""
 
 
 def write(directory: Path, files: dict[str, str]) -> Path:
@@ -48,11 +51,13 @@ def test_lowest_limit_of_a_unit_and_its_slice_applies(tmp_path: Path) -> None:
     assert own_limit(tmp_path, groups) == 32 * MIB
 
 
-@pytest.mark.parametrize("files", [V1, V2])
-def test_container_limits_apply(tmp_path: Path, files: dict[str, str]) -> None:
+@pytest.mark.parametrize(("files", "used"), [(V1, 618496), (V2, 450560)], ids=["v1", "v2"])
+def test_container_limits_apply_and_page_cache_is_not_used_memory(
+    tmp_path: Path, files: dict[str, str], used: int
+) -> None:
     write(tmp_path, files)
-    assert memory(tmp_path) == Memory(256 * MIB, 128 * MIB)
-    assert memory(tmp_path).percent == 50.0
+    assert memory(tmp_path) == Memory(256 * MIB, used)
+    assert memory(tmp_path).percent == 0.2
     assert cpus(tmp_path) == 0.5
 
 
