@@ -8,17 +8,15 @@ Each of the `_functions` takes the list of interfaces that comes out of the one 
 import ipaddress
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from coordd.expressions.patterns import compile_pattern
 from coordd.settings.config import is_ip
+from coordd.settings.host_address import interface_of, ipv4_default_interfaces
 from coordd_cli.consul.go_evaluation import Evaluation
 from coordd_cli.consul.go_template import TemplateError, parse
 
-_ROUTES = Path("/proc/net/route")
 _LOCAL_ONLY = "loopback|link-local unicast"
 
 _Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -61,21 +59,14 @@ def interfaces() -> Iterator[Interface]:
     """Yield the interfaces of this host, those with IPv4 addresses first."""
     import psutil
 
-    default, states = _default_route(), psutil.net_if_stats()
-    addresses = [(name, address) for name, several in psutil.net_if_addrs().items() for address in several]
+    default, states = ipv4_default_interfaces()[:1], psutil.net_if_stats()
+    addresses = [(interface_of(label), entry) for label, several in psutil.net_if_addrs().items() for entry in several]
     for family in (socket.AF_INET, socket.AF_INET6):
         for name, entry in addresses:
             if entry.family == family:
-                is_up = name not in states or states[name].isup
-                yield Interface(name, entry.address.partition("%")[0], entry.netmask or "", name == default, is_up)
-
-
-def _default_route() -> str:
-    with suppress(OSError):
-        rows = [line.split() for line in _ROUTES.read_text().splitlines()[1:]]
-        routes = [(int(row[6]), row[0]) for row in rows if row[1] == row[7] == "00000000"]
-        return min(routes, default=(0, ""))[1]
-    return ""
+                # psutil's `isup` also requires a carrier, which a bridge without containers lacks.
+                is_up = name not in states or "up" in states[name].flags.split(",")
+                yield Interface(name, entry.address.partition("%")[0], entry.netmask or "", name in default, is_up)
 
 
 def find_address(text: str, known: list[Interface]) -> str:
@@ -115,6 +106,9 @@ def _functions(known: Sequence[Interface]) -> Mapping[str, Callable[..., Any]]:
     def named(pattern: str) -> list[Interface]:
         return sorted(_chosen("name", pattern, known), key=_order)
 
+    def forwardable_first(nics: list[Interface]) -> list[Interface]:
+        return sorted(nics, key=lambda nic: nic.is_in(_NOT_FORWARDED))
+
     return {
         "GetAllInterfaces": lambda: list(known),
         "GetDefaultInterfaces": lambda: [nic for nic in known if nic.is_default],
@@ -124,7 +118,7 @@ def _functions(known: Sequence[Interface]) -> Mapping[str, Callable[..., Any]]:
         "GetPrivateIPs": lambda: _joined("address", " ", private),
         "GetPublicIP": lambda: _attribute("address", public),
         "GetPublicIPs": lambda: _joined("address", " ", public),
-        "GetInterfaceIP": lambda pattern: _attribute("address", named(pattern)),
+        "GetInterfaceIP": lambda pattern: _attribute("address", forwardable_first(named(pattern))),
         "GetInterfaceIPs": lambda pattern: _joined("address", " ", named(pattern)),
         "include": _chosen,
         "exclude": partial(_chosen, wanted=False),

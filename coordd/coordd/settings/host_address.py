@@ -15,6 +15,7 @@ from coordd.resolver.hosts import LookUp, is_numeric, is_wildcard, look_up
 from coordd.settings.formats import split_address, with_port
 
 _RETRY_S = 1.0
+_TABLES = Path("/proc/self/net")
 _ROUTE_UP = 1
 
 
@@ -139,20 +140,37 @@ def default_route_address() -> str:
     return next(filter(is_reachable, addresses), "")
 
 
-def _default_interfaces(directory: Path = Path("/proc/self/net")) -> list[str]:
+def _default_interfaces(directory: Path = _TABLES) -> list[str]:
     """Return the interfaces that have a default route, IPv4 first, then by metric."""
-    routes: list[tuple[int, int, str]] = []
-    with suppress(OSError):
-        for line in (directory / "route").read_text().splitlines()[1:]:
-            name, to, _, flags, _, _, metric, mask = line.split()[:8]
-            if int(to, 16) == int(mask, 16) == 0 and int(flags, 16) & _ROUTE_UP:
-                routes.append((4, int(metric), name))
+    routes: list[tuple[int, str]] = []
     with suppress(OSError):
         for line in (directory / "ipv6_route").read_text().splitlines():
             to, length, _, _, _, metric, _, _, flags, name = line.split()
             if int(to, 16) == int(length, 16) == 0 and int(flags, 16) & _ROUTE_UP and name != "lo":
-                routes.append((6, int(metric, 16), name))
-    return [name for _, _, name in sorted(routes)]
+                routes.append((int(metric, 16), name))
+    return ipv4_default_interfaces(directory) + _by_metric(routes)
+
+
+def ipv4_default_interfaces(directory: Path = _TABLES) -> list[str]:
+    """Return the interfaces that have a default route for IPv4, by metric."""
+    routes: list[tuple[int, str]] = []
+    with suppress(OSError):
+        for line in (directory / "route").read_text().splitlines()[1:]:
+            name, to, _, flags, _, _, metric, mask = line.split()[:8]
+            # An unreachable or blackhole route has the interface "*".
+            if int(to, 16) == int(mask, 16) == 0 and int(flags, 16) & _ROUTE_UP and name != "*":
+                routes.append((int(metric), name))
+    return _by_metric(routes)
+
+
+def _by_metric(routes: list[tuple[int, str]]) -> list[str]:
+    """Keep the table's order among equal metrics, because the kernel uses the first route."""
+    return [name for _, name in sorted(routes, key=lambda route: route[0])]
+
+
+def interface_of(label: str) -> str:
+    """Return the interface of an address label. psutil lists `eth0:1` as if it were an interface."""
+    return label.partition(":")[0]
 
 
 def _is_loopback(address: str) -> bool:
@@ -167,8 +185,10 @@ def _addresses_by_interface() -> dict[str, list[str]]:
     """Return the addresses of each interface, IPv4 first."""
     import psutil  # slow to load, and rarely needed
 
-    families = (socket.AF_INET, socket.AF_INET6)
-    return {
-        name: [entry.address for family in families for entry in entries if entry.family == family]
-        for name, entries in psutil.net_if_addrs().items()
-    }
+    by_interface: dict[str, list[str]] = {}
+    by_label = psutil.net_if_addrs()
+    for family in (socket.AF_INET, socket.AF_INET6):
+        for label, entries in by_label.items():
+            addresses = by_interface.setdefault(interface_of(label), [])
+            addresses += [entry.address for entry in entries if entry.family == family]
+    return by_interface

@@ -502,7 +502,6 @@ def test_txn_unquotes_like_shlex() -> None:
 # --- reads that bypass the bounded reader ---------------------------------------------------------------------------
 
 UNBOUNDED = {
-    ("consul/addresses.py", "_ROUTES.read_text()"): "the kernel's routing table",
     ("commands/host/install.py", "(source / name).read_text(encoding='utf-8')"): "the package's own units",
     ("locks/supervisor.py", "self._reports.read()"): "lines from its own child",
     ("sync/source.py", "_Directory(path).read()"): "not a file",

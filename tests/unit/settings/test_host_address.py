@@ -8,6 +8,7 @@ import pytest
 from coordd.errors import ConfigError
 from coordd.settings import host_address
 from coordd.settings.host_address import advertise_address, await_bind_address
+from tests.support.interfaces import run_in_network
 
 
 class FakeResolver:
@@ -39,16 +40,18 @@ def _interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_host_address_is_that_of_the_default_route(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The tables are lines of Linux 7.3, without trailing spaces. Both have an unreachable default route."""
     (tmp_path / "route").write_text(
-        "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
-        "wlan0 00000000 0100000A 0003 0 0 600 00000000 0 0 0\n"
-        "eth1 00000000 0100000A 0003 0 0 100 00000000 0 0 0\n"
-        "eth0 0000000A 00000000 0001 0 0 0 00FFFFFF 0 0 0\n"
+        "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
+        "eth1\t00000000\tFE00010A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n"
+        "wlan0\t00000000\tFE00020A\t0003\t0\t0\t600\t00000000\t0\t0\t0\n"
+        "*\t00000000\t00000000\t0201\t0\t0\t4278198272\t00000000\t0\t0\t0\n"
+        "eth0\t0000000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n"
     )
     zero = "0" * 32
     (tmp_path / "ipv6_route").write_text(
-        f"{zero} 00 {zero} 00 {zero} 00000400 00000002 00000000 00000003 eth2\n"
-        f"{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200 lo\n"
+        f"{zero} 00 {zero} 00 fd0000000000000000000000000000fe 00000400 00000001 00000000 00000003     eth2\n"
+        f"{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200       lo\n"
     )
     assert host_address._default_interfaces(tmp_path) == ["eth1", "wlan0", "eth2"]
     assert host_address._default_interfaces(tmp_path / "none") == []
@@ -62,6 +65,25 @@ def test_host_address_is_that_of_the_default_route(monkeypatch: pytest.MonkeyPat
         assert host_address.default_route_address() == (address if interfaces else "")
     del hosts["eth0"], hosts["eth1"]
     assert find() == "127.0.0.1"
+
+
+@pytest.mark.processes
+@pytest.mark.needs("mounts", "ip")
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "address add 10.1.0.1/24 dev eth1 label eth1:0; route add default via 10.1.0.254",
+        "address add 10.1.0.1/24 dev eth1; route add default via 10.1.0.254; route append default via 10.0.0.254",
+    ],
+    ids=["labelled-address", "equal-metrics"],
+)
+def test_host_address_is_the_one_that_the_kernel_uses(commands: str) -> None:
+    code = """
+from coordd.settings.host_address import current_host_address, default_route_address, source_towards
+print(current_host_address(), default_route_address(), source_towards("192.0.2.1:1"))
+"""
+    printed = run_in_network(code, ["eth0", "eth1"], f"address add 10.0.0.1/24 dev eth0; {commands}")
+    assert printed.split() == ["10.1.0.1"] * 3
 
 
 def test_wildcard_address_is_advertised_as_the_host_address(monkeypatch: pytest.MonkeyPatch) -> None:

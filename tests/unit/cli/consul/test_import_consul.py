@@ -35,6 +35,7 @@ from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import resolve
+from tests.support.interfaces import run_in_network
 from tests.support.policies import hcl_policy
 from tests.unit.cli.consul import consul_settings
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
@@ -326,6 +327,34 @@ def test_sockaddr_templates_select_addresses() -> None:
     for text in ("{{ GetPublicIP }}", "{{ Other }}", "host.example"):
         with pytest.raises(ValueError, match=r"address"):
             find_address(text, known)
+
+
+@pytest.mark.processes
+@pytest.mark.needs("mounts", "ip")
+def test_sockaddr_templates_select_the_same_real_interfaces_as_consul() -> None:
+    """Consul 1.8.7 advertised these addresses in such a network."""
+    commands = """
+        address add 172.17.0.1/16 dev docker0; link set peer-docker0 down
+        address add 169.254.0.9/16 dev eth0; address add 10.1.0.1/24 dev eth0
+        address add 10.0.0.5/24 dev eth1; address add 10.9.0.5/16 dev eth1 label eth1:1
+        address add 10.2.0.1/24 dev eth2; link set eth2 down
+        route add default via 10.0.0.254; route append default via 10.1.0.254
+    """
+    expected = {
+        "{{ GetPrivateIP }}": "10.9.0.5",
+        '{{ GetDefaultInterfaces | attr "address" }}': "10.0.0.5",
+        '{{ GetInterfaceIP "eth0" }}': "10.1.0.1",
+        '{{ GetInterfaceIP "^eth1$" }}': "10.9.0.5",
+        '{{ GetPrivateInterfaces | include "name" "docker0" | attr "address" }}': "172.17.0.1",
+        '{{ GetAllInterfaces | exclude "flags" "up" | attr "address" }}': "10.2.0.1",
+    }
+    code = f"""
+from coordd_cli.consul.addresses import fill_in, interfaces
+for template in {list(expected)}:
+    print(fill_in(template, list(interfaces())))
+"""
+    printed = run_in_network(code, ["docker0", "eth0", "eth1", "eth2"], commands)
+    assert dict(zip(expected, printed.splitlines(), strict=True)) == expected
 
 
 def test_client_addr_may_mix_templates_and_addresses() -> None:
