@@ -23,7 +23,8 @@ class _Zsh(_TyperComplete, ZshComplete):
 
 
 class _Fish(_TyperComplete, FishComplete):
-    pass
+    # click's script would cut a name or description at its first comma.
+    source_template = FishComplete.source_template.replace('string split ","', 'string split --max 1 ","')
 
 
 COMPLETERS: Mapping[str, type[ShellComplete]] = {"bash": _Bash, "zsh": _Zsh, "fish": _Fish}

@@ -96,6 +96,11 @@ def test_each_shell_gets_a_function(shell: str, environment: Environment) -> Non
         assert subprocess.run(["bash", "-n"], input=done.stdout, text=True, check=False).returncode == 0
 
 
+def test_fish_splits_a_completion_only_after_its_type(environment: Environment) -> None:
+    """With an unlimited split, fish 3.6 offers `a` for the key `a,b`."""
+    assert 'string split ","' not in coordctl("completion", "fish", environment=environment).stdout
+
+
 def test_unknown_shell_is_refused(environment: Environment) -> None:
     done = coordctl("completion", "tcsh", environment=environment)
     assert (done.returncode, "give one of bash, zsh, fish" in done.stderr) == (2, True)
