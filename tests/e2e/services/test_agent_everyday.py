@@ -287,7 +287,9 @@ def test_editor_files_are_ignored_and_an_invalid_file_blocks_no_other(agent: Age
     (directory / "windows.toml").write_bytes(("\ufeff" + good.format("windows").replace("\n", "\r\n")).encode())
     (directory / "notepad.toml").write_text(good.format("notepad"), encoding="utf-16")
     (directory / "LOUD.TOML").write_text(good.format("loud"))
-    for name in ("._web.toml", ".web.toml.swp", "web.toml~", "#web.toml#", "web.toml.bak", "web.toml.dpkg-old"):
+    # as left by Vim 9.0, nano 7.2 and Emacs 28.2
+    of_editors = (".web.toml.swp", ".web.toml.un~", "web.toml.save", "web.toml~", "#web.toml#")
+    for name in (*of_editors, "._web.toml", "web.toml.bak", "web.toml.dpkg-old"):
         (directory / name).write_bytes(b"\x00\x05\x16\x07")
     (directory / ".#web.toml").symlink_to("somebody@host.1234:1600000000")
     (directory / "half.toml").write_text('[[services]]\nname = "ha')
