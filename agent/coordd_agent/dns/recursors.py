@@ -1,7 +1,7 @@
 """Upstream name servers, which answer queries for other domains and resolve host names in service addresses.
 
 To make spoofing hard, each query uses its own port and a random id, and a response must come from
-the queried address and repeat the id and the question.
+the queried address and repeat the id and, unless it is an error, the question.
 
 Concurrent identical queries are deduplicated. This also prevents a forwarding loop between two
 servers that list each other as recursors.
@@ -23,6 +23,7 @@ from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
 
 _MAX_REPLY = 65_535
+_TRUNCATED = 2
 _MAX_CACHE_BYTES = 4 * 1024 * 1024
 _RECORD_BYTES = 256
 """Memory for the objects of a cached record or host, beyond its names and data."""
@@ -79,7 +80,10 @@ class Recursors:
 
     async def _resolve_host(self, lookup: HostLookup) -> None:
         question = lookup.host + lookup.qtype.to_bytes(2, "big") + b"\0\1"
-        reply = await self.forward(b"\0\0\1\0\0\1\0\0\0\0\0\0" + question, question, over_tcp=False)
+        packet = b"\0\0\1\0\0\1\0\0\0\0\0\0" + question
+        reply = await self.forward(packet, question, over_tcp=False)
+        if reply and reply[2] & _TRUNCATED:  # it may have no address at all
+            reply = await self.forward(packet, question, over_tcp=True) or reply
         records = _addresses(reply, 12 + len(question)) if reply else []
         ttl_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
         now = time.monotonic()
@@ -165,13 +169,11 @@ def _socket(server: tuple[str, int], kind: int) -> socket.socket:
 
 
 def _is_response_to(reply: bytes, packet: bytes, question: bytes) -> bool:
-    return (
-        len(reply) >= 12 + len(question)
-        and reply[:2] == packet[:2]
-        and reply[2] & 0x80 != 0
-        and reply[4:6] == b"\0\1"
-        and reply[12 : 12 + len(question)] == question
-    )
+    if len(reply) < 12 or reply[:2] != packet[:2] or not reply[2] & 0x80:
+        return False
+    if reply[4:6] == b"\0\0":  # Unbound's refusal does not repeat the question
+        return reply[3] & 15 not in (NOERROR, NXDOMAIN)
+    return reply[4:6] == b"\0\1" and reply[12 : 12 + len(question)] == question
 
 
 def _has_port(server: str) -> bool:

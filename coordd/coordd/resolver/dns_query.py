@@ -1,7 +1,7 @@
 """Sends one query to one DNS server over UDP, and retries over TCP if the response is truncated.
 
 Datagrams can be spoofed, so a response must come from the queried server and match the query's id
-and question.
+and, unless it is an error, its question.
 
 Raises: TimedOutError if there is no response, TransportError if it is malformed.
 """
@@ -15,6 +15,8 @@ import dnslib
 
 from coordd.errors import InvalidError, TimedOutError, TransportError
 
+CONCLUSIVE = ("NOERROR", "NXDOMAIN")
+"""The statuses that describe the name. Any other is a failure of the server."""
 _RETRY_S = 1.0
 _EDNS_BYTES = 1232
 _MAX_LABELS = 127
@@ -175,10 +177,12 @@ def _parse(packet: bytes) -> dnslib.DNSRecord:
 
 
 def _answers(record: dnslib.DNSRecord, question: dnslib.DNSRecord) -> bool:
+    if not record.header.qr or record.header.id != question.header.id:
+        return False
+    if not record.questions:  # Unbound's refusal does not repeat the question
+        return dnslib.RCODE.get(record.header.rcode) not in CONCLUSIVE and not record.rr
     return bool(
-        record.header.qr
-        and record.header.id == question.header.id
-        and len(record.questions) == 1
+        len(record.questions) == 1
         and str(record.q.qname).lower() == str(question.q.qname).lower()
         and record.q.qtype == question.q.qtype
     )

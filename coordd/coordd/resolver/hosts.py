@@ -257,7 +257,7 @@ def _host_addresses(host: str, port: int) -> tuple[str, ...]:
 
 def _srv_targets(name: str, name_servers: Sequence[tuple[str, int]], domains: Sequence[str]) -> list[tuple[str, int]]:
     """Return hosts and ports from the SRV records, the preferred ones first. Raises: ConfigError."""
-    from coordd.resolver.dns_query import query  # dnslib is slow to load, and rarely needed
+    from coordd.resolver.dns_query import CONCLUSIVE, query  # dnslib is slow to load, and rarely needed
 
     errors: list[str] = []
     for full in (name, *(f"{name}.{domain}" for domain in domains if not name.endswith("."))):
@@ -266,6 +266,9 @@ def _srv_targets(name: str, name_servers: Sequence[tuple[str, int]], domains: Se
                 answer = query(host, port, full, "SRV", _SRV_S)
             except CoorddError as error:
                 errors.append(str(error))
+                continue
+            if answer.status not in CONCLUSIVE:
+                errors.append(f"{host}:{port} answered {answer.status}")
                 continue
             records = [record.data.split() for record in answer.answers if record.type == "SRV"]
             if records:

@@ -107,6 +107,8 @@ def test_responses_to_other_queries_are_ignored() -> None:
             question.to_wire(),
             reply(other_id, "6.6.6.6").to_wire(),
             reply(other_name, "6.6.6.6").to_wire(),
+            struct.pack("!6H", question.id, 0x8180 | dns.rcode.NXDOMAIN, 0, 0, 0, 0),
+            struct.pack("!6H", other_id.id, 0x8180 | dns.rcode.REFUSED, 0, 0, 0, 0),
             reply(question, "10.0.0.1").to_wire(),
         ]
 

@@ -221,6 +221,25 @@ def test_srv_records_give_hosts_and_ports(monkeypatch: pytest.MonkeyPatch) -> No
             look_up("_other._tcp.prod.")
 
 
+@pytest.mark.parametrize("rcode", [dns.rcode.REFUSED, dns.rcode.SERVFAIL])
+def test_srv_lookup_skips_a_failing_name_server(rcode: dns.rcode.Rcode) -> None:
+    """dnsmasq 2.90 sends REFUSED without an upstream server, and Unbound 1.17 SERVFAIL if its upstream fails."""
+
+    def fail(question: dns.message.Message, tcp: bool) -> list[bytes]:
+        failure = reply(question)
+        failure.set_rcode(rcode)
+        return [failure.to_wire()]
+
+    with (
+        name_server(fail) as first,
+        name_server(lambda question, tcp: [reply(question, "1 0 8311 s1.").to_wire()]) as second,
+    ):
+        servers = [("127.0.0.1", first), ("127.0.0.1", second)]
+        assert hosts._srv_targets("_coordd._tcp.prod", servers, []) == [("s1", 8311)]
+        with pytest.raises(ConfigError, match=f"127.0.0.1:{first} answered {rcode.name}"):
+            hosts._srv_targets("_coordd._tcp.prod", servers[:1], [])
+
+
 def test_resolv_conf_is_parsed(tmp_path: Path) -> None:
     file = tmp_path / "resolv.conf"
     file.write_text(

@@ -67,7 +67,7 @@ async def test_response_to_another_question_is_ignored() -> None:
         right = answer(query)
         wrong_id = bytes([right[0] ^ 1]) + right[1:]
         other = dns.message.make_query("www.other.com", "A", id=query.id)
-        return [wrong_id, answer(other, 5), query.to_wire(), right[:9], right]
+        return [wrong_id, answer(other, 5), query.to_wire(), right[:9], right[:4] + bytes(8), right]
 
     async with forwarding(forged) as (port, _):
         assert len((await udp(port, question("www.example.com"))).answer[0]) == 1
