@@ -11,6 +11,7 @@ metadata services serve credentials there.
 import asyncio
 import base64
 import re
+import string
 from collections.abc import AsyncIterator, Mapping
 from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
@@ -119,7 +120,8 @@ async def _exchange(request: _Request, spec: CheckSpec, network: Network, run_de
                         body += part[: MAX_OUTPUT_BYTES - len(body)]
         except (OSError, ValueError, EOFError):
             pass  # the status is known, and the output shows what has arrived
-    return _HttpResponse(status, reason, headers.get(b"location", b"").decode("latin-1"), bytes(body))
+    location = quote(headers.get(b"location", b""), safe=string.punctuation)  # nginx does not encode non-ASCII bytes
+    return _HttpResponse(status, reason, location, bytes(body))
 
 
 def _to_bytes(request: _Request, url: SplitResult) -> bytes:

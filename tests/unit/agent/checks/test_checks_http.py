@@ -156,6 +156,15 @@ async def test_redirect_to_another_host_gets_no_credentials() -> None:
     assert "secret" not in seen[0], "it was meant for the first host"
 
 
+@pytest.mark.parametrize("path", ["/ü", "/%C3%BC"])
+async def test_redirect_keeps_the_bytes_of_its_location(path: str) -> None:
+    """nginx 1.22 does not percent-encode the location of `return 302 /ü`."""
+    seen: list[str] = []
+    async with listening(answering("302 Moved Temporarily", head=f"Location: {path}\r\n", seen=seen)) as port:
+        await http(CheckSpec(http=f"http://127.0.0.1:{port}/", follow_redirects=True), NETWORK)
+    assert seen[1].startswith("GET /%C3%BC ")
+
+
 async def test_redirect_loop_fails() -> None:
     seen: list[str] = []
     async with listening(answering("307 Again", head="Location: /\r\n", seen=seen)) as port:
