@@ -184,6 +184,27 @@ def test_token_is_verified_with_or_without_a_key_id() -> None:
             assert identity_of(CONFIG, signer.token(headers, sub="ann"), keys).value == {"sub": "ann"}
 
 
+REAL_PROVIDERS = json.loads(Path(__file__).with_name("real_providers.json").read_bytes())
+"""Documents and tokens of temporary servers on loopback, without the keys that signed nothing."""
+
+
+@pytest.mark.parametrize("name", REAL_PROVIDERS)
+def test_tokens_of_real_providers_are_verified(provider: Provider, name: str) -> None:
+    real = REAL_PROVIDERS[name]
+    provider.routes[DISCOVERY_PATH] = real["discovery"] | {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
+    provider.routes["/keys"] = real["jwks"]
+    keys = fetch_keys(KeySource(DISCOVERY_URL, provider.url), TIMEOUT_S)
+    assert not keys.skipped
+    config = {
+        DISCOVERY_URL: real["discovery"]["issuer"],
+        "BoundAudiences": ["coordd"],
+        "ClaimMappings": {"sub": "sub"},
+        "ClockSkewLeeway": "876000h",  # the tokens have expired
+    }
+    for token in real["tokens"].values():
+        assert identity_of(config, token, keys).value == {"sub": real["subject"]}
+
+
 def test_token_cannot_choose_its_key_or_algorithm() -> None:
     keys = parse_keys({"keys": [A.jwk, RSA.jwk | {"alg": "RS256"}]})
     for token in (
