@@ -24,11 +24,13 @@ Document = dict[str, Any]
 """An object of Consul's API."""
 HIDDEN = "<hidden>"
 _HTTP_TIMEOUT_S = 60
-_FORBIDDEN, _NO_ACL, _NOT_FOUND = 403, 401, 404
+_FORBIDDEN, _NO_ACL, _NOT_FOUND, _MOVED = 403, 401, 404, 301
+_REPLACEMENT, _INVALID_BYTE = "\ufffd", "\udcff"
 
 
 class Key(NamedTuple):
     name: str
+    """Bytes that are not UTF-8 are surrogates, as with the error handler `surrogateescape`."""
     value: bytes
     flags: int
 
@@ -72,8 +74,9 @@ class _Consul:
     def close(self) -> None:
         self._connection.close()
 
-    def get(self, path: str, absent: Iterable[int] = (_NOT_FOUND,)) -> Any:
-        """Return the JSON at this path, or None for a status in `absent`. Raises: CoorddError."""
+    def get(self, path: str, absent: Iterable[int] = (_NOT_FOUND,), *, is_listed: bool = False) -> Any:
+        """Return the JSON at this path, or None for a status in `absent`. `is_listed` marks a token or
+        policy that may have been deleted since it was listed. Raises: CoorddError."""
         try:
             self._connection.request("GET", f"{self._path}/v1/{path}", headers=self._headers)
             with self._connection.getresponse() as reply:
@@ -89,13 +92,16 @@ class _Consul:
             return None
         text = content[:200].decode(errors="replace").strip()
         if reply.status == _FORBIDDEN:
+            if is_listed and text.endswith("ACL not found"):  # if the caller's token is gone, a later request fails
+                return None
             raise DeniedError(f"Consul at {self._address} refuses /v1/{path}: {text}; use a management token")
         try:
             if reply.status == http.client.OK:
                 return json.loads(content)
         except (ValueError, RecursionError):
             text = "no JSON"
-        raise TransportError(f"{self._address}/v1/{path} answered {reply.status} {text}: is it Consul?")
+        hint = "" if reply.status == http.client.INTERNAL_SERVER_ERROR else ": is it Consul?"  # 500 in an outage
+        raise TransportError(f"{self._address}/v1/{path} answered {reply.status} {text}{hint}")
 
 
 def from_http(address: str, token: str, tls: Tls) -> OldState:
@@ -111,7 +117,7 @@ def _read(consul: _Consul) -> OldState:
     about = consul.get("agent/self")
     state = OldState(str(about["Config"]["Datacenter"]))
     state.keys = [
-        Key(pair["Key"], base64.b64decode(pair["Value"] or ""), pair["Flags"])
+        Key(_key_name(consul, pair), base64.b64decode(pair["Value"] or ""), pair["Flags"])
         for pair in consul.get("kv/?recurse") or []
     ]
     without_acl = () if _deep(about, "DebugConfig", "ACLsEnabled") else (_NO_ACL, _NOT_FOUND)
@@ -135,16 +141,32 @@ def _read(consul: _Consul) -> OldState:
     return state
 
 
+def _key_name(consul: _Consul, pair: Document) -> str:
+    """Return a key's name. Consul's JSON has U+FFFD for each byte that is not UTF-8, so a name with
+    that character is real only if it finds the same key."""
+    name: str = pair["Key"]
+    if _REPLACEMENT not in name:
+        return name
+    named = consul.get(f"kv/{quote(name)}", (_NOT_FOUND, _MOVED)) or []
+    is_real = any(each["CreateIndex"] == pair["CreateIndex"] for each in named)
+    return name if is_real else name.replace(_REPLACEMENT, _INVALID_BYTE)
+
+
+def _read_token(consul: _Consul, listed: Document) -> Any:
+    """Return a listed token with its secret, or None if it has expired or been deleted since."""
+    if not listed["AccessorID"]:  # a new legacy token, which can't be requested yet
+        return {"AccessorID": "", "SecretID": HIDDEN, "Description": listed["Description"]}
+    return consul.get(f"acl/token/{listed['AccessorID']}", is_listed=True)
+
+
 def _read_acl(consul: _Consul, policies: Iterable[Mapping[str, Any]], state: OldState) -> None:
     """Read policies, roles and tokens, one by one: Consul's lists lack rules and secrets."""
     state.has_acl = True
-    state.policies = [consul.get(f"acl/policy/{policy['ID']}") for policy in policies]
-    state.roles = consul.get("acl/roles") or []
-    state.tokens = [
-        token
-        for listed in consul.get("acl/tokens")
-        if (token := consul.get(f"acl/token/{listed['AccessorID']}")) is not None
+    state.policies = [
+        policy for listed in policies if (policy := consul.get(f"acl/policy/{listed['ID']}", is_listed=True))
     ]
+    state.roles = consul.get("acl/roles") or []
+    state.tokens = [token for listed in consul.get("acl/tokens") if (token := _read_token(consul, listed))]
     state.left["auth methods"] = len(consul.get("acl/auth-methods") or [])
     state.left["binding rules"] = len(consul.get("acl/binding-rules") or [])
 

@@ -67,6 +67,9 @@ _Rows = Iterator[tuple[str, Command | str, object]]
 
 def _keys(old: OldState, present: Present) -> _Rows:
     for key in old.keys:
+        if (shown := key.name.encode(errors="surrogateescape").decode(errors="replace")) != key.name:
+            yield shown, "its name is not valid UTF-8", None
+            continue
         known = present.keys.get(key.name)
         yield key.name, KvPut(key.name, key.value, key.flags), _SAME if known == key else known
 
@@ -118,7 +121,10 @@ def _tokens(old: OldState, present: Present) -> _Rows:
     permissions = OldPermissions(old)
     for token in old.tokens:
         accessor = ANONYMOUS if token["AccessorID"] == ANONYMOUS_ID else token["AccessorID"]
-        shown = f"{accessor} {token['Description']}".rstrip()
+        shown = f"{accessor} {token['Description']}".strip()
+        if not accessor:
+            yield shown, "Consul has not given it an accessor yet: import again", None
+            continue
         if token.get("AuthMethod"):
             yield shown, f"it was made by a login with {token['AuthMethod']}: log in again", None
             continue

@@ -15,7 +15,7 @@ import pytest
 
 from coordd.access.builtin import ANONYMOUS_ID
 from coordd.client.http_client import Tls
-from coordd.errors import ConfigError, ConflictError, TransportError
+from coordd.errors import ConfigError, ConflictError, DeniedError, TransportError
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import encode
 from coordd.messages.prepared_query import PutPreparedQuery
@@ -612,17 +612,23 @@ def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
     assert (left.command, "peer" in left.reason) == (None, True)
 
 
+RECORDED = json.loads((TEAM / "responses.json").read_bytes())
+"""The status and body that Consul 1.8.7 sent for each path, in several situations."""
+WITHOUT_ACL, WITH_ACL = RECORDED["without ACLs"], RECORDED["management token"]
+
+
 @contextmanager
-def consul(answers: Mapping[str, Any]) -> Iterator[str]:
-    """Run a fake Consul that serves these paths, and 404 for others. An integer value is an HTTP status."""
+def consul(responses: Mapping[str, Any]) -> Iterator[str]:
+    """Replay these responses, and yield the address."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True
 
         def do_GET(self) -> None:
-            body = answers.get(self.path.removeprefix("/v1/"), 404)
-            content = json.dumps(body).encode()
-            self.send_response(body if isinstance(body, int) else 200)
+            status, body = responses[self.path.removeprefix("/v1/")]
+            content = (json.dumps(body) if status == 200 else body).encode()
+            self.send_response(status)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
             self.wfile.write(content)
@@ -630,45 +636,91 @@ def consul(answers: Mapping[str, Any]) -> Iterator[str]:
         def log_message(self, *_: Any) -> None: ...
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"127.0.0.1:{server.server_address[1]}"
-        server.shutdown()
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
 
 
-WITHOUT_ACL: dict[str, Any] = {
-    "agent/self": {"Config": {"Datacenter": "dc1"}},
-    "kv/?recurse": [{"Key": "a", "Value": "AP8=", "Flags": 3}, {"Key": "empty", "Value": None, "Flags": 0}],
-    "acl/policies": 401,
-    "agent/services": {
-        "w1": {"Service": "web"},
-        "o": {"Service": "by hand"},
-        "p": {"Service": "p", "Kind": "connect-proxy"},
-    },
-    "health/state/any": [{"Node": "n1", "CheckID": "serfHealth"}],
-    "catalog/nodes": [
-        {"Node": "n1", "Address": "10.0.0.1"},
-        {"Node": "x/1", "Address": "10.0.0.2", "Meta": {"a": "b"}},
-    ],
-    "catalog/node/x%2F1": {"Services": {"s": {"ID": "s", "Service": "s"}}},
-}
+def read(responses: Mapping[str, Any]) -> OldState:
+    with consul(responses) as address:
+        return from_http(address, MANAGEMENT, Tls())
+
+
+def refusals(kind: str, state: OldState) -> list[tuple[str, str]]:
+    planned = changes(kind, state, Present({}, {}, {}, {}, {}, {}))
+    return [(change.name, change.reason) for change in planned if change.state == "refused"]
 
 
 @pytest.mark.processes
 def test_http_import_reads_keys_and_external_nodes() -> None:
-    with consul(WITHOUT_ACL) as address:
-        state = from_http(address, "", Tls())
+    state = read(WITHOUT_ACL)
     assert state.keys == [Key("a", b"\0\xff", 3), Key("empty", b"", 0)]
     assert not state.has_acl
     ((node),) = state.nodes
-    assert (node["Node"], node["NodeMeta"], node["Services"]) == ("x/1", {"a": "b"}, [{"ID": "s", "Service": "s"}])
+    assert (node["Node"], node["NodeMeta"], [each["ID"] for each in node["Services"]]) == ("x/1", {"a": "b"}, ["s"])
+    assert read(RECORDED["empty"]) == OldState("dc1", left={"sessions": 0})
+
+
+@pytest.mark.processes
+def test_http_import_reads_policies_and_tokens() -> None:
+    state = read(WITH_ACL)
+    assert {policy["Name"] for policy in state.policies} == {"global-management", "agent", "auditor"}
+    assert (len(state.tokens), state.acl_default, OldPermissions(state).sees_all(MANAGEMENT)) == (4, "deny", True)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("kind", "kinds", "field"), [("token", "tokens", "Description"), ("policy", "policies", "Name")]
+)
+def test_http_import_skips_what_is_deleted_after_the_listing(kind: str, kinds: str, field: str) -> None:
+    (path,) = [path for path, (_, body) in WITH_ACL.items() if f"/{kind}/" in path and body[field] == "agent"]
+    state = read(WITH_ACL | {path: RECORDED["deleted"][kind]})
+    assert getattr(state, kinds) == [each for each in getattr(read(WITH_ACL), kinds) if each[field] != "agent"]
+    with pytest.raises(DeniedError):
+        read(WITH_ACL | {path: RECORDED["agent:read"]["acl/policies"]})
+
+
+@pytest.mark.processes
+def test_http_import_fails_if_its_own_token_is_deleted() -> None:
+    """Consul's response is the same as for a listed token that is deleted."""
+    paths = list(WITH_ACL)
+    with pytest.raises(DeniedError, match="ACL not found"):
+        read(WITH_ACL | dict.fromkeys(paths[paths.index("acl/tokens") + 1 :], RECORDED["deleted"]["token"]))
+
+
+@pytest.mark.processes
+def test_legacy_token_without_an_accessor_is_reported() -> None:
+    """Consul 1.8.7 lists a token so for about a second after `PUT /v1/acl/create`."""
+    legacy = {"AccessorID": "", "Description": "legacy", "Local": False, "Legacy": True}
+    listed = {"acl/tokens": (200, [legacy, *WITH_ACL["acl/tokens"][1]])}
+    state = read(WITH_ACL | listed | {"acl/token/": (400, "Bad request: Missing token ID")})
+    assert refusals("tokens", state) == [("legacy", "Consul has not given it an accessor yet: import again")]
+
+
+@pytest.mark.processes
+def test_keys_that_are_not_utf8_are_reported() -> None:
+    """Consul's JSON has U+FFFD for each invalid byte, so different keys get the same name."""
+    reason = "its name is not valid UTF-8"
+    state = read(RECORDED["Latin-1 keys"])
+    assert refusals("keys", state) == [("b\ufffdr", reason), ("b\ufffdr", reason), ("m\ufffdde", reason)]
+    assert [key.value for key in state.keys if key.name == "b\ufffdr"] == [b"b%EF%BF%BDr"]
+    of_snapshot = Key(b"b\xe4r".decode(errors="surrogateescape"), b"", 0)
+    assert refusals("keys", OldState(keys=[of_snapshot])) == [("b\ufffdr", reason)]
+
+
+@pytest.mark.processes
+def test_http_import_reports_an_outage_of_consul() -> None:
+    """The response is that of a Consul 1.8.7 client without servers."""
+    with pytest.raises(TransportError, match=r"answered 500 No known Consul servers$"):
+        read(WITHOUT_ACL | {"kv/?recurse": (500, "No known Consul servers")})
 
 
 @pytest.mark.processes
 def test_http_import_fails_if_access_control_is_on_but_its_api_is_missing() -> None:
-    about = {"Config": {"Datacenter": "dc1"}, "DebugConfig": {"ACLsEnabled": True}}
-    answers = WITHOUT_ACL | {"agent/self": about, "acl/policies": 404}
-    with consul(answers) as address, pytest.raises(TransportError, match="acl/policies answered 404"):
-        from_http(address, "", Tls())
+    with pytest.raises(TransportError, match="acl/policies answered 404"):
+        read(WITH_ACL | {"acl/policies": (404, "")})
 
 
 @pytest.mark.processes
@@ -682,8 +734,7 @@ def test_services_registered_over_http_are_reported(run: Run, tmp_path: Path) ->
 @pytest.mark.processes
 def test_import_with_a_restricted_token_is_refused(environment: dict[str, str]) -> None:
     """Consul silently omits the records that the token may not read."""
-    answers = WITHOUT_ACL | {"acl/policies": [], "acl/roles": [], "acl/tokens": []}
-    for more, reason in (({}, "use a management token"), ({"kv/?recurse": 403}, "refuses /v1/kv/")):
-        with consul(answers | more) as address:
+    for permission, reason in (("acl:read", "Consul hides data"), ("agent:read", "refuses /v1/acl/policies")):
+        with consul(RECORDED[permission]) as address:
             done = coordctl("import", "consul", "--from", address, "--dry-run", environment=environment)
         assert (done.returncode, reason in done.stderr) == (4, True), done.stderr
