@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import msgspec
 
+from coordd.access.authorizer import Authorizer
 from coordd.access.host_proofs import proofs_of_host
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError
@@ -108,7 +109,7 @@ class Agent:
             self._client, self._persistence, self._configured_servers, deps.connector, self._spawn
         )
         self._permissions = OwnToken(self._client, on_answer=lambda: self._cache.renew())
-        self._permissions.on_validated = lambda: self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
+        self._permissions.on_validated = self._token_validated
         self._anti_entropy = AntiEntropy(
             node,
             self._registry,
@@ -178,6 +179,7 @@ class Agent:
         self._last_known = LastKnown(
             self._settings.data_dir, self._cache, self._authorizers, self._own_tokens, self._client, self._anti_entropy
         )
+        self._authorizers.on_resolved = self._last_known.check_facts
 
     def _create_request_handlers(self, run: AgentRun) -> None:
         self._control = Control(
@@ -265,10 +267,13 @@ class Agent:
         """Restore what the last run knew about its cluster, before the client connects."""
         if self._has_saved_servers:
             self._last_known.restore()
+            self._cache.withhold_restored()
         self._guard.restore(has_saved_servers=self._has_saved_servers, cached_acl=self._authorizers.enabled)
         self._guard.accept(self._settings.accept_cluster)
         if self._guard.is_active and self._authorizers.enabled is False:  # the disk cache is written less often
             self._authorizers.enabled = True
+        if (authorizer := self._authorizers.known(self._dns_token)) is not None:
+            self._show_servers(authorizer)
 
     async def _serve(self, stop: asyncio.Event, ready: Callable[[], None]) -> None:
         self._is_running = True
@@ -440,6 +445,10 @@ class Agent:
             self._saved_members = members
             self._start(self._persistence.save_members(members))
 
+    def _token_validated(self) -> None:
+        self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
+        self._cache.renew_hidden()
+
     async def _permissions_changed(self) -> None:
         if self._authorizers.enabled:
             self._guard.set_acl_enabled(True)
@@ -454,7 +463,10 @@ class Agent:
             authorizer = await self._authorizers.of(self._dns_token)
         except CoorddError:
             return
-        servers = self._client.cluster_members
+        self._show_servers(authorizer)
+
+    def _show_servers(self, authorizer: Authorizer) -> None:
+        servers = self._client.cluster_members or self._saved_members
         visible = tuple(server for server in servers if may_see_server(authorizer, server_name(server.id)))
         if visible != self._cache.server_list:
             self._cache.server_list = visible
@@ -510,7 +522,7 @@ class Agent:
 
     def _view_changed(self, query: AnyQuery) -> None:
         self._resolver.view_changed(query)
-        self._last_known.changed()
+        self._last_known.changed(query)
 
     def _servers_learned(self, servers: Mapping[str, str]) -> None:
         for address, key in self._configured_servers.items():

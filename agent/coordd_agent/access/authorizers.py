@@ -119,6 +119,8 @@ class Authorizers:
         """Tokens that a server has accepted. Each has its own share of the agent's quotas."""
         self.on_unknown: Callable[[], None] = lambda: None
         """Called when a secret is cached as unknown."""
+        self.on_resolved: Callable[[], None] = lambda: None
+        """Called when a lookup has ended, and its result is cached."""
         self._cluster = cluster
         self._remote = remote
         self._valid = _TokenCache(_MAX_VALID_BYTES)
@@ -185,6 +187,7 @@ class Authorizers:
     def restore(self, enabled: bool | None, rules: Mapping[str, TokenRules | None]) -> None:
         """Restore the state from before a restart, for use until a server responds."""
         self.enabled = enabled
+        self._changed_at = time.monotonic()  # access control may have been turned on meanwhile
         for token, token_rules in rules.items():
             if token_rules is not None:
                 self._store(token, _CacheEntry(-math.inf, authorizer_of(token_rules), time.monotonic(), token_rules))
@@ -278,6 +281,7 @@ class Authorizers:
             self._store(token, known)
         elif (newer := self._cached(token)) is None or newer.at == -math.inf:
             self._store(token, replace(known, at=-math.inf))  # the answer may be from before the change
+        self.on_resolved()
         return known
 
     async def _fetch(self, token: str) -> _CacheEntry:

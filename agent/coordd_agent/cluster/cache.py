@@ -9,15 +9,20 @@ replaced. That result keeps its own `Freshness`, and ages from then on.
 A view is unpinned when the cache is full, or after `idle_s` without use. An idle view is kept while
 it is not current, because it could not be fetched again. Negative entries have their own limit and
 are evicted first, because any DNS client can make up names.
+
+Results from the disk cache are withheld at first, as if they were missing, so that a query waits for
+the servers' result. That wait ends for all of them at once.
 """
 
 import asyncio
 import copy
+import itertools
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from coordd.backoff import Backoff
 from coordd.client import settings as client_settings
@@ -26,7 +31,7 @@ from coordd.errors import DeniedError
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.query import QueryResult
 from coordd_agent.access.authorizers import HELD_S
-from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
+from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, RemoteQuery
 from coordd_agent.cluster.subscriptions import SharedView, Subscriptions, encoded_size, is_empty
 from coordd_agent.settings import CacheSettings
 
@@ -36,10 +41,25 @@ RETRY_S, MAX_RETRY_S = 0.5, 15.0
 """Backoff after a permanent error, which an operator may correct."""
 _OVERDUE_S = 0.9
 """When a first result is overdue: just before a query's default `max_wait_ms` ends."""
+CONNECT_WAIT_S, RESULT_WAIT_S = 1.0, 3.0
+"""How long restored results are withheld if no server is connected by then, and how long at most."""
+_HIDDEN = "rows are hidden"
 
 
 def _now() -> float:
     return client_settings.clock()
+
+
+class CachedView(NamedTuple):
+    """A result as the disk cache saves it."""
+
+    query: AnyQuery
+    value: QueryResult | None
+    current_at: float
+    """The result has all changes that were committed before this time of `settings.clock`."""
+    is_denied: bool = False
+    version: int = 0
+    """Within one process, equal versions mean the same query and equal values."""
 
 
 class _Pin:
@@ -47,7 +67,9 @@ class _Pin:
         self.query = query
         self.value: QueryResult | None = None
         self.freshness = Freshness()
-        self.size = 0
+        self.size = self.version = 0
+        self.is_withheld = False
+        """Whether the value is from the disk cache, and the servers may be about to replace it."""
         self.added_at = self.used_at = _now()
         self.denial = ""
         """Why the servers have denied the view since `denied_at`, or ""."""
@@ -63,6 +85,10 @@ class _Pin:
     def absent(self) -> bool:
         return is_empty(self.value)
 
+    def settle(self) -> None:
+        self.is_withheld = False
+        self.settled.set()
+
 
 class Cache:
     def __init__(
@@ -74,17 +100,19 @@ class Cache:
         trusted: Callable[[], bool] = lambda: True,
         own: Callable[[AnyQuery], QueryResult | None] = lambda query: None,
     ) -> None:
-        """`on_change` is called when a result changes, expires or is evicted. `trusted` returns
-        whether ACL filtering is intentional. `own` answers a query from this host's registrations."""
+        """`on_change` is called when a result changes, expires, is denied or is evicted. `trusted`
+        returns whether ACL filtering is intentional. `own` answers a query from this host's registrations."""
         self.token: str | None = None
         """Token for the queries; None stands for the agent's own. Call `renew` after a change."""
         self.denied = False
         """Whether the servers have refused the token, and have accepted no query since."""
         self.server_list: tuple[ServerInfo, ...] = ()
         self.bytes = 0
+        self.max_age_s = settings.max_stale_ms / 1000 or math.inf
         self._subscriptions = subscriptions
         self._settings = settings
-        self._max_age_s = settings.max_stale_ms / 1000 or math.inf
+        self._versions = itertools.count(1)
+        self._is_withholding = False
         self._on_change = on_change
         self._trusted = trusted
         self._own = own
@@ -97,12 +125,12 @@ class Cache:
     # --- what is known ------------------------------------------------------------------------------------------------
 
     def peek(self, query: AnyQuery) -> QueryResult | None:
-        """Return the last result, or None if there is none or it is older than `max_stale_ms`."""
+        """Return the last result, or None if there is none, or it is withheld or older than `max_stale_ms`."""
         pin = self._find(query)
-        if pin is None or pin.value is None:
+        if pin is None or pin.value is None or pin.is_withheld:
             return None
         self._use(pin)
-        expires_at = pin.freshness.exceeds_at(self._max_age_s)
+        expires_at = pin.freshness.exceeds_at(self.max_age_s)
         if expires_at < pin.used_at:
             return None
         self._expires_at = min(self._expires_at, expires_at)
@@ -115,10 +143,13 @@ class Cache:
     def of_this_host(self, query: AnyQuery) -> QueryResult | None:
         """Return what this host itself knows, for a query that `peek` has not answered, if the
         servers fail to supply it. A connected server may hang, or have no leader."""
-        if self._subscriptions.is_connected:
-            pin = self._find(query)
-            if pin is None or pin.denial or (pin.value is None and _now() - pin.added_at < _OVERDUE_S):
-                return None
+        pin = self._find(query)
+        if pin is not None and pin.is_withheld:
+            return None
+        if self._subscriptions.is_connected and (
+            pin is None or pin.denial or (pin.value is None and _now() - pin.added_at < _OVERDUE_S)
+        ):
+            return None
         return self._own(query)
 
     def expire(self) -> None:
@@ -128,7 +159,7 @@ class Cache:
             return
         self._expires_at = math.inf
         for pin in self._pins():
-            if (expires_at := pin.freshness.exceeds_at(self._max_age_s)) < now:
+            if (expires_at := pin.freshness.exceeds_at(self.max_age_s)) < now:
                 self._on_change(pin.query)
             else:
                 self._expires_at = min(self._expires_at, expires_at)
@@ -137,7 +168,7 @@ class Cache:
     def has_expired(self) -> bool:
         """Return whether the view of an existing local name is older than `max_stale_ms`."""
         local = (pin for pin in self._present.values() if not isinstance(pin.query, RemoteQuery))
-        return self._max_age_s < math.inf and any(pin.freshness.age() > self._max_age_s for pin in local)
+        return self.max_age_s < math.inf and any(pin.freshness.age() > self.max_age_s for pin in local)
 
     @property
     def problem(self) -> str:
@@ -157,20 +188,46 @@ class Cache:
             self._enforce_limits()
             for pin in pins:
                 await pin.settled.wait()
+        except asyncio.CancelledError:
+            self._stop_withholding()  # the query's time is over, and an old answer is better than none
+            raise
         finally:
             for pin in pins:
                 pin.waiters -= 1
 
-    def recent(self) -> list[tuple[AnyQuery, QueryResult]]:
-        """Return the non-empty results, most recently used first."""
-        return [(pin.query, pin.value) for pin in reversed(self._present.values()) if pin.value is not None]
+    def views(self) -> list[CachedView]:
+        """Return the empty results and then the others, each most recently used first."""
+        return [self._view(pin) for pin in reversed(self._pins()) if pin.value is not None]
 
-    def restore(self, results: Mapping[AnyQuery, QueryResult], age_s: float) -> None:
+    def times(self) -> dict[int, float]:
+        """Return the `current_at` of each of `views` by its version, at less cost."""
+        held_at = self._subscriptions.held_at
+        return {pin.version: min(pin.freshness.current_at, held_at) for pin in self._pins()}
+
+    def view_of(self, query: AnyQuery) -> CachedView | None:
+        pin = self._find(query)
+        return None if pin is None or pin.value is None else self._view(pin)
+
+    def restore(self, views: Sequence[CachedView]) -> None:
         """Load results saved before a restart, for use until the servers send new ones."""
-        for query, value in reversed(list(results.items())):
-            if self._find(query) is None and not is_empty(value):
-                self._store(self._add(query), value, encoded_size(value), Freshness(_now() - age_s))
+        for query, value, current_at, is_denied, _ in reversed(views):
+            if value is None or self._find(query) is not None or (is_denied and _now() - current_at >= HELD_S):
+                continue
+            pin = self._add(query)
+            if is_denied:
+                pin.denial, pin.denied_at = "it was denied before the agent restarted", current_at
+            self._store(pin, value, encoded_size(value), Freshness(current_at))
         self._enforce_limits()
+
+    def withhold_restored(self) -> None:
+        """Make queries wait briefly for the servers. Call this after `restore`, before the first query."""
+        self._is_withholding = True
+        for pin in self._pins():
+            pin.is_withheld = True
+            pin.settled.clear()
+        loop = asyncio.get_running_loop()
+        loop.call_later(CONNECT_WAIT_S, self._stop_withholding_if_disconnected)
+        loop.call_later(RESULT_WAIT_S, self._stop_withholding)
 
     def ages(self) -> dict[AnyQuery, float]:
         """Return the age of each result, in seconds."""
@@ -201,6 +258,13 @@ class Cache:
             pin.release()
             self._open(pin)
 
+    def renew_hidden(self) -> None:
+        """Resubscribe where an empty result was ignored, if the token has proved valid since."""
+        for pin in self._pins() if self._trusted() else ():
+            if pin.denial == _HIDDEN:
+                pin.release()
+                self._open(pin)
+
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _pins(self) -> list[_Pin]:
@@ -208,6 +272,20 @@ class Cache:
 
     def _find(self, query: AnyQuery) -> _Pin | None:
         return self._present.get(query) or self._absent.get(query)
+
+    def _view(self, pin: _Pin) -> CachedView:
+        current_at = min(pin.freshness.current_at, self._subscriptions.held_at)
+        return CachedView(pin.query, pin.value, current_at, bool(pin.denial), pin.version)
+
+    def _stop_withholding_if_disconnected(self) -> None:
+        if not self._subscriptions.is_connected:
+            self._stop_withholding()
+
+    def _stop_withholding(self) -> None:
+        for pin in self._pins() if self._is_withholding else ():
+            if pin.is_withheld:
+                pin.settle()
+        self._is_withholding = False
 
     def _use(self, pin: _Pin) -> None:
         pin.used_at = _now()
@@ -227,25 +305,36 @@ class Cache:
             pin.release = asyncio.get_running_loop().call_later(pin.backoff.next_with_jitter(), self._open, pin).cancel
             if isinstance(shared.error, DeniedError):
                 self._deny(pin, str(shared.error))
-            pin.settled.set()
+            pin.settle()
         elif shared.view is not None:
             self._take(pin, shared.view, shared)
 
     def _take(self, pin: _Pin, view: View, shared: SharedView) -> None:
+        if pin.value is not None and _is_placeholder(pin.query, view.value, shared.freshness):
+            pin.settle()
+            return
         if view.filtered and is_empty(view.value) and not pin.absent and not self._trusted():
             # ACLs were enabled, or the token was deleted: keep the last result until there is a
             # valid token again. A token that still sees some rows has permissions, so its filtered
             # result is used.
             pin.freshness = copy.copy(pin.freshness)
-            self._deny(pin, "rows are hidden")
+            self._deny(pin, _HIDDEN)
             return
+        if pin.value is not None and not shared.freshness.is_confirmed:
+            # The server does not know how old its state is, so its result must not reset the age.
+            shared.freshness.current_at = min(shared.freshness.current_at, pin.freshness.current_at)
+        was_denied = bool(pin.denial)
         self.denied, pin.denial, pin.denied_at = False, "", math.inf
         pin.backoff.reset()
         self._store(pin, view.value, shared.value_bytes, shared.freshness)
+        if was_denied:
+            self._on_change(pin.query)
         self._enforce_limits()
 
     def _store(self, pin: _Pin, value: QueryResult, size: int, freshness: Freshness) -> None:
-        changed = pin.value != value or (self._max_age_s < math.inf and pin.freshness is not freshness)
+        if changed := pin.value != value:
+            pin.version = next(self._versions)
+        changed |= self.max_age_s < math.inf and pin.freshness is not freshness
         # An equal result replaces the old one too: the next result will share its entries.
         self.bytes += size - pin.size
         pin.value, pin.size, pin.freshness = value, size, freshness
@@ -254,14 +343,17 @@ class Cache:
             if source.pop(pin.query, None) is not None:
                 target[pin.query] = pin
             self._on_change(pin.query)
-        pin.settled.set()
+        pin.settle()
 
     def _deny(self, pin: _Pin, reason: str) -> None:
         if not self.denied:
             log.warning("subscription denied; answers continue from the cache: %s", reason)
+        is_new = not pin.denial and pin.value is not None
         self.denied, pin.denial, pin.denied_at = True, reason, min(pin.denied_at, _now())
         if _now() - pin.denied_at >= HELD_S:
             self._evict(pin)
+        elif is_new:
+            self._on_change(pin.query)
 
     def _enforce_limits(self) -> None:
         if (excess := len(self._absent) - self._settings.max_absent) > 0:
@@ -280,3 +372,8 @@ class Cache:
         pin.settled.set()
         pin.release()
         self._on_change(pin.query)
+
+
+def _is_placeholder(query: AnyQuery, value: object, freshness: Freshness) -> bool:
+    """Return whether a result only says that nobody has responded."""
+    return value is NO_PATH or (isinstance(query, JoinedNames) and not freshness.is_confirmed)

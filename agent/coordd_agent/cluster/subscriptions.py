@@ -37,6 +37,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.backoff import RetryPolicy
+from coordd.client import settings as client_settings
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.deltas import difference, entries_of
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, TransportError
@@ -285,7 +286,8 @@ class Subscriptions:
         """The subscriptions to deltas that have no result yet."""
         self._unused = _Unused()
         self._is_sweeping = False
-        self._held = False
+        self.held_at = math.inf
+        """When `hold` was called. Later confirmations may cover results that were not published."""
         self.reset_at = -math.inf
         """When a view last belonged to another history than the one before."""
 
@@ -304,7 +306,7 @@ class Subscriptions:
 
     def hold(self) -> None:
         """Stop publishing results."""
-        self._held = True
+        self.held_at = client_settings.clock()
 
     def __len__(self) -> int:
         return len(self._shared)
@@ -536,7 +538,7 @@ class Subscriptions:
                 async with contextlib.aclosing(source(self._cluster, key.query, key.token, shared.freshness)) as views:
                     async for view in views:
                         retry.reset()
-                        if not self._held:
+                        if self.held_at == math.inf:
                             self._publish(key, shared, view)
                         del view  # the value may be large, and the next result far away
                 return

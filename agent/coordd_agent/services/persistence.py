@@ -28,7 +28,7 @@ _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
 _MEMBERS_FILE = "server-list.json"
-"""The last server list, with names and roles. Only monitoring uses it."""
+"""The last server list, with names and roles. Monitoring and DNS use it until a server responds."""
 _CLUSTER_FILE = "cluster.json"
 _RUNS_FILE = "runs"
 MAX_RUNS = 15

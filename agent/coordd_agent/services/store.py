@@ -1,5 +1,6 @@
 """Durable writes of small files, and the lock on their directory."""
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -65,6 +66,8 @@ def write_durably(path: Path, content: bytes) -> None:
         finally:
             os.close(directory)
     except OSError as error:
+        with contextlib.suppress(OSError):
+            temporary.unlink()  # it would take the space that smaller files need
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFullError(f"{path} can't be written: {_reason(error)}; the file is unchanged") from error
         raise StorageError(f"{path} can't be written: {_reason(error)}") from error

@@ -13,7 +13,8 @@ from coordd.limits.reader import read_file
 
 FIELD = "host_marks"
 """The node extension field that holds the host's marks, separated by spaces."""
-SOURCES = (Path("/etc/machine-id"), Path("/proc/sys/kernel/random/boot_id"))
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+SOURCES = (Path("/etc/machine-id"), BOOT_ID)
 _MIN_LENGTH = 32
 
 

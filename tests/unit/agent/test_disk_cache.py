@@ -87,7 +87,7 @@ async def test_views_and_permissions_survive_a_restart_without_servers(cluster: 
         agent.known.restore()
         assert (agent.client.cluster_id, agent.was_claimed_before) == (cluster.server.cluster_id, True)
         assert agent.cache.peek(WEB).entries[0].node.address == "10.0.0.2"
-        assert agent.cache.peek(LENT) is None, "it may have the permissions of another token"
+        assert agent.cache.peek(LENT) == agent.cache.peek(WEB)
         own = await agent.authorizers.of("own")
         assert (own.allows("service", "web", "read"), own.allows("service", "web", "write")) == (True, False)
         await asyncio.sleep(10)

@@ -14,8 +14,9 @@ from coordd.messages import command as c
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
 from coordd.messages.query import Health, HealthEntry, NodeInfo, ServiceHealth, ServiceInfo
 from coordd.messages.stream import Delta
-from coordd_agent.cluster import disk_cache
 from coordd_agent.cluster import subscriptions as subscriptions_module
+from coordd_agent.cluster.cache import CachedView
+from coordd_agent.cluster.disk_format import Content, Moment, encode
 from coordd_agent.cluster.relay import _Relayed
 from coordd_agent.cluster.subscriptions import encoded_size, size_after
 from coordd_agent.dns.views import ConversionCache
@@ -122,7 +123,7 @@ def test_size_follows_the_changed_entries() -> None:
     assert size_after(encoded_size(new), new, Health(())) == encoded_size(Health(()))
 
 
-def test_large_service_does_not_displace_others_from_the_disk_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_cache, "MAX_BYTES", 1_000)
+def test_large_service_does_not_displace_others_from_the_disk_cache() -> None:
     views = [(WEB, Health(tuple(map(instance, range(50))))), (ServiceHealth("small"), Health((instance(0),)))]
-    assert [b'"small"' in view for view in disk_cache._limited(views)] == [True]
+    encoded = encode(Content(0.0, None, ""), [CachedView(*view, 0.0) for view in views], Moment(0.0), 1_000)
+    assert [view.query for view in encoded.views] == [ServiceHealth("small")]
