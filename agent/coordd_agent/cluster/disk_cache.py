@@ -44,7 +44,7 @@ _T = TypeVar("_T")
 FILE, STAMP_FILE = "last-known.json", "last-known-ages.json"
 MAX_BYTES = 4 * 1024 * 1024
 MIN_PAUSE_S, MAX_PAUSE_S = 5.0, 120.0
-"""Interval between writes of changed views. It grows with the file, which bounds the bytes per second."""
+"""Interval between writes of changed views. It grows with their size, which bounds the bytes per second."""
 MIN_STAMP_S, MAX_STAMP_S = 1.0, 30.0
 """Interval between writes of the ages. Within these bounds it is a tenth of `max_stale_ms`."""
 _STAMPED_PER_S = 500
@@ -94,6 +94,7 @@ class _Files:
     def __init__(self, directory: Path) -> None:
         self.path, self.stamp_path = directory / FILE, directory / STAMP_FILE
         self.size = 0
+        """The bytes that the last write has encoded, also of views that did not fit, up to `MAX_BYTES`."""
         self.times: dict[int, float] = {}
         """The `current_at` of each view that this process has saved, by version, in the file's order."""
         self._content_at = Moment(0.0)
@@ -103,8 +104,8 @@ class _Files:
     def save(self, head: Content, views: Sequence[CachedView], now: Moment, *, is_revoked: bool) -> bool:
         """Write the content, and return whether that succeeded. With `is_revoked`, the old content must not stay."""
         with self._lock:
-            content, included = encode(head, views, now, MAX_BYTES)
-            self.size = len(content)
+            content, included, skipped_bytes = encode(head, views, now, MAX_BYTES)
+            self.size = min(len(content) + skipped_bytes, MAX_BYTES)
             is_saved = self._write(self.path, content)
             if is_revoked and not is_saved:
                 self.times = {}
@@ -173,6 +174,7 @@ class LastKnown:
             self._revoke()
         self.check_facts()
         is_urgent = time.monotonic() < self._urgent_until
+        self._is_revoked |= is_urgent  # the last write may have come before the filtered views
         self._save_by(self._saved_at + (_URGENT_PAUSE_S if is_urgent else self._pause_s()))
 
     def check_facts(self) -> None:

@@ -40,6 +40,7 @@ from coordd_agent.cluster.subscriptions import is_empty
 UNKNOWN_AGE_S = 8 * 86_400.0
 """The time that counts as elapsed if no clock can measure it. It exceeds every `max_stale_ms`."""
 _MAX_AGE_S = 1e10
+_EMPTY_DIVISOR = 16
 
 
 class Moment(msgspec.Struct, frozen=True):
@@ -124,24 +125,28 @@ class Encoded(NamedTuple):
     content: bytes
     views: list[CachedView]
     """The views that fit, in the order of their ages."""
+    skipped_bytes: int
 
 
 def encode(head: Content, views: Sequence[CachedView], now: Moment, max_bytes: int) -> Encoded:
     """Add the views to `head`, one by one, so that other threads can run in between.
 
     A view that exceeds `max_bytes` is skipped, so that one large service does not displace all
-    others. Empty results come first: they are small, and many answers need one.
+    others. Any DNS client can make up names, which must not displace services and nodes: these come
+    first, and empty results have a limit of their own, because many answers need one.
     """
     legacy: list[tuple[CachedView, msgspec.Raw]] = []
     more: list[tuple[CachedView, msgspec.Raw]] = []
-    size = 0
-    for view in sorted(views, key=lambda view: not is_empty(view.value)):
+    free_if_empty, skipped_bytes = {False: max_bytes, True: max_bytes // _EMPTY_DIVISOR}, 0
+    for view in sorted(views, key=lambda view: not _is_legacy(view)):
         if (saved := _to_saved(view)) is None:
             continue
         encoded = msgspec.json.encode(saved)
-        if size + len(encoded) <= max_bytes:
-            size += len(encoded)
+        if len(encoded) <= free_if_empty[empty := is_empty(view.value)]:
+            free_if_empty[empty] -= len(encoded)
             (legacy if _is_legacy(view) else more).append((view, msgspec.Raw(encoded)))
+        else:
+            skipped_bytes += len(encoded)
     included = [view for view, _ in legacy + more]
     content = replace(
         head,
@@ -150,7 +155,7 @@ def encode(head: Content, views: Sequence[CachedView], now: Moment, max_bytes: i
         views=tuple(raw for _, raw in legacy),
         more_views=tuple(raw for _, raw in more),
     )
-    return Encoded(msgspec.json.encode(content), included)
+    return Encoded(msgspec.json.encode(content), included, skipped_bytes)
 
 
 def decode_views(content: Content, stamp: Stamp | None, now: Moment) -> Iterator[CachedView]:

@@ -61,10 +61,12 @@ class Disk:
 
     def __init__(self) -> None:
         self.free = 1 << 30
+        self.can_replace = True
+        """Whether there is space for a new file beside the old one."""
         self.writes = Counter[str]()
 
     def write(self, path: Path, content: bytes) -> None:
-        if len(content) > self.free:
+        if len(content) > self.free or (path.exists() and not self.can_replace):
             raise DiskFullError(f"{path} can't be written")
         self.writes[path.name] += 1
         write_durably(path, content)
@@ -191,6 +193,22 @@ async def test_idle_agent_writes_only_the_ages(cluster: UnitCluster, disk: Disk)
     disk.writes.clear()
     await asyncio.sleep(120)
     assert disk.writes == {"last-known-ages.json": 4}
+
+
+async def test_busy_service_that_does_not_fit_slows_the_writes_down(
+    cluster: UnitCluster, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_cache, "MAX_BYTES", 20_000)
+    services = tuple(ServiceDefinition(f"big{number}", "big") for number in range(200))
+    cluster.state.done(Register("n2", NEW, services=services))
+    host = await start(cluster)
+    assert await host.resolve("big.service.consul")
+    await asyncio.sleep(10)
+    disk.writes.clear()
+    for number in range(24):
+        cluster.register("big", f"10.2.0.{number}", "n3")
+        await asyncio.sleep(5)
+    assert disk.writes[FILE] == 1
 
 
 async def test_full_disk_does_not_make_old_content_look_new(
@@ -328,6 +346,20 @@ async def test_remote_answers_survive_a_restart_while_the_wan_link_is_down(
     assert await host.resolve("web.service.dc2.consul") == [NEW]
 
 
+@pytest.mark.parametrize("name", ["none{}.service.consul", "geo-{}.query.consul"])
+async def test_made_up_names_do_not_displace_a_service_from_the_file(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(disk_cache, "MAX_BYTES", 2_000)
+    cluster.state.done(PutPreparedQuery("q1", PreparedQuery("${name.suffix}", "geo-", template=True)))
+    host = await start(cluster)
+    for number in range(40):
+        assert await rcode(host, name.format(number)) == "NXDOMAIN"
+    await cluster.disconnect()
+    await restart(host)
+    assert await host.resolve(WEB) == [OLD]
+
+
 async def test_server_on_a_failing_node_stays_out_of_dns(cluster: UnitCluster) -> None:
     cluster.state.done(Register("here", "10.0.0.1", checks=(CheckDefinition("disk", "disk", "critical"),)))
     host = await start(cluster)
@@ -385,6 +417,24 @@ async def test_lost_permission_does_not_return_from_the_file(
     await cluster.disconnect()
     await restart(host, "kill")
     assert before == await host.resolve(name) == []
+
+
+async def test_lost_permission_does_not_return_if_only_one_copy_of_the_file_fits(
+    cluster: UnitCluster, disk: Disk
+) -> None:
+    host = await start_restricted(cluster)
+    await cluster.put_token("narrower", own_rules())
+    disk.can_replace = False
+    slow_down(cluster)
+    assert host.settings.token_file is not None
+    host.settings.token_file.write_text("narrower")
+    host.agent.reload()
+    await host.http("GET", "/v1/agent/services", token="narrower")  # the token's rules arrive before its views
+    await asyncio.sleep(5)
+    assert await host.resolve(WEB) == []
+    await cluster.disconnect()
+    await restart(host)
+    assert await host.resolve(WEB) == []
 
 
 async def test_file_stays_on_a_full_disk_while_permissions_are_unchanged(cluster: UnitCluster, disk: Disk) -> None:
