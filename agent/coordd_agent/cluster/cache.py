@@ -4,7 +4,8 @@
     cache.peek(query)                # the last result, or None
 
 DNS has no way to report an error, so it keeps a view's last result if the subscription is denied or
-replaced. That result keeps its own `Freshness`, and ages from then on.
+replaced. That result keeps its own `Freshness`, and ages from then on. A result that a valid token
+may no longer read is dropped.
 
 A view is unpinned when the cache is full, or after `idle_s` without use. An idle view is kept while
 it is not current, because it could not be fetched again. Negative entries have their own limit and
@@ -27,11 +28,12 @@ from typing import NamedTuple
 from coordd.backoff import Backoff
 from coordd.client import settings as client_settings
 from coordd.client.freshness import Freshness
-from coordd.errors import DeniedError
+from coordd.errors import CoorddError, DeniedError
+from coordd.messages import reasons
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.query import QueryResult
 from coordd_agent.access.authorizers import HELD_S
-from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, RemoteQuery
+from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, JoinedServers, RemoteQuery
 from coordd_agent.cluster.subscriptions import SharedView, Subscriptions, encoded_size, is_empty
 from coordd_agent.settings import CacheSettings
 
@@ -130,6 +132,8 @@ class Cache:
         if pin is None or pin.value is None or pin.is_withheld:
             return None
         self._use(pin)
+        if _is_no_path(pin.value):  # nothing confirms it, and a failover must still skip that datacenter
+            return pin.value
         expires_at = pin.freshness.exceeds_at(self.max_age_s)
         if expires_at < pin.used_at:
             return None
@@ -167,7 +171,7 @@ class Cache:
     @property
     def has_expired(self) -> bool:
         """Return whether the view of an existing local name is older than `max_stale_ms`."""
-        local = (pin for pin in self._present.values() if not isinstance(pin.query, RemoteQuery))
+        local = (pin for pin in self._present.values() if not isinstance(pin.query, RemoteQuery | JoinedServers))
         return self.max_age_s < math.inf and any(pin.freshness.age() > self.max_age_s for pin in local)
 
     @property
@@ -303,11 +307,19 @@ class Cache:
         if shared.error is not None:
             pin.release()
             pin.release = asyncio.get_running_loop().call_later(pin.backoff.next_with_jitter(), self._open, pin).cancel
-            if isinstance(shared.error, DeniedError):
+            if self._is_revoked(pin, shared.error):
+                self._evict(pin)
+            elif isinstance(shared.error, DeniedError):
                 self._deny(pin, str(shared.error))
             pin.settle()
         elif shared.view is not None:
             self._take(pin, shared.view, shared)
+
+    def _is_revoked(self, pin: _Pin, error: CoorddError) -> bool:
+        """Return whether a valid token has lost its permission for a result. The servers filter a
+        local view, but deny a remote one."""
+        is_denied = isinstance(error, DeniedError) and error.reason != reasons.UNKNOWN_TOKEN
+        return is_denied and isinstance(pin.query, RemoteQuery) and pin.value is not None and self._trusted()
 
     def _take(self, pin: _Pin, view: View, shared: SharedView) -> None:
         if pin.value is not None and _is_placeholder(pin.query, view.value, shared.freshness):
@@ -376,4 +388,8 @@ class Cache:
 
 def _is_placeholder(query: AnyQuery, value: object, freshness: Freshness) -> bool:
     """Return whether a result only says that nobody has responded."""
-    return value is NO_PATH or (isinstance(query, JoinedNames) and not freshness.is_confirmed)
+    return _is_no_path(value) or (isinstance(query, JoinedNames) and not freshness.is_confirmed)
+
+
+def _is_no_path(value: object) -> bool:
+    return value is NO_PATH

@@ -346,6 +346,39 @@ async def test_remote_answers_survive_a_restart_while_the_wan_link_is_down(
     assert await host.resolve("web.service.dc2.consul") == [NEW]
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_failover_skips_a_datacenter_that_is_down_for_longer_than_max_stale(
+    cluster: UnitCluster, start_cluster: StartCluster, is_restarted: bool
+) -> None:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = gateway.remotes["dc3"] = dc2 = await start_cluster()
+    gateway.partitioned.add("dc3")
+    fill(cluster, dc2)
+    host = await cluster.start_agent(cache=CacheSettings(max_stale_ms=10_000))
+    await rcode(host, "failover.query.consul")
+    assert await host.resolve("failover.query.consul") == ["10.2.0.1"]
+    await asyncio.sleep(20)
+    if is_restarted:
+        await restart(host)
+        await asyncio.sleep(1)
+    assert await host.resolve("failover.query.consul") == ["10.2.0.1"]
+
+
+async def test_old_servers_of_another_datacenter_do_not_affect_readiness(
+    cluster: UnitCluster, start_cluster: StartCluster
+) -> None:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = await start_cluster()
+    host = await start(cluster, cache=CacheSettings(max_stale_ms=10_000))
+    assert await host.resolve("consul.service.dc2.consul")
+    await host.stop()
+    gateway.partitioned.add("dc2")
+    await asyncio.sleep(20)
+    await host.start()
+    await asyncio.sleep(5)
+    assert (await host.http("GET", "/v1/coordd/ready")).status == 200
+
+
 @pytest.mark.parametrize("name", ["none{}.service.consul", "geo-{}.query.consul"])
 async def test_made_up_names_do_not_displace_a_service_from_the_file(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, name: str
@@ -435,6 +468,35 @@ async def test_lost_permission_does_not_return_if_only_one_copy_of_the_file_fits
     await cluster.disconnect()
     await restart(host)
     assert await host.resolve(WEB) == []
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize(("loss", "expected"), [("permission", []), ("token", [NEW])])
+async def test_remote_service_is_dropped_if_a_valid_token_may_no_longer_read_it(
+    cluster: UnitCluster, start_cluster: StartCluster, loss: str, expected: list[str], is_running: bool
+) -> None:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = await start_cluster()
+    gateway.remotes["dc2"].register("far", NEW)
+    await cluster.enable_acls()
+    await cluster.put_token("own", own_rules("web", "far"))
+    await cluster.put_token("agent", own_rules())
+    token_file = cluster.directory / "dns-token"
+    token_file.touch(mode=0o600)
+    token_file.write_text("own")
+    host = await start(cluster, "agent", dns=DnsSettings(token_file=token_file))
+    assert await host.resolve("far.service.dc2.consul") == [NEW]
+    if not is_running:
+        await host.stop()
+    if loss == "token":
+        await cluster.apply(AclDeleteToken(accessor_of("own")))
+    else:
+        await cluster.put_token("own", own_rules("web"))
+    await (asyncio.sleep(40) if is_running else host.start())
+    assert await host.resolve("far.service.dc2.consul") == expected
+    await cluster.disconnect()
+    await restart(host)
+    assert await host.resolve("far.service.dc2.consul") == expected
 
 
 async def test_file_stays_on_a_full_disk_while_permissions_are_unchanged(cluster: UnitCluster, disk: Disk) -> None:
