@@ -20,8 +20,8 @@ class Job(NamedTuple):
     """Whether it needs a third-party program that its registry may drop."""
 
 
-PACKAGES = """chromium chromium-driver dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 libc6-dev mmdebstrap nginx
-    openssl postgresql prometheus python3-venv systemd systemd-container unbound"""
+PACKAGES = """chromium chromium-driver dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 libc6-dev mmdebstrap
+    musl-tools nginx openssl postgresql prometheus python3-venv systemd systemd-container unbound"""
 """The programs that tests need beyond Python (tests/support/runner/needs.py)."""
 ENGINES = (
     "aardvark-dns conntrack containerd containernetworking-plugins curl iptables jq netavark podman podman-compose runc"

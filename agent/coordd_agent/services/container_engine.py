@@ -17,13 +17,13 @@ and after a restart of the agent until their containers have been inspected.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import reduce
+from typing import Protocol
 
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.check import CheckSpec
-from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.services.container_addresses import HOST
 from coordd_agent.services.container_api import ENGINE_ERRORS, ContainerApi
 from coordd_agent.services.container_inventory import Described, Host, Inventory, Snapshot, wanted_services
@@ -50,6 +50,13 @@ _DEBOUNCE_S = 0.1
 """Delay between changes of the registrations, because events come in bursts."""
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 10.0
 _MAX_FAILURES = 100
+
+
+class _Node(Protocol):
+    @property
+    def address(self) -> str: ...
+    @property
+    def tagged_addresses(self) -> Mapping[str, str]: ...
 
 
 class _InspectionQueue:
@@ -94,7 +101,7 @@ class ContainerEngine:
         settings: ContainerSettings,
         registrar: Registrar,
         require: Callable[[Iterable[CheckSpec]], None],
-        node: Callable[[], LocalNode],
+        node: Callable[[], _Node],
     ) -> None:
         """`require` raises DeniedError for checks that labels are not allowed to define."""
         self._socket = settings.socket
