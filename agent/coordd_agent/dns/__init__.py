@@ -7,6 +7,6 @@ A question passes through these modules:
 - `names.py` parses the name.
 - `answers.py` builds the answer. `views.py` gives it the catalog, `selection.py` the instances,
   and `records.py` the records.
-- `packets.py` encodes the answer.
+- `packets.py` encodes the answer, and `rotation.py` its other orders of instances.
 - `recursors.py` forwards questions about other domains.
 """

@@ -1,14 +1,18 @@
-"""Builds the answer to a DNS question, matching Consul exactly, including its quirks.
+"""Builds the answer to a DNS question. It matches Consul's, except where that misleads resolvers:
+an answer section has only CNAMEs and records of the requested type, and a CNAME chain that can't
+be followed to its end gives SERVFAIL.
 
 An answer depends only on the fields of `Resolution`. A view that is not cached yet is recorded in
 `views.missing`, and the answer is then SERVFAIL or incomplete. The caller can fetch the missing
-views and retry.
+views and retry with the same `turn`.
 """
 
 import random
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import NamedTuple
+from operator import itemgetter
+from typing import NamedTuple, TypeAlias
 
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd_agent.catalog.locality import UNKNOWN, Location
@@ -24,17 +28,20 @@ from coordd_agent.dns.names import (
     QueryLookup,
     ReverseLookup,
     ServiceLookup,
+    labels_of,
     parse,
 )
-from coordd_agent.dns.packets import MAX_TCP_SRV_ANSWERS, DnsAnswer, Record
+from coordd_agent.dns.packets import MAX_TCP_SRV_ANSWERS, DnsAnswer, Pool, Record
 from coordd_agent.dns.question import Question
 from coordd_agent.dns.records import (
     AAAA,
     ANY,
     AXFR,
+    CNAME,
     NOTIMP,
     NS,
     NXDOMAIN,
+    PTR,
     REFUSED,
     SERVFAIL,
     SOA,
@@ -44,18 +51,24 @@ from coordd_agent.dns.records import (
     Name,
     ResourceRecord,
 )
-from coordd_agent.dns.selection import has_longer_tag, in_order, nearest_first, select
-from coordd_agent.dns.views import Instance, NodeView, Views, node_address, service_address, service_port
+from coordd_agent.dns.selection import Rank, by_distance, by_locality, has_longer_tag, in_order, select, tier_lengths
+from coordd_agent.dns.views import HostLookup, Instance, NodeView, Views, node_address, service_address, service_port
 from coordd_agent.settings import DnsSettings
 
-_MAX_CNAME_DEPTH = 3
-"""Maximum length of a CNAME chain that is followed."""
+MAX_ALIASES = 16
+"""Maximum length of a CNAME chain up to its last name in our own domains."""
 _MAX_NAME_SERVERS = 3
+_RECURSION_DESIRED = 0x0100
+
+_Aliases: TypeAlias = tuple[Name, ...]
+"""The names in lower case whose CNAMEs have led to the current name."""
 
 
 class _Selection(NamedTuple):
     instances: list[Instance]
+    """Sorted by `rank`, and otherwise in random order."""
     ttl: int
+    rank: Rank | None = None
 
 
 @dataclass
@@ -70,9 +83,18 @@ class Resolution:
     here: Location = UNKNOWN
     client: str = ""
     """Address of the client, or "" for this host."""
-    shuffled: bool = False
+    turn: int = 0
+    """Chooses among host names and name servers. The first choice of `n` is `turn % n`."""
+    wants_pool: bool = False
+    host_failed: Callable[[HostLookup], bool] | None = None
+    """Returns whether the recursors have failed to resolve a host. It is None if there are none."""
 
     def __post_init__(self) -> None:
+        self._shuffled, self._choices = False, 1
+        self._pool: Pool | None = None
+        self._is_broken = False
+        """Whether a CNAME chain could not be followed to its end."""
+        self._locality = by_locality(self.settings, self.here)
         self.qtype, self.owner = self.question.qtype, self.question.owner
         self.lookup = self._parse(self.question.name, self.qtype)
         self.domain = self.settings.domains[0] if isinstance(self.lookup, Outside) else self.lookup.domain
@@ -83,7 +105,11 @@ class Resolution:
 
     def answer(self) -> DnsAnswer:
         answer = self._answer()
-        answer.shuffled = self.shuffled and bool(answer.records)
+        if self._is_broken:
+            # Stub resolvers would take the chain without an address for "no such host".
+            return DnsAnswer(SERVFAIL)
+        answer.shuffled, answer.choices = self._shuffled, self._choices
+        answer.pool = self._pool if self._choices == 1 else None
         return answer
 
     def _answer(self) -> DnsAnswer:
@@ -132,7 +158,8 @@ class Resolution:
         if not instances:
             has_subdomains = has_longer_tag(self.views.service(lookup.service, lookup.mesh) or (), lookup.tag)
             return self._nodata() if lookup.tag and has_subdomains else self._nxdomain()
-        return self._answer_from_instances(instances, self.settings.service_ttl_of(lookup.service))
+        ttl = self.settings.service_ttl_of(lookup.service)
+        return self._answer_from_instances(_Selection(instances, ttl, self._locality))
 
     def _prepared(self, lookup: QueryLookup) -> DnsAnswer:
         selection = self._execute_prepared(lookup)
@@ -140,7 +167,7 @@ class Resolution:
             return DnsAnswer(SERVFAIL)
         if not selection.instances:
             return self._nxdomain()
-        answer = self._answer_from_instances(selection.instances, selection.ttl)
+        answer = self._answer_from_instances(selection)
         answer.local_subnet = True
         return answer
 
@@ -160,10 +187,10 @@ class Resolution:
         node = (self.views.nodes_by_address() or {}).get(client_ip)
         return node.name if node else ""
 
-    def _answer_from_instances(self, instances: list[Instance], ttl: int) -> DnsAnswer:
+    def _answer_from_instances(self, selection: _Selection) -> DnsAnswer:
         if self.qtype == SRV:
-            return DnsAnswer(records=self._srv_records(instances, ttl), subset_ok=True)
-        records = self._address_records(self.owner, instances, self.qtype, ttl, depth=0)
+            return DnsAnswer(records=self._srv_records(selection), subset_ok=True)
+        records = self._address_records(self.owner, selection, self.qtype, ())
         if not records:
             return DnsAnswer(authority=[self._soa()])
         return DnsAnswer(records=records, subset_ok=True)
@@ -180,10 +207,13 @@ class Resolution:
         txt_records = list(make.txt_records(self.owner, node[0].meta, ttl))
         if self.qtype == TXT:
             return DnsAnswer(records=[Record(rr) for rr in txt_records])
-        records = self._node_address(self.owner, node[0], self.qtype, ttl, depth=0)
+        chain = self._node_address(self.owner, node[0], self.qtype, ttl, ())
+        records = [Record(rr) for rr in chain if rr.type != TXT]
+        metadata = [rr for rr in chain if rr.type == TXT] + txt_records
         if self.qtype == ANY:
-            return DnsAnswer(records=records + [Record(rr) for rr in txt_records])
-        return DnsAnswer(records=records, additional=txt_records if self.settings.node_meta_txt else [])
+            self._pool = None  # a pool must be the end of its answer
+            return DnsAnswer(records=records + [Record(rr) for rr in metadata])
+        return DnsAnswer(records=records, additional=metadata if self.settings.node_meta_txt else [])
 
     def _address(self, lookup: AddressLookup) -> DnsAnswer:
         if lookup.address is None:
@@ -197,21 +227,19 @@ class Resolution:
         if lookup.address is None:
             return self._unknown_address()
         nodes = self.views.nodes_by_address()
-        if nodes is None:
-            return DnsAnswer(SERVFAIL)
         servers = (server for server in self.views.server_nodes() if make.ip_of(server.address) == lookup.address)
-        node = nodes.get(lookup.address) or next(servers, None)
+        node = (nodes or {}).get(lookup.address) or next(servers, None)
         target = self._node_name(node) if node else None
         if target is None:
-            services = self.views.instances_at(str(lookup.address))
+            services = None if nodes is None else self.views.instances_at(str(lookup.address))
             if services is None:
-                return DnsAnswer(SERVFAIL)
+                return DnsAnswer(SERVFAIL, forwardable=True)
             target = next((self._qualified_name(f"{instance.service}.service") for instance in services), None)
         if target is None:
             return self._unknown_address()
-        # Consul returns the PTR record for every type of question.
-        authority = [self._soa()] if self.qtype == SOA else []
-        return DnsAnswer(records=[Record(make.ptr_record(self.owner, target))], authority=authority)
+        if self.qtype not in (PTR, ANY):
+            return DnsAnswer(authority=[self._soa()])
+        return DnsAnswer(records=[Record(make.ptr_record(self.owner, target))])
 
     def _unknown_address(self) -> DnsAnswer:
         return DnsAnswer(NXDOMAIN, authority=[self._soa()], forwardable=True)
@@ -249,7 +277,7 @@ class Resolution:
                 if instances is None or instances:
                     return instances
             self._switch_datacenter("")
-        return self._in_order(chosen)
+        return in_order(chosen, self._locality, self.rng)
 
     def _failover_instances(self, lookup: ServiceLookup, target: str) -> list[Instance] | None:
         """Return the instances of one of a service's failover targets, or None if a view is missing."""
@@ -278,11 +306,12 @@ class Resolution:
             if remote is None:
                 return None
             chosen = remote
-        instances = self._in_order(chosen)
-        if instances and query.near and (node := self._near(query.near)):
-            instances = nearest_first(instances, self.views.coordinates(), node)
+        rank = self._locality
+        if chosen and query.near and (node := self._near(query.near)):
+            rank = by_distance(self.views.coordinates(), node, rank)
         ttl = ttl_seconds(query)
-        return _Selection(instances, self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl)
+        ttl = self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl
+        return _Selection(in_order(chosen, rank, self.rng), ttl, rank)
 
     def _fail_over(self, prepared: PreparedQueryInfo, origin: str) -> list[Instance] | None:
         """Return the usable instances of the first failover datacenter that has any, or None if a view is missing.
@@ -302,9 +331,14 @@ class Resolution:
         self._switch_datacenter(origin)
         return None if self.views.missing else []
 
-    def _in_order(self, instances: list[Instance]) -> list[Instance]:
-        self.shuffled |= len(instances) > 1
-        return in_order(instances, self.settings, self.here, self.rng)
+    def _choose(self, count: int) -> int:
+        """Return whose turn it is among `count` candidates."""
+        if self._choices == 1:
+            self._choices = count
+        else:
+            self._shuffled |= count > 1  # the packet cache counts the turns of the first choice only
+        self.turn, index = divmod(self.turn, count)
+        return index
 
     def _find_node(self, name: str) -> tuple[NodeView, ...] | None:
         """Return the node with this name or id, or else the server with this name.
@@ -323,9 +357,10 @@ class Resolution:
 
     # --- records ------------------------------------------------------------------------------------------------------
 
-    def _srv_records(self, instances: list[Instance], ttl: int) -> list[Record]:
-        records, seen = [], set()
-        for instance in instances:
+    def _srv_records(self, selection: _Selection) -> list[Record]:
+        records, seen, ttl = [], set(), selection.ttl
+        glue: dict[Name, list[ResourceRecord]] = {}
+        for instance in selection.instances:
             port = service_port(instance, self._wan)
             target, address = self._srv_target(instance)
             identity = (instance.node.name, address, port)
@@ -336,16 +371,29 @@ class Resolution:
             if ip is not None:
                 additional = [make.address_record(target, ip, ttl)]
             else:
-                _, *target_records = self._cname_chain(target, address, ttl, depth=0)
-                additional = [rr for rr in target_records if rr.type != TXT]
+                if target not in glue:
+                    glue[target] = self._glue(target, ttl)
+                additional = list(glue[target])
             node_name = self._node_name(instance.node)
             if self.settings.node_meta_txt and node_name is not None:
                 additional += make.txt_records(node_name, instance.node.meta, ttl)
             srv = make.srv_record(self.owner, instance.weight, port, target, ttl)
             records.append(Record(srv, tuple(additional), instance))
-            if len(records) == MAX_TCP_SRV_ANSWERS:
+            if len(records) == MAX_TCP_SRV_ANSWERS and not self.wants_pool:
                 break
-        return records
+        # A rotation would repeat the targets' own random choices.
+        self.views.cacheable &= not self._shuffled and self._choices == 1
+        self._shuffled, self._choices, self._pool = len(records) > 1, 1, None
+        if self._shuffled and self.wants_pool:
+            listed = [record.instance for record in records if record.instance is not None]
+            self._pool = Pool(records, tier_lengths(listed, selection.rank))
+        return records[:MAX_TCP_SRV_ANSWERS]
+
+    def _glue(self, target: Name, ttl: int) -> list[ResourceRecord]:
+        """Return the records that resolve an SRV target, or none if that fails. The client can then query it."""
+        records = self._follow(target, ttl, ())
+        is_broken, self._is_broken = self._is_broken, False
+        return [] if is_broken else [rr for rr in records if rr.type != TXT]
 
     def _srv_target(self, instance: Instance) -> tuple[Name | None, str]:
         """Return the target name of an SRV record, and the address or host name that it resolves to."""
@@ -368,82 +416,122 @@ class Resolution:
         """
         wan = self._wan
         address = service_address(instance, qtype, wan)
-        is_cname_loop = make.ip_of(address) is None and make.domain_name(address) == owner
+        is_cname_loop = make.ip_of(address) is None and make.domain_name(address.lower()) == owner.lower()
         return "" if is_cname_loop and make.ip_of(node_address(instance.node, qtype, wan)) else address
 
-    def _address_records(
-        self, owner: Name, instances: list[Instance], qtype: int, ttl: int, depth: int
-    ) -> list[Record]:
-        """Return a record for each address of the requested family, or else a CNAME for the first host name."""
+    def _address_records(self, owner: Name, selection: _Selection, qtype: int, aliases: _Aliases) -> list[Record]:
+        """Return a record for each address of the requested family, or else a CNAME for one host name."""
         records: dict[bytes, Record] = {}
-        hosts: list[tuple[str, Instance]] = []
-        wan = self._wan
-        for instance in instances:
+        listed: list[tuple[Record, Instance]] = []
+        hosts: list[tuple[Name, Instance]] = []
+        wan, ttl = self._wan, selection.ttl
+        for instance in selection.instances:
             address = self._own_address(owner, instance, qtype) or node_address(instance.node, qtype, wan)
             ip = make.ip_of(address)
             if ip is None:
-                hosts += [(address, instance)] if make.host_name(address) else []
+                hosts += [(host, instance)] if (host := make.host_name(address)) else []
             elif _matches_qtype(ip, qtype):
                 record = make.address_record(owner, ip, ttl)
-                records.setdefault(record.data, Record(record, instance=instance))
-        if records or not hosts:
-            return list(records.values())[: self.settings.a_record_limit or None]
-        host, first = hosts[0]
-        return [Record(rr, instance=first) for rr in self._cname_chain(owner, host, ttl, depth) if rr.type != TXT]
+                listed.append((records.setdefault(record.data, Record(record, instance=instance)), instance))
+        if hosts and not records:
+            target, instance = self._choose_host(hosts, selection.rank, (*aliases, owner.lower()))
+            chain = self._cname_chain(owner, target, ttl, aliases)
+            return [Record(rr, instance=instance) for rr in chain if rr.type != TXT]
+        self._shuffled |= len(records) > 1
+        if len(records) > 1 and self.wants_pool:
+            tiers = tier_lengths([instance for _, instance in listed], selection.rank)
+            self._pool = Pool([record for record, _ in listed], tiers)
+        return list(records.values())[: self.settings.a_record_limit or None]
 
-    def _node_address(self, owner: Name, node: NodeView, qtype: int, ttl: int, depth: int) -> list[Record]:
+    def _choose_host(
+        self, hosts: list[tuple[Name, Instance]], rank: Rank | None, aliases: _Aliases
+    ) -> tuple[Name, Instance]:
+        """Return the host of the first tier whose turn it is, if possible one that does not close a loop."""
+        hosts = [host for host in hosts if host[0].lower() not in aliases] or hosts
+        nearest = hosts[: tier_lengths([instance for _, instance in hosts], rank)[0]]
+        nearest.sort(key=itemgetter(0))
+        return nearest[self._choose(len(nearest))]
+
+    def _node_address(
+        self, owner: Name, node: NodeView, qtype: int, ttl: int, aliases: _Aliases
+    ) -> list[ResourceRecord]:
         address = node_address(node, qtype, self._wan)
         ip = make.ip_of(address)
         if ip is not None:
-            return [Record(make.address_record(owner, ip, ttl))] if _matches_qtype(ip, qtype) else []
-        return [Record(rr) for rr in self._cname_chain(owner, address, ttl, depth)]
+            return [make.address_record(owner, ip, ttl)] if _matches_qtype(ip, qtype) else []
+        target = make.host_name(address)
+        return [] if target is None else self._cname_chain(owner, target, ttl, aliases)
 
-    def _cname_chain(self, owner: Name, host: str, ttl: int, depth: int) -> list[ResourceRecord]:
-        """Return a CNAME record for `host`, followed by the known records of that host."""
-        target = make.host_name(host)
-        if target is None:
-            return []
-        chain = [make.cname_record(owner, target, ttl)]
-        if depth == _MAX_CNAME_DEPTH:
-            return chain
-        lookup = self._parse_text(host)
-        if isinstance(lookup, Outside):
-            return [*chain, *self.views.host(target, AAAA if self.qtype == AAAA else A)]
-        # Consul adds addresses of any family. Prefer the requested family if the target has such
-        # addresses.
-        if self.qtype in (A, AAAA):
-            wanted = self._resolve_target(target, lookup, self.qtype, ttl, depth + 1)
-            if any(rr.type == self.qtype for rr in wanted):
-                return chain + wanted
-        return chain + self._resolve_target(target, lookup, ANY, ttl, depth + 1)
+    # --- CNAME chains -------------------------------------------------------------------------------------------------
 
-    def _resolve_target(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
-        """Return the addresses of a CNAME target in our own domains."""
-        previous_datacenter = self.views.datacenter
-        if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup):
-            if lookup.datacenter and lookup.datacenter not in (self.views.datacenters() or ()):
-                return []
-            self._switch_datacenter(lookup.datacenter)
-        try:
-            return self._target_records(name, lookup, qtype, ttl, depth)
-        finally:
+    def _cname_chain(self, owner: Name, target: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
+        """Return a CNAME record, followed by the records of its target if the question needs addresses."""
+        cname = make.cname_record(owner, target, ttl)
+        if self.qtype not in (A, AAAA, ANY, SRV):
+            return [cname]
+        return [cname, *self._follow(target, ttl, (*aliases, owner.lower()))]
+
+    def _follow(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
+        """Return the further CNAMEs and the addresses of a name, or mark the chain as broken."""
+        lookup = self._parse(labels_of(name), A)
+        records: list[ResourceRecord] | None
+        if name.lower() in aliases or len(aliases) > MAX_ALIASES:
+            records = None
+        elif isinstance(lookup, Outside | ReverseLookup):
+            records = self._outside_records(name, ttl, aliases)
+        else:
+            previous_datacenter = self.views.datacenter
+            records = self._inside_records(name, lookup, ttl, aliases)
             self._switch_datacenter(previous_datacenter)
+        self._is_broken |= records is None
+        return records or []
 
-    def _target_records(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
-        instances: list[Instance] = []
-        if isinstance(lookup, ServiceLookup):
-            instances = self._instances(lookup) or []
-        if isinstance(lookup, QueryLookup) and (chosen := self._execute_prepared(lookup)):
-            instances = chosen.instances
-        if instances:
-            return [record.rr for record in self._address_records(name, instances, qtype, ttl, depth)]
+    def _outside_records(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord] | None:
+        """Return the chain that the recursors have for a name, without unrelated records, or None if it is unknown."""
+        if self.host_failed is None:
+            return []
+        lookup = HostLookup(name, AAAA if self.qtype == AAAA else A)
+        known = self.views.host(*lookup)
+        if not known and (lookup in self.views.missing_hosts or self.host_failed(lookup)):
+            # A client that does not ask for recursion follows the CNAME itself.
+            return None if self.question.flags & _RECURSION_DESIRED else []
+        cnames, chain = {rr.owner.lower(): rr for rr in known if rr.type == CNAME}, []
+        while cname := cnames.get(name.lower()):
+            chain.append(cname)
+            name, aliases = cname.target, (*aliases, name.lower())
+            if name.lower() in aliases or not isinstance(self._parse(labels_of(name), A), Outside | ReverseLookup):
+                return chain + self._follow(name, ttl, aliases)
+        addresses = [rr for rr in known if rr.type == lookup.qtype and rr.owner.lower() == name.lower()]
+        self.rng.shuffle(addresses)
+        return chain + addresses[: self.settings.a_record_limit or None]
+
+    def _inside_records(self, name: Name, lookup: Lookup, ttl: int, aliases: _Aliases) -> list[ResourceRecord] | None:
+        """Return the records of a CNAME target in our own domains, or None if a view is missing."""
+        qtype = self.qtype if self.qtype in (A, AAAA) else ANY
         if isinstance(lookup, AddressLookup) and lookup.address is not None:
-            return [make.address_record(name, lookup.address, ttl)]
-        if isinstance(lookup, NodeLookup) and (node := self._find_node(lookup.node)):
-            addresses = [record.rr for record in self._node_address(name, node[0], qtype, ttl, depth)]
-            txt_records = make.txt_records(name, node[0].meta, ttl) if addresses and self.settings.node_meta_txt else ()
-            return [*addresses, *txt_records]
-        return []
+            return [make.address_record(name, lookup.address, ttl)] if _matches_qtype(lookup.address, qtype) else []
+        if not isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup):
+            return []
+        if lookup.datacenter and lookup.datacenter not in ((joined := self.views.datacenters()) or ()):
+            return None if joined is None else []
+        self._switch_datacenter(lookup.datacenter)
+        if isinstance(lookup, NodeLookup):
+            node = self._find_node(lookup.node)
+            if not node:
+                return None if node is None else []
+            records = self._node_address(name, node[0], qtype, ttl, aliases)
+            with_metadata = records and self.settings.node_meta_txt
+            return [*records, *(make.txt_records(name, node[0].meta, ttl) if with_metadata else ())]
+        if isinstance(lookup, QueryLookup):
+            selection = self._execute_prepared(lookup)
+        else:
+            instances = self._instances(lookup)
+            selection = None if instances is None else _Selection(instances, ttl, self._locality)
+        if selection is None:
+            return None
+        return [record.rr for record in self._address_records(name, selection._replace(ttl=ttl), qtype, aliases)]
+
+    # --- the zone -----------------------------------------------------------------------------------------------------
 
     def _name_servers(self) -> tuple[list[ResourceRecord], list[ResourceRecord]]:
         """Return NS and glue records for up to three healthy servers, or for any if none is healthy.
@@ -453,11 +541,10 @@ class Resolution:
         self._switch_datacenter("")
         verdicts = select(self.views.server_instances() or (), "", self.settings)
         servers = [server.node for server, reason in verdicts if not reason] or list(self.views.server_nodes())
-        self.rng.shuffle(servers)
-        self.shuffled |= len(servers) > 1
+        first = self._choose(len(servers) or 1)
         ttl = self.settings.node_ttl_s
         records, glue = [], []
-        for server in servers[:_MAX_NAME_SERVERS]:
+        for server in (servers[first:] + servers[:first])[:_MAX_NAME_SERVERS]:
             name, ip = self._node_name(server), make.ip_of(server.address)
             if name is not None and ip is not None:
                 records.append(make.ns_record(self.suffix, name.lower(), ttl))
@@ -477,11 +564,8 @@ class Resolution:
     def _node_name(self, node: NodeView) -> Name | None:
         return self._qualified_name(f"{node.name}.node")
 
-    def _parse(self, name: tuple[bytes, ...], qtype: int) -> Lookup:
+    def _parse(self, name: Sequence[bytes], qtype: int) -> Lookup:
         return parse(name, qtype, self.settings.domains, self.settings.datacenter)
-
-    def _parse_text(self, host: str) -> Lookup:
-        return self._parse(tuple(host.encode().removesuffix(b".").split(b".")), A)
 
 
 def _first_address(subnet: bytes) -> IPv4Address | IPv6Address | None:
@@ -491,5 +575,4 @@ def _first_address(subnet: bytes) -> IPv4Address | IPv6Address | None:
 
 
 def _matches_qtype(ip: IPv4Address | IPv6Address, qtype: int) -> bool:
-    # Consul answers a TXT question for a service with the service's addresses.
-    return qtype in (ANY, TXT) or qtype == (A if ip.version == 4 else AAAA)
+    return qtype in (ANY, A if ip.version == 4 else AAAA)

@@ -73,22 +73,27 @@ class Datagrams:
 
         `replies` holds one response per slot, without its id, or b"" to send nothing.
         """
-        dropped = 0
+        dropped, sendmsg = 0, self._udp.sendmsg
         for (packet, control, _, address), reply in zip(self._batch, replies, strict=False):
             if reply:
-                dropped += self._send(packet[:ID_BYTES] + reply, control, address)
+                try:
+                    sendmsg((packet[:ID_BYTES] + reply,), control and _source(control), _DONTWAIT, address)
+                except OSError:
+                    dropped += 1
         return dropped
 
     def send(self, message: bytes, sender: Sender) -> int:
         """Send a complete message. Return 1 if the kernel refused it, else 0."""
-        return self._send(message, sender.control, sender.address)
-
-    def _send(self, message: bytes, control: _Control, address: Any) -> int:
-        if control and control[0][0] == socket.IPPROTO_IP:
-            # Interface index 0 lets the routing table choose the outgoing interface.
-            control = [(socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + control[0][2][4:])]
         try:
-            self._udp.sendmsg((message,), control, _DONTWAIT, address)
+            self._udp.sendmsg((message,), sender.control and _source(sender.control), _DONTWAIT, sender.address)
         except OSError:
             return 1
         return 0
+
+
+def _source(control: _Control) -> _Control:
+    """Return the control messages that send a response from the address to which the query went."""
+    if control[0][0] != socket.IPPROTO_IP:
+        return control
+    # Interface index 0 lets the routing table choose the outgoing interface.
+    return [(socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + control[0][2][4:])]

@@ -21,7 +21,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple, TypeAlias
 
-from coordd_agent.dns.records import SRV
+from coordd_agent.dns.records import SRV, Name
 
 # `virtual` is a keyword although such names are not answered. As in Consul, `web.service.virtual.coord` is not the
 # service `web` in a datacenter called `virtual`.
@@ -90,6 +90,14 @@ Lookup: TypeAlias = (
 def split_name(domain: str) -> tuple[str, ...]:
     """Split a name into its labels: `Service.Example.` becomes ("service", "example")."""
     return tuple(domain.lower().rstrip(".").split("."))
+
+
+def labels_of(name: Name) -> list[bytes]:
+    labels, position = [], 0
+    while length := name[position]:
+        labels.append(name[position + 1 : position + 1 + length])
+        position += 1 + length
+    return labels
 
 
 def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter: str) -> Lookup:

@@ -1,53 +1,72 @@
 """A cache of encoded responses, keyed by the query's bytes. Both exclude the message id.
 
-The server looks each query up in `ready` directly, and picks one of several variants at random,
-each with the instances in a different order. On a miss, `take` searches all entries; if that misses
-too, the answer is built and stored with `put`.
+The server looks each query up in `ready` directly, and takes the next response from the entry's own
+iterator, so that other questions don't affect whose turn it is (see `rotation.py`). On a miss,
+`take` searches all entries; if that misses too, the answer is built and stored with `put`.
 
-A large service has more instances than fit in one answer, so a new variant periodically replaces
-the oldest.
+An answer with several instances gets a `Rotation` on its second query. The responses of a small
+one are encoded at once. Those of a large one are encoded when their turn comes, and are kept only
+if the cache has room for all of them.
 
 The cache is bounded by entries and bytes, and evicts the oldest first. A negative answer is cached
 only on its second query, so that a flood of random names can't evict useful answers.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
+from typing import NamedTuple
 
 from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.dns.rotation import OBJECT_BYTES, Rotation, in_rounds
 
-VARIANTS = 8
-MISS = (b"",) * VARIANTS
-_MAX_EAGER_BYTES = 1_500
-"""Largest response whose variants are all built at once. Larger ones are slow to build, so each query adds one."""
+MISS = repeat(b"")
+_MAX_EAGER_TURNS, _MAX_EAGER_BYTES = 16, 16 * 1024
+"""The largest rotation whose responses are all encoded at once."""
 _MAX_KEY_BYTES = 300
 """Longest cacheable query. Ordinary queries are shorter."""
 
 
-class _Entry:
-    __slots__ = ("queries", "size", "variants", "varies")
+class Miss(NamedTuple):
+    """The response that the caller must build: number `turn` of `period`."""
 
-    def __init__(self) -> None:
+    turn: int = 0
+    period: int = 1
+    repeated: bool = False
+    """Whether the cache has seen the question before."""
+
+
+_UNKNOWN = Miss()
+
+
+class _Entry:
+    """The responses to one question. `responses` is `MISS` until all of them are encoded."""
+
+    __slots__ = ("encoded", "keeps", "period", "queries", "responses", "rotation", "round", "size", "turns")
+
+    def __init__(self, period: int, round_length: int, random: Callable[[], float]) -> None:
         self.queries: frozenset[AnyQuery] = frozenset()
-        self.variants: tuple[bytes, ...] = ()
-        """Encoded responses, newest last, served once there are `VARIANTS` of them. Duplicates share one object."""
-        self.varies = False
+        self.period, self.round = period, round_length
+        self.turns = in_rounds(range(period), period, round_length, random)
+        self.encoded: dict[int, bytes] = {}
+        self.responses: Iterator[bytes] = MISS
+        self.rotation: Rotation | None = None
+        self.keeps = True
+        """Whether the responses that `rotation` encodes are kept."""
         self.size = 0
 
-    def add(self, message: bytes, build_variant: Callable[[], bytes] | None) -> None:
-        """Add a variant. See `PacketCache.put` for `build_variant`."""
-        variants = [*self.variants, message][-VARIANTS:]
-        if build_variant is None:
-            variants = [message] * VARIANTS
-        elif len(variants) > 1 and len(message) <= _MAX_EAGER_BYTES:
-            # This is a repeated query. Building the other variants is cheap now, because the data
-            # is still in the CPU cache.
-            variants += [build_variant() for _ in range(VARIANTS - len(variants))]
-        unique: dict[bytes, bytes] = {}
-        # Use a list: a tuple built from a generator is reallocated as it grows, and is then slower
-        # to read.
-        self.variants = tuple([unique.setdefault(variant, variant) for variant in variants])
-        self.varies = build_variant is not None
-        self.size = sum(map(len, unique))
+    def keep(self, turn: int, message: bytes, random: Callable[[], float]) -> None:
+        if self.responses is not MISS or turn in self.encoded:
+            return
+        self.encoded[turn] = message
+        self.size += len(message) + OBJECT_BYTES
+        if len(self.encoded) < self.period:
+            return
+        if self.period == 1:
+            self.responses = repeat(message)
+        else:
+            self.responses = in_rounds([self.encoded[n] for n in range(self.period)], self.period, self.round, random)
+        self.size -= self.rotation.size if self.rotation else 0
+        self.encoded, self.rotation, self.turns = {}, None, repeat(0)
 
 
 class PacketCache:
@@ -57,8 +76,8 @@ class PacketCache:
     catalog query that its response depends on.
     """
 
-    def __init__(self, max_entries: int, max_bytes: int) -> None:
-        self.ready: dict[bytes, tuple[bytes, ...]] = {}
+    def __init__(self, max_entries: int, max_bytes: int, random: Callable[[], float]) -> None:
+        self.ready: dict[bytes, Iterator[bytes]] = {}
         self.bytes = 0
         self._entries: dict[bytes, _Entry] = {}
         self._keys_by_query: dict[AnyQuery, set[bytes]] = {}
@@ -66,46 +85,68 @@ class PacketCache:
         """Hashes of NXDOMAIN questions that were seen once and are not cached yet."""
         self._max_entries = max_entries
         self._max_bytes = max_bytes
+        self._random = random
 
     def put(
         self,
         key: bytes,
         message: bytes,
         queries: Iterable[AnyQuery],
-        build_variant: Callable[[], bytes] | None = None,
+        turn: int = 0,
+        period: int = 1,
         negative: bool = False,
     ) -> None:
-        """Cache `message` as a response to the question `key`. The response depends on the views of `queries`.
+        """Cache `message` as one of the `period` responses to the question `key`, or with b"" only count its turns.
 
-        `build_variant` builds another variant, or is None if the response never varies. `negative`
-        marks an NXDOMAIN response.
+        The response depends on the views of `queries`. `negative` marks an NXDOMAIN response.
         """
-        if not key or len(key) > _MAX_KEY_BYTES or len(key) + len(message) > self._max_bytes:
+        if not key or len(key) > _MAX_KEY_BYTES or len(key) + period * (len(message) + OBJECT_BYTES) > self._max_bytes:
             return
         entry = self._entries.get(key)
-        if entry is None:
-            if negative and self._is_first_miss(key):
-                return
-            entry = self._entries[key] = _Entry()
-            self.bytes += len(key)
-        self._link(key, entry, frozenset(queries))
-        self.bytes -= entry.size
-        entry.add(message, build_variant)
-        self.bytes += entry.size
-        self.take(key)
+        if entry is None and negative and self._is_first_miss(key):
+            return
+        if entry is None or entry.period != period:
+            if entry is not None and period == 1 and not message:
+                return  # the query has waited for a view, and another one has stored a rotation meanwhile
+            entry = self._add(key, period, period)
+        self._link(key, entry, queries)
+        if message:
+            self._keep(key, entry, turn % period, message)
         self._enforce_limits()
 
-    def take(self, key: bytes) -> tuple[bytes, ...]:
-        """Return a response's variants and add them to `ready`, or return `MISS`."""
-        entry = self._entries.get(key)
-        if entry is None or len(entry.variants) < VARIANTS:
-            return MISS
-        self.ready[key] = entry.variants
-        return entry.variants
+    def put_rotation(self, key: bytes, rotation: Rotation, response_bytes: int, queries: Iterable[AnyQuery]) -> None:
+        """Replace the entry of `key`, if it has one, with a rotation whose responses have about `response_bytes`."""
+        if key not in self._entries or rotation.size > self._max_bytes // 2:
+            return
+        entry = self._add(key, rotation.period, rotation.round)
+        self._link(key, entry, queries)
+        entry.rotation, entry.size = rotation, rotation.size
+        self.bytes += entry.size
+        total = rotation.period * (response_bytes + OBJECT_BYTES)
+        if rotation.period <= _MAX_EAGER_TURNS and total <= _MAX_EAGER_BYTES:
+            for turn in range(rotation.period):
+                self._keep(key, entry, turn, rotation.encode(turn))
+        else:
+            # Large services get at most half of the cache, so that they don't evict each other.
+            entry.keeps = total <= self._max_bytes // 4 and self.bytes + total <= self._max_bytes // 2
+        self._enforce_limits()
 
-    def varies(self, key: bytes) -> bool:
-        """Return whether rebuilding a cached answer may give a different variant."""
-        return key in self.ready and self._entries[key].varies
+    def take(self, key: bytes) -> bytes | Miss:
+        """Return the response whose turn it is, and add the entry to `ready`."""
+        entry = self._entries.get(key)
+        if entry is None:
+            return _UNKNOWN
+        self.ready[key] = entry.responses
+        if message := next(entry.responses):
+            return message
+        turn = next(entry.turns)
+        if entry.rotation is None:
+            return entry.encoded.get(turn) or Miss(turn, entry.period, repeated=True)
+        message = entry.rotation.encode(turn)
+        if entry.keeps:
+            self._keep(key, entry, turn, message)
+            self._enforce_limits()
+        return message
 
     def take_used(self) -> set[AnyQuery]:
         """Return the catalog queries that the responses in `ready` depend on, and clear `ready`."""
@@ -135,12 +176,23 @@ class PacketCache:
         self._seen_once.add(key_hash)
         return True
 
-    def _link(self, key: bytes, entry: _Entry, queries: frozenset[AnyQuery]) -> None:
-        for query in entry.queries - queries:
-            self._unlink(key, query)
-        for query in queries - entry.queries:
-            self._keys_by_query.setdefault(query, set()).add(key)
-        entry.queries = queries
+    def _add(self, key: bytes, period: int, round_length: int) -> _Entry:
+        self._remove(key)
+        entry = self._entries[key] = _Entry(period, round_length, self._random)
+        self.bytes += len(key)
+        return entry
+
+    def _keep(self, key: bytes, entry: _Entry, turn: int, message: bytes) -> None:
+        self.bytes -= entry.size
+        entry.keep(turn, message, self._random)
+        self.bytes += entry.size
+        self.ready[key] = entry.responses
+
+    def _link(self, key: bytes, entry: _Entry, queries: Iterable[AnyQuery]) -> None:
+        if added := frozenset(queries) - entry.queries:
+            for query in added:
+                self._keys_by_query.setdefault(query, set()).add(key)
+            entry.queries |= added
 
     def _unlink(self, key: bytes, query: AnyQuery) -> None:
         keys = self._keys_by_query.get(query)

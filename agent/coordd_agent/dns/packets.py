@@ -8,17 +8,22 @@ parts are dropped in this order:
 3. additional records other than the address of a target
 4. answer records, from the end
 
+TC is set if the rest is not usable by itself: a CNAME chain without its end, or an SRV record
+without its target's address. Sizes are those of the message as it is sent.
+
 Encoding takes linear time in the size of the answer.
 """
 
 import enum
 from collections.abc import Callable, Iterable
 from struct import Struct
+from typing import NamedTuple
 
 import msgspec
 
 from coordd_agent.dns.question import Question, opt_record
 from coordd_agent.dns.records import (
+    AAAA,
     CLIENT_SUBNET,
     CNAME,
     NOERROR,
@@ -27,6 +32,7 @@ from coordd_agent.dns.records import (
     RECORD_FIELDS,
     REFUSED,
     SRV,
+    A,
     Name,
     ResourceRecord,
 )
@@ -51,7 +57,7 @@ class Transport(enum.Enum):
     """UDP over loopback, where large datagrams are not lost."""
 
 
-class Record(msgspec.Struct):
+class Record(msgspec.Struct, eq=False):
     """An answer record, and the additional records that are dropped together with it."""
 
     rr: ResourceRecord
@@ -59,11 +65,21 @@ class Record(msgspec.Struct):
     instance: Instance | None = None
 
 
+class Pool(NamedTuple):
+    """All records that may follow an answer's CNAMEs, in the answer's order."""
+
+    records: list[Record]
+    """Instances with the same address repeat one object."""
+    tiers: list[int]
+    """The length of each run of equally near instances."""
+
+
 class DnsAnswer(msgspec.Struct):
     rcode: int = NOERROR
     authoritative: bool = True
     forwardable: bool = False
-    """Whether a recursor may know the name: it is outside our domains, or the reverse name of an unknown address."""
+    """Whether a recursor may know the name: it is outside our domains, or the reverse name of an unknown
+    address. With SERVFAIL, the catalog could not be asked about that address."""
     records: list[Record] = []
     authority: list[ResourceRecord] = []
     additional: list[ResourceRecord] = []
@@ -71,6 +87,12 @@ class DnsAnswer(msgspec.Struct):
     """Whether the client needs only one of the records, so that a subset is a complete answer."""
     shuffled: bool = False
     """Whether the records are in random order, so that the next answer may differ."""
+    pool: Pool | None = None
+    """The records that are shuffled, if the caller has asked for them."""
+    choices: int = 1
+    """The number of host names or name servers from which the turn has chosen."""
+    trimmed: bool = False
+    """Whether records were already left out to make the answer fit."""
     local_subnet: bool = False
     """Whether the answer is valid only for the client's own network."""
 
@@ -81,60 +103,97 @@ class _Message:
     def __init__(self, question: Question, compress: bool) -> None:
         self.data = bytearray(12)
         self._compress = compress
-        self._offsets: dict[Name, int] = {}
+        self._pointers: dict[Name, bytes] = {}
         self._name(question.owner)
         self.data += question.section[-4:]
 
     def add(self, records: Iterable[ResourceRecord]) -> None:
-        data = self.data
+        data, pointers, fields = self.data, self._pointers, RECORD_FIELDS.pack
         for owner, kind, ttl, fixed, target in records:
-            self._name(owner)
-            start = len(data)
-            data += RECORD_FIELDS.pack(kind, 1, ttl, len(fixed))
+            if pointer := pointers.get(owner):
+                data += pointer
+            else:
+                self._name(owner)
+            data += fields(kind, 1, ttl, len(fixed) + len(target))
             data += fixed
-            if target:
-                self._name(target, uncompressed=kind == SRV)  # RFC 2782 forbids compression here
-                _POINTER.pack_into(data, start + 8, len(data) - start - 10)
+            if kind == SRV:  # RFC 2782 forbids compression here
+                self._remember(target)
+                data += target
+            elif target:
+                start = len(data) - len(fixed)
+                self._name(target)
+                _POINTER.pack_into(data, start - 2, len(data) - start)
 
-    def _name(self, name: Name, *, uncompressed: bool = False) -> None:
-        data, offsets = self.data, self._offsets
-        position = 0
-        while length := name[position]:
-            suffix = name[position:]
-            pointer = offsets.get(suffix)
-            if pointer is None:
-                if len(data) <= _MAX_POINTER:
-                    offsets[suffix] = len(data)
-            elif self._compress and not uncompressed:
-                data += _POINTER.pack(0xC000 | pointer)
-                return
-            data += name[position : position + 1 + length]
+    def _name(self, name: Name) -> None:
+        known = self._remember(name)
+        self.data += name[:known] + self._pointers.get(name[known:], name[known:])
+
+    def _remember(self, name: Name) -> int:
+        """Record the new suffixes of a name that is appended next. Return where its longest known suffix starts."""
+        pointers, start, position = self._pointers, len(self.data), 0
+        while self._compress and (length := name[position]) and (suffix := name[position:]) not in pointers:
+            if start + position <= _MAX_POINTER:
+                pointers[suffix] = _POINTER.pack(0xC000 | start + position)
             position += 1 + length
-        data.append(0)
+        return position
 
 
 def pack(question: Question, answer: DnsAnswer, settings: DnsSettings, transport: Transport) -> bytes:
     opt = _opt(question, answer) if question.edns is not None and answer.rcode != REFUSED else b""
-    records, uncompressed = answer.records, False
+    records, aliases = answer.records, count_aliases(answer.records)
     if transport is Transport.TCP:
         srv = bool(records) and records[0].rr.type == SRV
         records = records[: MAX_TCP_SRV_ANSWERS if srv else MAX_TCP_ANSWERS]
         max_bytes = _MAX_TCP - len(opt)
     else:
         size = udp_size(question, settings, transport)
-        max_bytes = size - max(_UDP_HEADER, len(opt))
+        # Consul leaves room for the UDP header. A chain gets those bytes too, because it can't be trimmed.
+        max_bytes = size - max(0 if aliases else _UDP_HEADER, len(opt))
         if size == _MIN_UDP and answer.subset_ok and len(records) > settings.udp_answer_limit:
-            # As in Consul, an answer that is trimmed anyway must still fit if another server
-            # forwards it uncompressed.
-            uncompressed = True
-            first_address = next((count for count, record in enumerate(records, 1) if record.rr.type != CNAME), 0)
-            records = _keep_only_glue(records[: max(settings.udp_answer_limit, first_address)])
-    body, kept = _fit(
-        lambda: _Message(question, settings.compression), answer, records, max_bytes, uncompressed, bool(opt)
-    )
-    omitted = kept < len(answer.records) and transport is not Transport.TCP
-    truncated = omitted and (settings.enable_truncate or not answer.subset_ok or not kept)
-    return _flags(question, answer, truncated, bool(settings.recursors)) + body + opt
+            records = keep_only_glue(records[: max(settings.udp_answer_limit, aliases + 1)])
+
+    def new_message() -> _Message:
+        return _Message(question, settings.compression)
+
+    body, kept, lost_glue = _fit(new_message, answer, records, max_bytes, bool(opt))
+    unusable = lost_glue or kept < min(aliases + 1, len(records))
+    if unusable and aliases and (addresses := _without_aliases(records, aliases)):
+        # Clients that can't retry over TCP, such as musl before 1.2.4, use a truncated response.
+        body, _, _ = _fit(new_message, answer, addresses, max_bytes, bool(opt))
+    omitted = answer.trimmed or kept < len(answer.records)
+    truncated = unusable or (omitted and (settings.enable_truncate or not answer.subset_ok))
+    flags = _flags(question, answer, truncated and transport is not Transport.TCP, bool(settings.recursors))
+    return flags + body + opt
+
+
+def count_aliases(records: list[Record]) -> int:
+    """Return the length of the CNAME chain with which the records begin."""
+    count = 0
+    while count < len(records) and records[count].rr.type == CNAME:
+        count += 1
+    return count
+
+
+def _without_aliases(records: list[Record], aliases: int) -> list[Record]:
+    """Return the addresses at the end of a CNAME chain as records of its first name, with its lowest TTL."""
+    owner, ttl = records[0].rr.owner, min(record.rr.ttl for record in records)
+    addresses = (record.rr for record in records[aliases:] if record.rr.type in (A, AAAA))
+    return [Record(rr._replace(owner=owner, ttl=ttl)) for rr in addresses]
+
+
+def encode_each(
+    question: Question, before: list[Record], records: list[Record], compress: bool
+) -> tuple[int, list[bytes]]:
+    """Return the offset in the result of `pack` at which the records `before` end, and each of `records`
+    as it is encoded after them."""
+    message = _Message(question, compress)
+    message.add(record.rr for record in before)
+    start, encoded = len(message.data), []
+    for record in records:
+        message.add((record.rr,))
+        encoded.append(bytes(message.data[start:]))
+        del message.data[start:]
+    return start - 2, encoded  # `pack` omits the id
 
 
 def udp_size(question: Question, settings: DnsSettings, transport: Transport) -> int:
@@ -143,58 +202,49 @@ def udp_size(question: Question, settings: DnsSettings, transport: Transport) ->
 
 
 def _fit(
-    new_message: Callable[[], _Message],
-    answer: DnsAnswer,
-    records: list[Record],
-    max_bytes: int,
-    uncompressed: bool,
-    with_opt: bool,
-) -> tuple[bytes, int]:
-    """Encode as much of the answer as fits. Return the message without id and flags, and its number of answer records.
+    new_message: Callable[[], _Message], answer: DnsAnswer, records: list[Record], max_bytes: int, with_opt: bool
+) -> tuple[bytes, int, bool]:
+    """Encode as much of the answer as fits.
 
-    With `uncompressed`, the size is measured without name compression.
+    Return the message without id and flags, its number of answer records, and whether one of them
+    has lost its target's address.
     """
 
     def write(records: list[Record], authority: list[ResourceRecord], rest: list[ResourceRecord]) -> tuple[bytes, int]:
         extra = [rr for record in records for rr in record.additional] + rest
         message = new_message()
-        base_size = len(message.data)
-        message.add(record.rr for record in records)
-        message.add(authority)
-        message.add(extra)
+        message.add([record.rr for record in records] + authority + extra)
         counts = _COUNTS.pack(1, len(records), len(authority), len(extra) + with_opt)
-        size = len(message.data)
-        if uncompressed:
-            size = base_size + sum(map(_uncompressed_size, [*(r.rr for r in records), *authority, *extra]))
-        return counts + message.data[12:], size
+        return counts + message.data[12:], len(message.data)
 
     body, size = write(records, answer.authority, answer.additional)
-    if size > max_bytes:
+    if size > max_bytes and answer.authority:
         body, size = write(records, [], answer.additional)
     if size > max_bytes and answer.additional:
         body, size = write(records, [], [])
     if size > max_bytes and records:
         if any(record.additional for record in records):
-            records = _keep_only_glue(
+            records = keep_only_glue(
                 records[:-1] if size - max_bytes <= _SMALL_EXCESS_BYTES and len(records) > 1 else records
             )
-        records = records[: _count_fitting(new_message(), records, max_bytes, uncompressed)]
+        records = records[: _count_fitting(new_message(), records, max_bytes)]
         body, size = write(records, [], [])
     while size > max_bytes and len(records) > 1:
         # Compression pointers reach only the first 16 KiB. After that, names may take more space
         # than was measured.
         records = records[: min(len(records) - 1, len(records) * max_bytes // size)]
         body, size = write(records, [], [])
-    if size > max_bytes and records:
+    lost_glue = size > max_bytes and bool(records)
+    if lost_glue:
         records = [Record(records[0].rr)]
         body, size = write(records, [], [])
     if size > max_bytes:
         records = []
         body, size = write(records, [], [])
-    return body, len(records)
+    return body, len(records), lost_glue
 
 
-def _keep_only_glue(records: list[Record]) -> list[Record]:
+def keep_only_glue(records: list[Record]) -> list[Record]:
     """Reduce the additional section to one address per target, as Consul does when it trims an answer."""
     kept, seen = [], set()
     for record in records:
@@ -208,26 +258,16 @@ def _keep_only_glue(records: list[Record]) -> list[Record]:
     return kept
 
 
-def _count_fitting(message: _Message, records: list[Record], max_bytes: int, uncompressed: bool) -> int:
+def _count_fitting(message: _Message, records: list[Record], max_bytes: int) -> int:
     """Return how many records fit, at least 1.
 
     The records are appended to `message` to measure them. Their size does not depend on their section.
     """
-    size = len(message.data)
     for index, record in enumerate(records):
-        group = (record.rr, *record.additional)
-        if uncompressed:
-            size += sum(map(_uncompressed_size, group))
-        else:
-            message.add(group)
-            size = len(message.data)
-        if size > max_bytes:
+        message.add((record.rr, *record.additional))
+        if len(message.data) > max_bytes:
             return max(1, index)
     return len(records)
-
-
-def _uncompressed_size(rr: ResourceRecord) -> int:
-    return len(rr.owner) + RECORD_FIELDS.size + len(rr.data) + len(rr.target)
 
 
 def _flags(question: Question, answer: DnsAnswer, truncated: bool, recursion: bool) -> bytes:

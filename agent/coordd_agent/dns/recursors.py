@@ -32,9 +32,11 @@ _MAX_POINTERS = 127
 """A name has at most this many labels, and needs no more compression pointers."""
 _RETRY_S = 5
 """Seconds before a failed host lookup is retried."""
+_TRUNCATED = 0x02
+"""The TC flag, in the third byte of a message."""
 
-_CachedHost: TypeAlias = tuple[float, float, tuple[ResourceRecord, ...]]
-"""The times at which a host's records were fetched and expire, and the records."""
+_CachedHost: TypeAlias = tuple[float, float, tuple[ResourceRecord, ...] | None]
+"""The times at which a host's records were fetched and expire, and the records, or None if the lookup failed."""
 
 
 class Recursors:
@@ -69,21 +71,28 @@ class Recursors:
         now = time.monotonic()
         fetched_at, expires_at, records = self._hosts.entries.get(lookup, (0.0, 0.0, ()))
         return (
-            tuple(record._replace(ttl=record.ttl - int(now - fetched_at)) for record in records)
+            tuple(record._replace(ttl=record.ttl - int(now - fetched_at)) for record in records or ())
             if expires_at > now
             else None
         )
+
+    def has_failed(self, lookup: HostLookup) -> bool:
+        """Return whether the last lookup left it unknown which records the host has."""
+        return self._hosts.entries.get(lookup, (0.0, 0.0, None))[2] is None
 
     async def resolve_hosts(self, lookups: Iterable[HostLookup]) -> None:
         await asyncio.gather(*map(self._resolve_host, lookups))
 
     async def _resolve_host(self, lookup: HostLookup) -> None:
         question = lookup.host + lookup.qtype.to_bytes(2, "big") + b"\0\1"
-        reply = await self.forward(b"\0\0\1\0\0\1\0\0\0\0\0\0" + question, question, over_tcp=False)
-        records = _addresses(reply, 12 + len(question)) if reply else []
-        ttl_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
+        packet = b"\0\0\1\0\0\1\0\0\0\0\0\0" + question
+        reply = await self.forward(packet, question, over_tcp=False)
+        if reply and reply[2] & _TRUNCATED:
+            reply = await self.forward(packet, question, over_tcp=True) or reply
+        records = _addresses(reply, 12 + len(question)) if reply else None
+        ttl_s = max(1, min((record.ttl for record in records or ()), default=_RETRY_S))
         now = time.monotonic()
-        self._hosts.put(lookup, (now, now + ttl_s, tuple(records)))
+        self._hosts.put(lookup, (now, now + ttl_s, records))
 
     # --- upstream queries ---------------------------------------------------------------------------------------------
 
@@ -105,7 +114,7 @@ class Recursors:
 
 
 def _cached_size(lookup: HostLookup, cached: _CachedHost) -> int:
-    records = sum(_RECORD_BYTES + len(record.owner) + len(record.data) + len(record.target) for record in cached[2])
+    records = sum(_RECORD_BYTES + len(rr.owner) + len(rr.data) + len(rr.target) for rr in cached[2] or ())
     return 2 * _RECORD_BYTES + len(lookup.host) + records
 
 
@@ -185,11 +194,11 @@ def _with_port(server: str) -> str:
 # --- response parsing -------------------------------------------------------------------------------------------------
 
 
-def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
-    """Return the CNAME, A and AAAA records of the answer, or none if it is malformed."""
-    records = []
+def _addresses(reply: bytes, offset: int) -> tuple[ResourceRecord, ...] | None:
+    """Return the CNAME, A and AAAA records of the answer, or None if it is malformed or ends before an address."""
+    records, count = [], int.from_bytes(reply[6:8], "big")
     try:
-        for _ in range(min(int.from_bytes(reply[6:8], "big"), _MAX_HOST_RECORDS)):
+        for _ in range(min(count, _MAX_HOST_RECORDS)):
             owner, offset = _name(reply, offset)
             kind = int.from_bytes(reply[offset : offset + 2], "big")
             ttl = int.from_bytes(reply[offset + 4 : offset + 8], "big") & 0x7FFFFFFF
@@ -200,8 +209,9 @@ def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
             elif len(data) == {A: 4, AAAA: 16}.get(kind):
                 records.append(ResourceRecord(owner, kind, ttl, data))
     except (IndexError, ValueError):
-        return []
-    return records
+        return None
+    is_partial = count > _MAX_HOST_RECORDS or reply[2] & _TRUNCATED
+    return None if is_partial and all(record.type == CNAME for record in records) else tuple(records)
 
 
 def _name(message: bytes, offset: int) -> tuple[Name, int]:

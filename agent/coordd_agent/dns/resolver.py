@@ -12,6 +12,9 @@ import asyncio
 import logging
 import random
 import time
+from collections.abc import Iterator
+from functools import partial
+from ipaddress import ip_network
 from typing import NamedTuple
 
 from coordd.errors import InvalidError
@@ -19,25 +22,28 @@ from coordd.messages.client import DnsTrace
 from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.remote import AnyQuery
-from coordd_agent.dns.answers import Resolution
+from coordd_agent.dns.answers import MAX_ALIASES, Resolution
+from coordd_agent.dns.names import ReverseLookup, parse
 from coordd_agent.dns.packet_cache import PacketCache
 from coordd_agent.dns.packets import DnsAnswer, Transport, pack, udp_size
 from coordd_agent.dns.question import MalformedQuery, Question, read_question
 from coordd_agent.dns.records import NXDOMAIN, SERVFAIL
 from coordd_agent.dns.recursors import Recursors
+from coordd_agent.dns.rotation import rotation_of
 from coordd_agent.dns.trace import trace
 from coordd_agent.dns.views import ConversionCache, HostLookup, Overlay, Views, listing_query
 from coordd_agent.settings import DnsSettings
 
 log = logging.getLogger(__name__)
 
-HITS_PER_VARIANT = 16
-"""Number of packet cache hits between two builds of a new variant."""
-MAX_VARIANT_TIME_FRACTION = 0.01
-"""Maximum fraction of time spent building variants."""
 _MAX_FAILURES_LOGGED = 10
-_MAX_ROUNDS = 4
-"""Maximum rounds of fetching missing views for one answer. A view may name a host whose view is needed next."""
+_MAX_ROUNDS = 4 * (MAX_ALIASES + 1)
+"""Maximum rounds of fetching missing views for one answer. Each name of a CNAME chain may need several."""
+_TURN_BITS = 64
+_PRIVATE_NETWORKS = tuple(
+    map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
+"""Public resolvers deny every reverse name in these networks (RFC 6303, RFC 7793)."""
 
 
 class Counters:
@@ -65,6 +71,8 @@ class PendingQuery(NamedTuple):
     hosts: frozenset[HostLookup] = frozenset()
     forward: bool = False
     """Whether the query must be forwarded to a recursor."""
+    turn: int = 0
+    """Makes each round of fetching choose the same host name."""
 
 
 class Resolver:
@@ -77,19 +85,17 @@ class Resolver:
         overlay: Overlay | None = None,
     ) -> None:
         self.counters = Counters()
+        self._rng = rng or random.Random()  # noqa: S311  spreads load, guards nothing
         self.packed = {
-            transport: PacketCache(settings.packet_cache_entries, settings.packet_cache_bytes)
+            transport: PacketCache(settings.packet_cache_entries, settings.packet_cache_bytes, self._rng.random)
             for transport in Transport
         }
         self._source = source
         self._overlay = overlay
         self.settings = settings
         self._here = here
-        self._rng = rng or random.Random()  # noqa: S311  spreads load, guards nothing
         self._conversions = ConversionCache()
         self._recursors = Recursors(settings) if settings.recursors else None
-        self._next_variant_at = 0.0
-        """Earliest time at which another variant of a cached response is built."""
 
     def reconfigure(self, settings: DnsSettings, here: Location) -> None:
         """Apply new settings and clear the packet cache, whose size limits stay the same."""
@@ -117,24 +123,11 @@ class Resolver:
         for packed in self.packed.values():
             packed.clear()
 
-    def ready(self, transport: Transport) -> dict[bytes, tuple[bytes, ...]]:
+    def ready(self, transport: Transport) -> dict[bytes, Iterator[bytes]]:
         """Return the cached responses, without those that are older than `max_stale_ms`. The
-        caller reports hits with `record_hits`."""
+        caller counts its hits in `counters.packed`."""
         self._source.expire()
         return self.packed[transport].ready
-
-    def record_hits(self, count: int, question: bytes, transport: Transport) -> None:
-        """Count packet cache hits, and periodically build a new variant."""
-        before = self.counters.packed
-        self.counters.packed += count
-        start = time.monotonic()
-        if before // HITS_PER_VARIANT == self.counters.packed // HITS_PER_VARIANT or start < self._next_variant_at:
-            return
-        if self.packed[transport].varies(question):
-            parsed = read_question(bytes(2) + question)
-            self._pack(parsed, *self._answer(parsed), transport)
-            end = time.monotonic()
-            self._next_variant_at = end + (end - start) / MAX_VARIANT_TIME_FRACTION
 
     def reply(self, packet: bytes, transport: Transport, client: str) -> bytes | PendingQuery | None:
         """Return the response to a packet, a `PendingQuery` if data must be fetched first, or None to send nothing.
@@ -149,31 +142,39 @@ class Resolver:
         # The server's fast path needs identical bytes. `key` also matches questions with other EDNS
         # options.
         self._source.expire()
-        if cached := self._rng.choice(self.packed[transport].take(question.key)):
-            self.record_hits(1, question.key, transport)
+        cached = self.packed[transport].take(question.key)
+        if isinstance(cached, bytes):
+            self.counters.packed += 1
             return packet[:2] + cached
-        answer, views = self._answer(question, _remote_client(client, transport))
+        turn = cached.turn + cached.period * self._rng.getrandbits(_TURN_BITS)
+        wants_pool = cached.repeated and cached.period == 1
+        answer, views = self._answer(question, _remote_client(client, transport), turn, wants_pool)
         if views.missing or views.missing_hosts:
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
-            return PendingQuery(packet, question, transport, client, missing, hosts)
+            return PendingQuery(packet, question, transport, client, missing, hosts, turn=turn)
         if answer.forwardable and self._recursors is not None and self._recursors.allows(client):
-            return PendingQuery(packet, question, transport, client, forward=True)
-        return packet[:2] + self._finish(question, answer, views, transport)
+            return PendingQuery(packet, question, transport, client, forward=answer.rcode != SERVFAIL)
+        return packet[:2] + self._finish(question, answer, views, transport, turn)
 
     async def complete(self, waiting: PendingQuery) -> bytes:
         if waiting.forward and self._recursors is not None:
             return await self._forward(waiting, self._recursors)
+        answer, views = await self._fetch(waiting)
+        if answer.forwardable and self._recursors is not None and self._recursors.allows(waiting.client):
+            reply = await self._forward(waiting, self._recursors)
+            return self._without_denial(waiting, reply) if answer.rcode == SERVFAIL else reply
+        return waiting.packet[:2] + self._finish(waiting.question, answer, views, waiting.transport, waiting.turn)
+
+    async def _fetch(self, waiting: PendingQuery) -> tuple[DnsAnswer, Views]:
+        """Wait for the views and hosts that the answer needs, and return it as `_answer` does."""
         remote_client = _remote_client(waiting.client, waiting.transport)
         answer, views = DnsAnswer(SERVFAIL), self._views()
         missing, hosts = waiting.missing, waiting.hosts
-        # An answer names only the first instance with a host name, so each round must pick the same one.
-        seed = self._rng.random()
-        if hosts:
-            hosts = frozenset(self._answer(waiting.question, remote_client, seed)[1].missing_hosts)
         if self._source.crowded():
             missing |= {listing for query in missing if (listing := listing_query(query)) is not None}
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.settings.max_wait_ms / 1000
+        resolved = hosts
         for _ in range(_MAX_ROUNDS):
             in_time = True
             try:
@@ -185,13 +186,12 @@ class Resolver:
                 start = loop.time()
                 await self._recursors.resolve_hosts(hosts)
                 deadline += loop.time() - start
-            answer, views = self._answer(waiting.question, remote_client, seed)
-            if not ((in_time and views.missing - missing) or views.missing_hosts - hosts):
+            answer, views = self._answer(waiting.question, remote_client, waiting.turn)
+            if not ((in_time and views.missing - missing) or views.missing_hosts - resolved):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
-        if answer.forwardable and self._recursors is not None and self._recursors.allows(waiting.client):
-            return await self._forward(waiting, self._recursors)
-        return waiting.packet[:2] + self._finish(waiting.question, answer, views, waiting.transport)
+            resolved |= hosts
+        return answer, views
 
     async def _forward(self, waiting: PendingQuery, recursors: Recursors) -> bytes:
         self.counters.passed_on += 1
@@ -203,16 +203,29 @@ class Resolver:
             return reply[:2] + bytes([reply[2] | 2, reply[3]]) + b"\0\1\0\0\0\0\0\0" + question.section
         return reply
 
+    def _without_denial(self, waiting: PendingQuery, reply: bytes) -> bytes:
+        """Weaken a recursor's negative response to a reverse name that the catalog may have too.
+
+        For a private address it becomes SERVFAIL. For others it loses its SOA record, so that
+        resolvers don't cache it (RFC 2308).
+        """
+        if reply[6:8] != b"\0\0" or reply[2] & 2:
+            return reply
+        question, settings = waiting.question, self.settings
+        lookup = parse(question.name, question.qtype, settings.domains, settings.datacenter)
+        address = lookup.address if isinstance(lookup, ReverseLookup) else None
+        is_private = address is not None and any(address in network for network in _PRIVATE_NETWORKS)
+        answer = DnsAnswer(SERVFAIL if is_private else reply[3] & 15, authoritative=False)
+        return reply[:2] + pack(question, answer, settings, waiting.transport)
+
     async def trace(self, packet: bytes) -> DnsTrace:
         """Explain the answer that a local client would get. Raises: InvalidError if the packet is not a DNS query."""
         try:
             question = read_question(packet)
         except MalformedQuery as error:
             raise InvalidError("the packet is not a valid DNS query") from error
-        reply = self.reply(packet, Transport.LOOPBACK, "127.0.0.1")
-        if isinstance(reply, PendingQuery) and not reply.forward:
-            await self.complete(reply)
-        answer, views = self._answer(question)
+        turn = self._rng.getrandbits(_TURN_BITS)
+        answer, views = await self._fetch(PendingQuery(packet, question, Transport.LOOPBACK, "127.0.0.1", turn=turn))
         return trace(question, answer, views, self.settings, self._source.ages())
 
     def _views(self) -> Views:
@@ -220,15 +233,23 @@ class Resolver:
             self._source, self._conversions, self._recursors.cached_records if self._recursors else None, self._overlay
         )
 
-    def _answer(self, question: Question, client: str = "", seed: float | None = None) -> tuple[DnsAnswer, Views]:
-        """Build the answer, and return it with the views that it used.
-
-        `client` is "" for this host. The same `seed` gives the same order of instances.
-        """
+    def _answer(self, question: Question, client: str, turn: int, wants_pool: bool = False) -> tuple[DnsAnswer, Views]:
+        """Build the answer, and return it with the views that it used. See `Resolution` for the arguments."""
         views = self._views()
-        rng = self._rng if seed is None else random.Random(seed)  # noqa: S311  spreads load, guards nothing
+        host_failed = self._recursors.has_failed if self._recursors else None
         try:
-            resolution = Resolution(question, views, self.settings, rng, time.time(), self._here, client)
+            resolution = Resolution(
+                question,
+                views,
+                self.settings,
+                self._rng,
+                time.time(),
+                self._here,
+                client,
+                turn,
+                wants_pool,
+                host_failed,
+            )
             return resolution.answer(), views
         except Exception:
             self._log_failure(question)
@@ -242,23 +263,21 @@ class Resolver:
         if self.counters.failed <= _MAX_FAILURES_LOGGED:
             log.exception("question not answered", extra={"facts": {"question": question.section.hex()}})
 
-    def _finish(self, question: Question, answer: DnsAnswer, views: Views, transport: Transport) -> bytes:
+    def _finish(self, question: Question, answer: DnsAnswer, views: Views, transport: Transport, turn: int) -> bytes:
+        """Encode the answer, and cache it if it stays valid until a view changes."""
         self.counters.built += 1
         self.counters.nxdomain += answer.rcode == NXDOMAIN
         self.counters.servfail += answer.rcode == SERVFAIL
-        return self._pack(question, answer, views, transport)
-
-    def _pack(self, question: Question, answer: DnsAnswer, views: Views, transport: Transport) -> bytes:
-        """Encode the answer, and cache it if it stays valid until a view changes."""
-        message = self._message(question, answer, transport)
-        cacheable = views.cacheable and not views.missing and message[1] & 15 != SERVFAIL
-        if cacheable and not (answer.forwardable and self._may_forward(transport)):
-
-            def draw() -> bytes:
-                return self._message(question, self._answer(question)[0], transport)
-
-            variant_builder = draw if answer.shuffled else None
-            self.packed[transport].put(question.key, message, views.used, variant_builder, answer.rcode == NXDOMAIN)
+        message, packed = self._message(question, transport, answer), self.packed[transport]
+        if views.missing or message[1] & 15 == SERVFAIL or (answer.forwardable and self._may_forward(transport)):
+            return message
+        if views.cacheable and answer.pool is not None:
+            encode = partial(self._message, question, transport)
+            rotation = rotation_of(question, answer, answer.pool, message, encode, self.settings.compression)
+            packed.put_rotation(question.key, rotation, len(message), views.used)
+        elif views.cacheable or answer.choices > 1:
+            reusable = message if views.cacheable and not answer.shuffled else b""
+            packed.put(question.key, reusable, views.used, turn, answer.choices, answer.rcode == NXDOMAIN)
         return message
 
     def _may_forward(self, transport: Transport) -> bool:
@@ -268,7 +287,7 @@ class Resolver:
         """
         return self._recursors is not None and (transport is not Transport.UDP or self._recursors.serves_other_hosts)
 
-    def _message(self, question: Question, answer: DnsAnswer, transport: Transport) -> bytes:
+    def _message(self, question: Question, transport: Transport, answer: DnsAnswer) -> bytes:
         try:
             return pack(question, answer, self.settings, transport)
         except Exception:

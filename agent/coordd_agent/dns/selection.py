@@ -1,13 +1,17 @@
 """Chooses the instances of a service for an answer, with a reason for each that is left out."""
 
 import random
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from itertools import groupby
+from typing import NamedTuple, TypeAlias
 
 from coordd.messages.coordinate import Coordinate
 from coordd_agent.catalog.locality import Location, distance, rtt_from
 from coordd_agent.dns.views import Instance
 from coordd_agent.settings import DnsSettings
+
+Rank: TypeAlias = Callable[[Instance], tuple[float, ...]]
+"""Returns an instance's sort key. Instances with the same key form a tier, and take turns."""
 
 
 class Verdict(NamedTuple):
@@ -26,19 +30,28 @@ def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> li
     return verdicts
 
 
-def in_order(instances: list[Instance], settings: DnsSettings, here: Location, rng: random.Random) -> list[Instance]:
+def by_locality(settings: DnsSettings, here: Location) -> Rank | None:
+    """Rank this host's zone first, and then its region. Return None if the host has neither."""
+    if not here.zone and not here.region:
+        return None
+    return lambda instance: (distance(here, instance.later, instance.node.meta.get(settings.zone_key, "")),)
+
+
+def by_distance(coordinates: Mapping[str, Coordinate], node: str, ties: Rank | None) -> Rank:
+    """Rank instances by distance: those on `node` itself first, those with an unknown position last."""
+    seconds = rtt_from(node, coordinates)
+    return lambda instance: (seconds(instance.node.name), *(ties(instance) if ties else ()))
+
+
+def in_order(instances: list[Instance], rank: Rank | None, rng: random.Random) -> list[Instance]:
     rng.shuffle(instances)
-    if here.zone or here.region:
-        instances.sort(
-            key=lambda instance: distance(here, instance.later, instance.node.meta.get(settings.zone_key, ""))
-        )
+    if rank is not None:
+        instances.sort(key=rank)
     return instances
 
 
-def nearest_first(instances: list[Instance], coordinates: Mapping[str, Coordinate], node: str) -> list[Instance]:
-    """Sort the instances by distance: those on `node` itself first, those with an unknown position last."""
-    seconds = rtt_from(node, coordinates)
-    return sorted(instances, key=lambda instance: seconds(instance.node.name))
+def tier_lengths(ordered: Sequence[Instance], rank: Rank | None) -> list[int]:
+    return [len(ordered)] if rank is None else [len(list(tier)) for _, tier in groupby(ordered, rank)]
 
 
 def has_longer_tag(instances: Sequence[Instance], tag: str) -> bool:

@@ -8,7 +8,6 @@ Over TCP, each message has a two-byte length prefix.
 """
 
 import asyncio
-import random
 import resource
 import socket
 import time
@@ -16,13 +15,12 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from itertools import repeat
-from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
 from coordd.errors import InUseError
 from coordd.settings.config import split_address
 from coordd_agent.dns.datagrams import Datagrams, Sender
-from coordd_agent.dns.packet_cache import MISS, VARIANTS
+from coordd_agent.dns.packet_cache import MISS
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 
@@ -172,8 +170,7 @@ class DnsServer:
         tables = [loopback_cache if is_loopback else udp_cache for is_loopback in from_loopback]
         cached = list(map(dict.get, tables, questions, repeat(MISS)))
         # A separate pass over all answers, so that the CPU can load several from memory at the same time.
-        variant = int(VARIANTS * random.random())  # noqa: S311  spreads load, guards nothing
-        replies = list(map(itemgetter(variant), cached))
+        replies = list(map(next, cached))
         resolver.counters.dropped += datagrams.answer(replies)
         misses = [] if all(replies) else [slot for slot, reply in enumerate(replies) if not reply]
         if misses:
@@ -181,7 +178,7 @@ class DnsServer:
                 (datagrams.packet(slot), datagrams.sender(slot), _transport(from_loopback[slot])) for slot in misses
             ]
             self._answer_misses()
-        resolver.record_hits(len(replies) - len(misses), questions[0], _transport(from_loopback[0]))
+        resolver.counters.packed += len(replies) - len(misses)
 
     def _answer_misses(self) -> None:
         end = time.thread_time() + SLICE_S

@@ -8,6 +8,7 @@ import dns.asyncquery
 import dns.flags
 import dns.message
 import dns.rcode
+import dns.rdatatype
 import dns.rrset
 
 from coordd_agent.dns.resolver import Resolver
@@ -48,6 +49,26 @@ def answer(query: dns.message.Message, count: int = 1, rcode: int = 0) -> bytes:
     if addresses:
         reply.answer.append(dns.rrset.from_text(query.question[0].name, 300, "IN", "A", *addresses))
     return reply.to_wire()
+
+
+Zone = dict[str, list[str]]
+"""The addresses of each name, or its one CNAME target."""
+
+
+def zone_response(zone: Zone, query: dns.message.Message, over_tcp: bool) -> bytes:
+    """Respond as a recursor that follows CNAMEs once, and sets TC beyond 512 bytes."""
+    reply, (asked,) = dns.message.make_response(query), query.question
+    name, seen = str(asked.name), set()
+    while name in zone and name not in seen and zone[name][0].endswith("."):
+        seen.add(name)
+        reply.answer.append(dns.rrset.from_text(name, 60, "IN", "CNAME", name := zone[name][0]))
+    is_ipv6 = asked.rdtype == dns.rdatatype.AAAA
+    if addresses := [data for data in zone.get(name, ()) if not data.endswith(".") and (":" in data) == is_ipv6]:
+        reply.answer.append(dns.rrset.from_text(name, 60, "IN", asked.rdtype, *addresses))
+    if not over_tcp and len(reply.to_wire(max_size=65_535)) > 512:
+        reply.answer.clear()
+        reply.flags |= dns.flags.TC
+    return reply.to_wire(max_size=65_535)
 
 
 class NameServer(asyncio.DatagramProtocol):

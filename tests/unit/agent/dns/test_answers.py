@@ -1,4 +1,4 @@
-"""DNS responses for each kind of name. The expected values are Consul's."""
+"""DNS responses for each kind of name. The expected values are Consul's, but for docs/dns.md's differences."""
 
 import dns.flags
 import dns.message
@@ -95,9 +95,11 @@ ANSWERS: dict[tuple[str, str], tuple[list[str], list[str]]] = {
     ),
     # Host names become aliases, which are the answer to every type.
     **{("outside.service.coord", qtype): (["CNAME db.example.com."], []) for qtype in ("A", "CNAME", "MX", "HTTPS")},
-    ("inside.service.coord", "AAAA"): (["CNAME h2.node.coord.", "h2.node.coord. A 10.0.0.2"], []),
+    ("inside.service.coord", "AAAA"): (["CNAME h2.node.coord."], []),
     ("self.service.coord", "A"): (["A 10.0.0.1"], []),
-    ("self.service.dc1.coord", "AAAA"): (["CNAME self.service.coord.", "self.service.coord. A 10.0.0.1"], []),
+    ("SELF.service.coord", "A"): (["A 10.0.0.1"], []),
+    ("self.service.dc1.coord", "AAAA"): (["CNAME self.service.coord."], []),
+    ("self.service.dc1.coord", "A"): (["CNAME self.service.coord.", "self.service.coord. A 10.0.0.1"], []),
     ("outside.service.coord", "SRV"): (["SRV 1 1 5 db.example.com."], [RACK]),
     ("inside.service.coord", "SRV"): (["SRV 1 1 5 h2.node.coord."], ["h2.node.coord. A 10.0.0.2", RACK]),
     ("self.service.coord", "SRV"): (["SRV 1 1 5 h1.node.dc1.coord."], ["h1.node.dc1.coord. A 10.0.0.1", RACK]),
@@ -107,8 +109,8 @@ ANSWERS: dict[tuple[str, str], tuple[list[str], list[str]]] = {
     ("h1.node.coord", "ANY"): (["A 10.0.0.1", 'TXT "rack=r1"'], []),
     ("rack.h9.node.dc1.coord", "A"): (["A 10.0.0.9"], []),
     ("alias.node.coord", "A"): (
-        ["CNAME h1.node.coord.", "h1.node.coord. A 10.0.0.1", 'h1.node.coord. TXT "rack=r1"'],
-        [],
+        ["CNAME h1.node.coord.", "h1.node.coord. A 10.0.0.1"],
+        ['h1.node.coord. TXT "rack=r1"'],
     ),
     # Addresses belong to a node, a service or a server.
     ("1.0.0.10.in-addr.arpa", "PTR"): (["PTR h1.node.dc1.coord."], []),
@@ -206,7 +208,7 @@ def test_soa_matches_the_queried_domain(client: DnsClient) -> None:
     assert is_no_such_name(client.query("nothing.service.consul"), "consul")
 
 
-@pytest.mark.parametrize("qtype", ["MX", "CNAME", "PTR", "HTTPS"])
+@pytest.mark.parametrize("qtype", ["MX", "CNAME", "PTR", "HTTPS", "TXT"])
 def test_unsupported_record_type_gets_nodata(client: DnsClient, qtype: str) -> None:
     reply = client.query("web.service.coord", qtype)
     assert reply.rcode() == dns.rcode.NOERROR
@@ -221,9 +223,8 @@ def test_missing_address_family_gets_nodata(client: DnsClient) -> None:
     assert strings(client.query("six.service.coord", "AAAA").answer) == ["six.service.coord. 0 IN AAAA fd00::3"]
 
 
-@pytest.mark.parametrize("qtype", ["ANY", "TXT"])
-def test_any_and_txt_queries_for_a_service_return_addresses(client: DnsClient, qtype: str) -> None:
-    assert len(client.query("web.service.coord", qtype).answer[0]) == 2
+def test_any_query_for_a_service_returns_addresses(client: DnsClient) -> None:
+    assert len(client.query("web.service.coord", "ANY").answer[0]) == 2
 
 
 def test_srv_target_for_a_tagged_node_address_is_an_addr_name() -> None:
@@ -308,11 +309,11 @@ def test_srv_target_is_the_host_name_of_its_node(catalog: HandmadeCatalog) -> No
     assert strings(near.answer) == ["near.service.coord. 0 IN SRV 1 1 8 h1.node.coord."]
     assert strings(near.additional) == ["h1.node.coord. 0 IN A 10.0.0.1"]
     # A node lookup includes the metadata of the CNAME's target. A service lookup does not.
-    assert len(client.query("alias.node.coord").answer) == 3
-    assert len(client.query("near.service.coord").answer) == 2
+    assert len(client.query("alias.node.coord", "ANY").answer) == 3
+    assert len(client.query("near.service.coord", "ANY").answer) == 2
 
 
-def test_cname_target_prefers_the_queried_address_family(catalog: HandmadeCatalog) -> None:
+def test_cname_target_has_the_queried_address_family(catalog: HandmadeCatalog) -> None:
     both = {"lan_ipv4": "10.0.0.9", "lan_ipv6": "fd00::9"}
     catalog.add_node(node("both", "10.0.0.9", tagged=both))
     catalog.add_node(node("alias", "both.node.coord"))
@@ -322,7 +323,7 @@ def test_cname_target_prefers_the_queried_address_family(catalog: HandmadeCatalo
     for name, qtype, address in (
         ("alias", "A", "both.node.coord. 0 IN A 10.0.0.9"),
         ("alias", "AAAA", "both.node.coord. 0 IN AAAA fd00::9"),
-        ("digits", "A", f"{'fd00' + '0' * 27 + '1'}.addr.coord. 0 IN AAAA fd00::1"),
+        ("digits", "AAAA", f"{'fd00' + '0' * 27 + '1'}.addr.coord. 0 IN AAAA fd00::1"),
     ):
         assert address in strings(client.query(f"{name}.node.coord", qtype).answer)
 
@@ -336,11 +337,11 @@ def test_srv_target_of_a_dual_stack_service_is_its_ipv6_address(catalog: Handmad
     assert strings(reply.additional) == [f"fd00{'0' * 27}5.addr.dc1.coord. 0 IN AAAA fd00::5"]
 
 
-def test_cname_target_falls_back_to_the_other_address_family(catalog: HandmadeCatalog) -> None:
+def test_cname_target_has_no_record_of_the_other_address_family(catalog: HandmadeCatalog) -> None:
     catalog.add_node(node("half", "half.example.com", tagged={"lan_ipv4": "10.0.0.9"}))
     catalog.add_node(node("alias", "half.node.coord"))
     answer = strings(DnsClient(catalog).query("alias.node.coord", "AAAA").answer)
-    assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN A 10.0.0.9"]
+    assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN CNAME half.example.com."]
 
 
 def test_cname_to_a_service_shuffles_its_instances(catalog: HandmadeCatalog) -> None:
@@ -365,17 +366,22 @@ def test_self_referencing_service_gets_its_node_address(catalog: HandmadeCatalog
     assert strings(DnsClient(catalog).query("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
 
 
-def test_cname_chain_is_followed_three_times(catalog: HandmadeCatalog) -> None:
-    for number in range(9):
+def test_cname_chain_has_at_most_16_names_of_the_catalog(catalog: HandmadeCatalog) -> None:
+    for number in range(17):
         catalog.add_node(node(f"x{number}", f"x{number + 1}.node.coord"))
-    reply = DnsClient(catalog).query("x0.node.coord")
-    assert [str(alias[0]) for alias in reply.answer] == [f"x{number}.node.coord." for number in range(1, 5)]
+    assert len(DnsClient(catalog).query("x1.node.coord").answer) == 16
+    assert DnsClient(catalog).query("x0.node.coord").rcode() == dns.rcode.SERVFAIL
 
 
-def test_cname_loop_terminates(catalog: HandmadeCatalog) -> None:
+def test_cname_loop_gets_servfail_unless_another_instance_leads_out(catalog: HandmadeCatalog) -> None:
     for name, other in (("x", "y"), ("y", "x")):
         catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(name, name, address=f"{other}.service.coord"), "passing")
-    assert len(DnsClient(catalog).query("x.service.coord").answer) == 2
+    assert DnsClient(catalog).query("x.service.coord").rcode() == dns.rcode.SERVFAIL
+    catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("y2", "y", address="h2.node.coord"), "passing")
+    for seed in range(10):
+        assert "h2.node.coord. 0 IN A 10.0.0.2" in strings(
+            DnsClient(catalog, seed=seed).query("x.service.coord").answer
+        )
 
 
 def test_only_passing_omits_warning_instances(catalog: HandmadeCatalog) -> None:
@@ -482,12 +488,12 @@ def test_addr_names_encode_addresses(client: DnsClient) -> None:
     assert (short.rcode(), short.answer, short.authority) == (dns.rcode.NOERROR, [], [])
 
 
-def test_reverse_names_have_a_ptr_record_for_every_type(client: DnsClient) -> None:
+def test_reverse_names_have_only_a_ptr_record(client: DnsClient) -> None:
     name = "1.0.0.10.in-addr.arpa"
-    for qtype in ("A", "ANY", "TXT", "SOA"):
+    assert strings(client.query(name, "ANY").answer) == [f"{name}. 0 IN PTR h1.node.dc1.coord."]
+    for qtype in ("A", "TXT", "SOA"):
         reply = client.query(name, qtype)
-        assert strings(reply.answer) == [f"{name}. 0 IN PTR h1.node.dc1.coord."]
-        assert bool(reply.authority) == (qtype == "SOA")
+        assert (reply.rcode(), reply.answer, len(reply.authority)) == (dns.rcode.NOERROR, [], 1)
 
 
 @pytest.mark.parametrize(

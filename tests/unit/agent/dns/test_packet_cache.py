@@ -1,16 +1,14 @@
-"""The cache of encoded DNS responses: hits, shuffled variants, invalidation and limits."""
+"""The cache of encoded DNS responses: hits, invalidation and limits."""
 
-import math
 import random
-from collections import Counter
 
 import dns.message
-import pytest
 
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.query import Query, ServiceHealth
-from coordd_agent.dns.packet_cache import VARIANTS, PacketCache
+from coordd_agent.dns.packet_cache import MISS, PacketCache
 from coordd_agent.dns.packets import Transport
+from coordd_agent.dns.rotation import Rotation
 from coordd_agent.settings import DnsSettings
 from tests.support.dns_catalog import HandmadeCatalog, large, node
 from tests.unit.agent.dns.client import DnsClient
@@ -18,44 +16,14 @@ from tests.unit.agent.dns.client import DnsClient
 
 def check_invariants(packed: PacketCache) -> None:
     entries = packed._entries
-    assert all(variants is entries[key].variants for key, variants in packed.ready.items())
-    assert packed.bytes == sum(len(key) + sum(map(len, set(entry.variants))) for key, entry in entries.items())
+    assert all(responses is entries[key].responses for key, responses in packed.ready.items())
+    assert packed.bytes == sum(len(key) + entry.size for key, entry in entries.items())
+    for entry in entries.values():
+        complete = [] if entry.responses is MISS else [next(entry.responses) for _ in range(entry.period)]
+        held = sum(map(len, {*complete, *entry.encoded.values()})) + (entry.rotation.size if entry.rotation else 0)
+        assert held <= entry.size
     named = {(query, key) for query, keys in packed._keys_by_query.items() for key in keys}
     assert named == {(query, key) for key, entry in entries.items() for query in entry.queries}
-
-
-@pytest.mark.slow
-def test_variants_cover_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 16)
-    monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", math.inf)
-    client = DnsClient(large(30))
-    seen: Counter[str] = Counter()
-    for _ in range(1_500):
-        reply = client.query("big.service.coord")
-        assert len(reply.answer[0]) == 3
-        seen.update(record.address for record in reply.answer[0])
-    assert len(seen) == 30
-    assert client.resolver.counters.built == 2, "the cached response is served while variants are added"
-    # Each address is expected 150 times. A variant is used about 16 * 8 times, so the variance is high.
-    assert min(seen.values()) > 25
-
-
-@pytest.mark.slow
-def test_variant_generation_is_limited_by_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 1)
-    monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", 1e-9)
-    client = DnsClient(large(30))
-    seen = {client.query("big.service.coord").to_text().partition("ANSWER")[2] for _ in range(1_000)}
-    assert 2 < len(seen) <= VARIANTS + 1
-
-
-def test_equal_variants_are_kept_once() -> None:
-    packed = PacketCache(max_entries=1, max_bytes=100)
-    for _ in range(2):
-        packed.put(b"key", bytes(10), [], lambda: bytes(10))
-    assert packed.take(b"key") == (bytes(10),) * VARIANTS
-    assert packed.bytes == 13
-    check_invariants(packed)
 
 
 def test_changed_view_invalidates_only_its_responses() -> None:
@@ -107,17 +75,19 @@ def test_cache_key_includes_size_and_case_but_not_id_or_options() -> None:
 def test_entries_and_bytes_are_bounded_under_random_use() -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
-    packed = PacketCache(max_entries=20, max_bytes=3_000)
+    packed = PacketCache(max_entries=20, max_bytes=3_000, random=rng.random)
     queries: list[Query] = [ServiceHealth(str(number)) for number in range(10)]
     for _ in range(3_000):
-        if rng.random() < 0.1:
+        key, used = b"%d" % rng.randrange(30), rng.sample(queries, rng.randrange(3))
+        size, period, action = rng.randrange(300), rng.choice([1, 1, 3, 20]), rng.random()
+        if action < 0.03:
             packed.invalidate(rng.choice(queries))
+        elif action < 0.3:
+            packed.put(key, bytes(size), used, rng.randrange(100), period)
+        elif action < 0.4:
+            packed.put_rotation(key, Rotation(lambda turn: bytes(turn + 1), period, period, size), 10, used)
         else:
-            message = bytes(rng.randrange(1, 300))
-            used = rng.sample(queries, rng.randrange(3))
-            packed.put(
-                b"%d" % rng.randrange(60), message, used, rng.choice([None, lambda: bytes(rng.randrange(1, 300))])
-            )
+            packed.take(key)
         assert len(packed) <= 20, f"seed {seed}"
         assert packed.bytes <= 3_000, f"seed {seed}"
         check_invariants(packed)

@@ -43,10 +43,9 @@ def test_cname_chain_always_ends_with_an_address() -> None:
     assert [line.split()[3] for line in records] == ["A", "CNAME", "CNAME", "CNAME"]
 
 
-def test_large_targets_lose_answers_at_512_bytes() -> None:
-    # The size is measured without compression, so that the response also fits if a forwarder decompresses it.
+def test_partial_answer_is_measured_with_compression() -> None:
     reply = DnsClient(large(30, "fd00", {"some": "metadata"})).query("big.service.coord", "SRV")
-    assert len(reply.answer[0]) == 2
+    assert len(reply.answer[0]) == 3
     targets = {record.target for record in reply.answer[0]}
     assert {rrset.name for rrset in reply.additional if rrset.rdtype == 28} == targets
 

@@ -1,6 +1,7 @@
-"""dnsmasq, Unbound, systemd-resolved and HAProxy work with the configurations in docs/dns.md."""
+"""dnsmasq, Unbound, systemd-resolved, HAProxy, glibc, musl and nginx work as docs/dns.md describes."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -79,6 +80,22 @@ def test_systemd_resolved() -> None:
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.needs("mounts", "ip", "gcc", "musl-gcc", "nginx")
+def test_glibc_musl_and_nginx(tmp_path: Path) -> None:
+    command = [*OWN_MOUNTS, "--net", sys.executable, "-m", "tests.unit.agent.dns.stub_resolvers", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stderr
+    seen = json.loads(done.stdout)
+    for libc in ("glibc", "musl"):
+        assert all(len(shares) == 6 and shares[0] >= 90 for shares in seen[f"{libc} shares"])
+        assert seen[f"{libc} chains"] == ["127.0.0.2"] * 2
+        assert seen[f"{libc} reverse"] == ["example.com"]
+        assert seen[f"{libc} ndots:1"] == ["192.0.2.9"] * 2
+    assert seen["nginx"] == ["200"] * 3
+    # Without servers, the search domain gives SERVFAIL, which ends musl's search.
+    assert (seen["glibc ndots:2"], seen["musl ndots:2"]) == (["192.0.2.9"] * 2, ["try again", "192.0.2.9"])
 
 
 @pytest.mark.needs("haproxy")

@@ -10,18 +10,19 @@ import dns.asyncquery
 import dns.flags
 import dns.message
 import dns.rcode
+import dns.reversename
 import dns.rrset
 import pytest
 
 from coordd.messages.command import ServiceDefinition
-from coordd.messages.query import ServiceHealth
+from coordd.messages.query import ListNodes, ServiceHealth
 from coordd_agent.dns import recursors as recursors_module
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
-from tests.support.dns_catalog import HandmadeCatalog, node
+from tests.support.dns_catalog import HandmadeCatalog, node, server as cluster_server
 from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.sockets import HOST, NameServer, Reply, answer, name_server, question, serving, udp
 
@@ -108,6 +109,48 @@ async def test_reverse_lookup_is_forwarded_after_a_cache_miss() -> None:
     async with forwarding(lambda query: [answer(query)], catalog=catalog) as (port, [server]):
         assert (await udp(port, question("1.2.0.192.in-addr.arpa", "PTR"))).rcode() == dns.rcode.NOERROR
         assert len(server.queries) == 1
+
+
+def reverse(address: str) -> dns.message.Message:
+    return question(str(dns.reversename.from_address(address)), "PTR")
+
+
+@pytest.mark.parametrize("knows_nodes", [False, True])
+async def test_reverse_lookup_is_forwarded_without_servers(knows_nodes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def recursor(query: dns.message.Message) -> list[bytes]:
+        reply, name = dns.message.make_response(query), query.question[0].name
+        if name[0] == b"1":
+            reply.answer.append(dns.rrset.from_text(name, 60, "IN", "PTR", "example.com."))
+        else:
+            reply.set_rcode(dns.rcode.NXDOMAIN)
+            reply.authority.append(dns.rrset.from_text("arpa.", 3600, "IN", "SOA", "a. b. 1 2 3 4 3600"))
+        return [reply.to_wire()]
+
+    catalog = HandmadeCatalog()
+    catalog.server_list = (cluster_server("s1", "10.7.0.1"),)
+    peek = catalog.peek
+    monkeypatch.setattr(catalog, "peek", lambda query: peek(query) if knows_nodes and query == ListNodes() else None)
+    async with forwarding(recursor, catalog=catalog) as (port, _):
+        for address, name in (
+            ("192.0.2.1", "example.com."),
+            ("10.0.0.1", "example.com."),
+            ("10.7.0.1", "s1.node.dc1.coord."),
+        ):
+            assert str((await udp(port, reverse(address))).answer[0][0]) == name
+        public = await udp(port, reverse("192.0.2.2"))
+        assert (public.rcode(), public.authority) == (dns.rcode.NXDOMAIN, [])
+        for address in ("10.0.0.2", "fd00::2"):
+            assert (await udp(port, reverse(address))).rcode() == dns.rcode.SERVFAIL
+        monkeypatch.undo()
+        private = await udp(port, reverse("10.0.0.2"))
+        assert (private.rcode(), len(private.authority)) == (dns.rcode.NXDOMAIN, 1)
+
+
+async def test_reverse_lookup_without_servers_needs_the_permission_to_recurse() -> None:
+    catalog = HandmadeCatalog()
+    catalog.old = True
+    async with forwarding(lambda query: [answer(query)], catalog=catalog, networks="10.0.0.0/8") as (port, [server]):
+        assert ((await udp(port, reverse("192.0.2.1"))).rcode(), server.queries) == (dns.rcode.SERVFAIL, [])
 
 
 @pytest.mark.parametrize("transport", [Transport.UDP, Transport.TCP])
