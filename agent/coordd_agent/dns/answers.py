@@ -8,7 +8,7 @@ views and retry with the same `turn`.
 """
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from operator import itemgetter
@@ -59,6 +59,7 @@ MAX_ALIASES = 16
 """Maximum length of a CNAME chain up to its last name in our own domains."""
 _MAX_NAME_SERVERS = 3
 _RECURSION_DESIRED = 0x0100
+_NEED_ADDRESSES = (A, AAAA, ANY, SRV)
 
 _Aliases: TypeAlias = tuple[Name, ...]
 """The names in lower case whose CNAMEs have led to the current name."""
@@ -436,6 +437,12 @@ class Resolution:
         if hosts and not records:
             target, instance = self._choose_host(hosts, selection.rank, (*aliases, owner.lower()))
             chain = self._cname_chain(owner, target, ttl, aliases)
+            others = (
+                self._own_address(owner, other, family) or node_address(other.node, family, wan)
+                for other in selection.instances
+                for family in (A, AAAA)
+            )
+            chain = self._unless_misleading(chain, others)
             return [Record(rr, instance=instance) for rr in chain if rr.type != TXT]
         self._shuffled |= len(records) > 1
         if len(records) > 1 and self.wants_pool:
@@ -460,16 +467,27 @@ class Resolution:
         if ip is not None:
             return [make.address_record(owner, ip, ttl)] if _matches_qtype(ip, qtype) else []
         target = make.host_name(address)
-        return [] if target is None else self._cname_chain(owner, target, ttl, aliases)
+        chain = [] if target is None else self._cname_chain(owner, target, ttl, aliases)
+        return self._unless_misleading(chain, (node_address(node, family, self._wan) for family in (A, AAAA)))
 
     # --- CNAME chains -------------------------------------------------------------------------------------------------
 
     def _cname_chain(self, owner: Name, target: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
         """Return a CNAME record, followed by the records of its target if the question needs addresses."""
         cname = make.cname_record(owner, target, ttl)
-        if self.qtype not in (A, AAAA, ANY, SRV):
+        if self.qtype not in _NEED_ADDRESSES:
             return [cname]
         return [cname, *self._follow(target, ttl, (*aliases, owner.lower()))]
+
+    def _unless_misleading(self, chain: list[ResourceRecord], addresses: Iterable[str]) -> list[ResourceRecord]:
+        """Return a name's chain, or no records if it leads nowhere and one of the name's `addresses` is an IP address.
+
+        musl fails a whole lookup if one family gets SERVFAIL, and a cached CNAME would hide the address.
+        """
+        if (self._is_broken or self.qtype not in _NEED_ADDRESSES) and any(map(make.ip_of, addresses)):
+            self._is_broken = False
+            return []
+        return chain
 
     def _follow(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
         """Return the further CNAMEs and the addresses of a name, or mark the chain as broken."""

@@ -20,6 +20,7 @@ from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.dns.rotation import OBJECT_BYTES, Rotation, in_rounds
 
 MISS = repeat(b"")
+_ONLY_TURN: Iterator[int] = repeat(0)
 _MAX_EAGER_TURNS, _MAX_EAGER_BYTES = 16, 16 * 1024
 """The largest rotation whose responses are all encoded at once."""
 _MAX_KEY_BYTES = 300
@@ -46,7 +47,7 @@ class _Entry:
     def __init__(self, period: int, round_length: int, random: Callable[[], float]) -> None:
         self.queries: frozenset[AnyQuery] = frozenset()
         self.period, self.round = period, round_length
-        self.turns = in_rounds(range(period), period, round_length, random)
+        self.turns = _ONLY_TURN if period == 1 else in_rounds(range(period), period, round_length, random)
         self.encoded: dict[int, bytes] = {}
         self.responses: Iterator[bytes] = MISS
         self.rotation: Rotation | None = None
@@ -57,16 +58,17 @@ class _Entry:
     def keep(self, turn: int, message: bytes, random: Callable[[], float]) -> None:
         if self.responses is not MISS or turn in self.encoded:
             return
-        self.encoded[turn] = message
         self.size += len(message) + OBJECT_BYTES
+        if self.period == 1 and self.rotation is None:
+            self.responses = repeat(message)
+            return
+        self.encoded[turn] = message
         if len(self.encoded) < self.period:
             return
-        if self.period == 1:
-            self.responses = repeat(message)
-        else:
-            self.responses = in_rounds([self.encoded[n] for n in range(self.period)], self.period, self.round, random)
+        in_order = list(map(self.encoded.__getitem__, range(self.period)))
+        self.responses = in_rounds(in_order, self.period, self.round, random)
         self.size -= self.rotation.size if self.rotation else 0
-        self.encoded, self.rotation, self.turns = {}, None, repeat(0)
+        self.encoded, self.rotation, self.turns = {}, None, _ONLY_TURN
 
 
 class PacketCache:

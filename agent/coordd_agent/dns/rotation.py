@@ -11,7 +11,8 @@ after another would each get the same instance every time.
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, chain, repeat
+from operator import getitem, mul
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -22,6 +23,8 @@ from coordd_agent.dns.records import AAAA, A, ResourceRecord
 
 _T = TypeVar("_T")
 
+_MAX_LISTED_ROUND = 8
+"""The longest round whose orders are all kept in a list, which grows with its square."""
 _MANY_RECORDS = 32
 """From this many records on, all turns keep the first one's number of records, which saves measuring them."""
 _RECORD_BYTES = 256
@@ -31,17 +34,20 @@ OBJECT_BYTES = 48
 
 
 def in_rounds(items: Sequence[_T], period: int, length: int, random: Callable[[], float]) -> Iterator[_T]:
-    """Yield the first `period` items forever, in rounds of `length` that each start at a random item."""
-    if period == length:
-        twice = [*items, *items]
-        while True:
-            start = int(random() * length)
-            yield from twice[start : start + length]
+    """Return the first `period` items forever, in rounds of `length` that each start at a random item."""
+    starts = map(math.floor, map(mul, repeat(float(length)), iter(random, None)))
+    if period == length <= _MAX_LISTED_ROUND:
+        # The server's fast path runs no Python code for such a service.
+        rounds = [(*items[start:], *items[:start]) for start in range(length)]
+        return chain.from_iterable(map(getitem, repeat(rounds), starts))
+    return chain.from_iterable(_half_rounds(items, period, length, starts))
+
+
+def _half_rounds(items: Sequence[_T], period: int, length: int, starts: Iterator[int]) -> Iterator[Sequence[_T]]:
     while True:
-        for first in range(0, period, length):
-            start = first + int(random() * length)
-            yield from items[start : first + length]
-            yield from items[first:start]
+        for first, start in zip(range(0, period, length), starts, strict=False):
+            yield items[first + start : first + length]
+            yield items[first : first + start]
 
 
 def rotated(items: Sequence[_T], tiers: Sequence[int], turn: int, count: int) -> list[_T]:

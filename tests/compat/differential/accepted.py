@@ -19,10 +19,14 @@ class Accepted(NamedTuple):
 
 _CATALOG = "GET /v1/(catalog|health|query)/|PUT /v1/txn"
 _SOA = "consul. 0 IN SOA .*"
+_ONLY_OUR_SOA = rf"body.authority: Consul \[\], coordd \['{_SOA}'\]"
 _UNKNOWN_ADDRESS = "an unknown address is not a server failure"
 _OTHER_FAMILY = "later versions put an address of the other family in the additional section"
 _ALIAS_TTL = "the target of a node's CNAME has the TTL of the node's record"
 _WANTED = "a CNAME is followed only by addresses of the requested family"
+_ONLY_TYPE = "an answer has only CNAMEs and records of the requested type"
+_OTHER_TYPES = "DNS .*'type': '(TXT|PTR|CNAME|MX|HTTPS)'"
+_CNAME = r"'[^']+ IN CNAME \S+'"
 
 _OF_TRANSACTIONS = (
     Accepted(
@@ -280,6 +284,15 @@ ACCEPTED = (
         _WANTED,
     ),
     Accepted("DNS .*'AAAA'", r"body.answer: Consul \[.* IN A .*\], coordd \[(?!.* IN A ).* IN CNAME .*\]", _WANTED),
+    Accepted(_OTHER_TYPES, rf"body.answer: Consul \[.* IN (A|AAAA|CNAME) .*\], coordd \[({_CNAME})?\]", _ONLY_TYPE),
+    Accepted(r"(?i)DNS \S+\.(service|query|connect)\..*'(TXT|PTR|CNAME|MX|HTTPS)'", _ONLY_OUR_SOA, _ONLY_TYPE),
+    Accepted(r"DNS \S+arpa (?!.*'(PTR|ANY)')", r"body.answer: Consul \['\S+ 0 IN PTR \S+'\], coordd \[\]", _ONLY_TYPE),
+    Accepted(_OTHER_TYPES, rf"body.answer\[0\]: Consul '.* IN (A|AAAA) \S+', coordd {_CNAME}", _ONLY_TYPE),
+    Accepted(
+        r"(?i)DNS \S+\.node\..*'(A|AAAA)'",
+        r"body.(answer: Consul \[.* IN TXT .*\], coordd \[(?!.* IN TXT )|additional: Consul .*, coordd \[.* IN TXT ).*\]",
+        _ONLY_TYPE,
+    ),
     Accepted(
         "DNS .*'size'",
         r"body.(answer|additional): Consul \['[^']*', (.*)\], coordd \[\2\]",
@@ -287,7 +300,7 @@ ACCEPTED = (
     ),
     Accepted(r"DNS \S+arpa ", "body.rcode: Consul 'SERVFAIL', coordd 'NXDOMAIN'", _UNKNOWN_ADDRESS),
     Accepted(r"DNS \S+arpa ", r"body.flags: Consul 'QR( RD)? RA( CD)?', coordd 'QR AA( RD)?( CD)?'", _UNKNOWN_ADDRESS),
-    Accepted(r"DNS \S+arpa ", rf"body.authority: Consul \[\], coordd \['{_SOA}'\]", _UNKNOWN_ADDRESS),
+    Accepted(r"DNS \S+arpa ", _ONLY_OUR_SOA, _UNKNOWN_ADDRESS),
     Accepted(r"(?i)DNS \S+\.addr\.", r"body.answer: Consul \['\S+ 0 IN A.*'\], coordd \[\]", _OTHER_FAMILY),
     Accepted(r"(?i)DNS \S+\.addr\.", r"body.additional: Consul \[\], coordd \['\S+ 0 IN A.*'\]", _OTHER_FAMILY),
     Accepted("GET /v1/(catalog|health)/", r"body\b.*\bconsul\b.*", "the servers' own entries differ"),

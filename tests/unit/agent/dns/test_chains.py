@@ -170,6 +170,20 @@ async def test_failed_recursor_gives_servfail_unless_the_client_follows_the_cnam
     assert strings((await agent.ask("SRV")).answer) == [f"{START} 0 IN SRV 1 1 0 xx.example0."]
 
 
+@pytest.mark.parametrize("qtype", ["AAAA", "TXT", "HTTPS"])
+@pytest.mark.parametrize("holder", ["another instance", "tagged address", "node"])
+async def test_unresolved_host_name_does_not_hide_an_ip_address(holder: str, qtype: str) -> None:
+    catalog, host = HandmadeCatalog(), node("h1", "db.example", tagged={"lan_ipv4": "10.0.0.1"})
+    address = {"another instance": "db.example", "tagged address": "", "node": "h1.node.coord"}[holder]
+    catalog.add(host, ServiceDefinition("db1", "db", address=address), "passing")
+    if holder == "another instance":
+        catalog.add(host, ServiceDefinition("db2", "db", address="10.0.0.1"), "passing")
+    agent = Agent(catalog, None)
+    reply = await agent.ask(qtype)
+    assert (reply.rcode(), len(reply.answer)) == (dns.rcode.NOERROR, holder == "node")
+    assert follow(START, (await agent.ask("A")).answer) == {"10.0.0.1"}
+
+
 async def test_views_of_a_chain_are_fetched_one_after_another() -> None:
     catalog, zone, _ = build(Chain([Link("node", 0)] * 16, 1, 0))
     catalog.unknown |= {NodeCatalog(f"n{number}") for number in range(16)}

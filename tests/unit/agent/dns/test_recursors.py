@@ -22,7 +22,8 @@ from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
-from tests.support.dns_catalog import HandmadeCatalog, node, server as cluster_server
+from tests.support.dns_catalog import HandmadeCatalog, node
+from tests.support.dns_catalog import server as cluster_server
 from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.sockets import HOST, NameServer, Reply, answer, name_server, question, serving, udp
 
