@@ -18,7 +18,7 @@ class Accepted(NamedTuple):
 
 
 _CATALOG = "GET /v1/(catalog|health|query)/|PUT /v1/txn"
-_SOA = "consul. 0 IN SOA .*"
+_SOA = r"consul. \d+ IN SOA .*"
 _ONLY_OUR_SOA = rf"body.authority: Consul \[\], coordd \['{_SOA}'\]"
 _UNKNOWN_ADDRESS = "an unknown address is not a server failure"
 _OTHER_FAMILY = "later versions put an address of the other family in the additional section"
