@@ -316,7 +316,6 @@ async def test_every_kind_of_name_is_answered_after_a_restart_without_servers(
     if has_acls:
         await cluster.enable_acls()
     host = await cluster.start_agent()
-    await answers(host)  # a failover needs more rounds of fetching than one question gets
     before = await answers(host)
     assert {question: code for question, (code, _) in before.items()} == {
         question: code for code, questions in QUESTIONS.items() for question in questions.split()
@@ -355,13 +354,25 @@ async def test_failover_skips_a_datacenter_that_is_down_for_longer_than_max_stal
     gateway.partitioned.add("dc3")
     fill(cluster, dc2)
     host = await cluster.start_agent(cache=CacheSettings(max_stale_ms=10_000))
-    await rcode(host, "failover.query.consul")
     assert await host.resolve("failover.query.consul") == ["10.2.0.1"]
     await asyncio.sleep(20)
     if is_restarted:
         await restart(host)
         await asyncio.sleep(1)
     assert await host.resolve("failover.query.consul") == ["10.2.0.1"]
+
+
+@pytest.mark.parametrize("skipped", [1, 8])
+async def test_first_question_fails_over_past_unreachable_and_empty_datacenters(
+    cluster: UnitCluster, start_cluster: StartCluster, skipped: int
+) -> None:
+    gateway, empty, last = Gateway(cluster), await start_cluster(), await start_cluster()
+    gateway.remotes = {f"skipped{number}": empty for number in range(skipped)} | {"last": last}
+    gateway.partitioned = {f"skipped{number}" for number in range(0, skipped, 2)}
+    last.register("far", NEW)
+    cluster.state.done(PutPreparedQuery("q1", PreparedQuery("far", "q", datacenters=tuple(gateway.remotes))))
+    host = await cluster.start_agent()
+    assert await host.resolve("q.query.consul") == [NEW]
 
 
 async def test_old_servers_of_another_datacenter_do_not_affect_readiness(
