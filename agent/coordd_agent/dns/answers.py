@@ -1,6 +1,6 @@
 """Builds the answer to a DNS question. It matches Consul's, except where that misleads resolvers:
 an answer section has only CNAMEs and records of the requested type, and a CNAME chain that can't
-be followed to its end gives SERVFAIL.
+be followed through our own domains gives SERVFAIL.
 
 An answer depends only on the fields of `Resolution`. A view that is not cached yet is recorded in
 `views.missing`, and the answer is then SERVFAIL or incomplete. The caller can fetch the missing
@@ -58,7 +58,6 @@ from coordd_agent.settings import DnsSettings
 MAX_ALIASES = 16
 """Maximum length of a CNAME chain up to its last name in our own domains."""
 _MAX_NAME_SERVERS = 3
-_RECURSION_DESIRED = 0x0100
 _NEED_ADDRESSES = (A, AAAA, ANY, SRV)
 
 _Aliases: TypeAlias = tuple[Name, ...]
@@ -94,7 +93,9 @@ class Resolution:
         self._shuffled, self._choices = False, 1
         self._pool: Pool | None = None
         self._is_broken = False
-        """Whether a CNAME chain could not be followed to its end."""
+        """Whether a CNAME chain has a loop, is too long, or needs a missing view."""
+        self._is_unresolved = False
+        """Whether a CNAME chain ends at a host that the recursors have not resolved."""
         self._locality = by_locality(self.settings, self.here)
         self.qtype, self.owner = self.question.qtype, self.question.owner
         self.lookup = self._parse(self.question.name, self.qtype)
@@ -484,7 +485,8 @@ class Resolution:
 
         musl fails a whole lookup if one family gets SERVFAIL, and a cached CNAME would hide the address.
         """
-        if (self._is_broken or self.qtype not in _NEED_ADDRESSES) and any(map(make.ip_of, addresses)):
+        leads_nowhere = self._is_broken or self._is_unresolved or self.qtype not in _NEED_ADDRESSES
+        if leads_nowhere and any(map(make.ip_of, addresses)):
             self._is_broken = False
             return []
         return chain
@@ -504,15 +506,16 @@ class Resolution:
         self._is_broken |= records is None
         return records or []
 
-    def _outside_records(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord] | None:
-        """Return the chain that the recursors have for a name, without unrelated records, or None if it is unknown."""
+    def _outside_records(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
+        """Return the chain that the recursors have for a name, without unrelated records."""
         if self.host_failed is None:
             return []
         lookup = HostLookup(name, AAAA if self.qtype == AAAA else A)
         known = self.views.host(*lookup)
         if not known and (lookup in self.views.missing_hosts or self.host_failed(lookup)):
-            # A client that does not ask for recursion follows the CNAME itself.
-            return None if self.question.flags & _RECURSION_DESIRED else []
+            # Not SERVFAIL: the client may follow the CNAME itself, or get an address of the other family.
+            self._is_unresolved = True
+            return []
         cnames, chain = {rr.owner.lower(): rr for rr in known if rr.type == CNAME}, []
         while cname := cnames.get(name.lower()):
             chain.append(cname)

@@ -13,6 +13,7 @@ from collections import Counter
 from pathlib import Path
 
 import dns.message
+import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
@@ -23,8 +24,9 @@ from coordd_agent.settings import DnsSettings
 from tests.support.dns_catalog import HandmadeCatalog, node
 from tests.support.waiting import eventually
 from tests.unit.agent.dns.programs import running
-from tests.unit.agent.dns.sockets import HOST, Zone, name_server, zone_response
+from tests.unit.agent.dns.sockets import HOST, Zone, answer, name_server, zone_response
 
+FAILS_FOR_AAAA = "ipv4.example."
 COMPILERS = {"glibc": "gcc", "musl": "musl-gcc"}
 LOOKUP = r"""
 #include <netdb.h>
@@ -62,6 +64,8 @@ def catalog_and_zone() -> tuple[HandmadeCatalog, Zone]:
         for number in range(6):
             catalog.add(h1, ServiceDefinition(f"{name}{number}", name, address=f"10.0.0.{number}"), "passing")
     catalog.add(h1, ServiceDefinition("alias", "alias", address="h1.node.consul"), "passing")
+    catalog.add(h1, ServiceDefinition("ipv4", "ipv4", address=FAILS_FOR_AAAA), "passing")
+    zone[FAILS_FOR_AAAA] = ["127.0.0.2"]
     for name, links in (("cloud", 5), ("long", 12)):
         hosts = [f"{name}-database-cluster-0123456789.region{number}.example." for number in range(links)]
         zone |= {host: [target] for host, target in zip(hosts, [*hosts[1:], "127.0.0.2"], strict=True)}
@@ -91,6 +95,7 @@ async def observe(directory: Path, catalog: HandmadeCatalog, resolver: Resolver)
         firsts = await look_up(directory / libc, *["one.service.consul", "two.service.consul"] * 600)
         seen[f"{libc} shares"] = [sorted(Counter(firsts[start::2]).values()) for start in (0, 1)]
         seen[f"{libc} chains"] = await look_up(directory / libc, "cloud.service.consul", "long.service.consul")
+        seen[f"{libc} failed AAAA"] = await look_up(directory / libc, "ipv4.service.consul")
     async with running("nginx", "-p", str(directory), "-c", "nginx.conf", "-e", "nginx.log"):
         await eventually(lambda: nginx_status("one.none"))
         seen["nginx"] = [await nginx_status(name) for name in ("alias", "cloud", "long")]
@@ -110,6 +115,8 @@ async def main(directory: Path) -> None:
     catalog, zone = catalog_and_zone()
 
     def over_udp(query: dns.message.Message) -> list[bytes]:
+        if (str(query.question[0].name), query.question[0].rdtype) == (FAILS_FOR_AAAA, dns.rdatatype.AAAA):
+            return [answer(query, 0, dns.rcode.SERVFAIL)]
         if query.question[0].rdtype != dns.rdatatype.PTR:
             return [zone_response(zone, query, over_tcp=False)]
         reply = dns.message.make_response(query)

@@ -76,9 +76,9 @@ class Agent:
         self.resolver = Resolver(catalog, settings or DnsSettings(recursors=RECURSORS), random.Random(1))
         self._zone = zone
 
-    async def ask(self, qtype: str, size: int | None = 0, flags: int = dns.flags.RD) -> dns.message.Message:
+    async def ask(self, qtype: str, size: int | None = 0) -> dns.message.Message:
         """Query `START`, over TCP if `size` is None."""
-        query = dns.message.make_query(START, qtype, use_edns=0 if size else -1, payload=size, flags=flags)
+        query = dns.message.make_query(START, qtype, use_edns=0 if size else -1, payload=size)
         reply = self.resolver.reply(query.to_wire(), Transport.TCP if size is None else Transport.LOOPBACK, HOST)
         if isinstance(reply, PendingQuery):
             with mock.patch.object(Recursors, "_query_upstream", self._recursor):
@@ -162,11 +162,12 @@ async def test_chain_of_a_cloud_database_fits_without_edns() -> None:
     assert (len(reply.answer), follow(START, reply.answer), reply.flags & dns.flags.TC) == (6, {"10.1.0.0"}, 0)
 
 
-async def test_failed_recursor_gives_servfail_unless_the_client_follows_the_cname() -> None:
+async def test_failed_recursor_leaves_the_cname_for_the_client_to_follow() -> None:
     agent = Agent(build(Chain([Link("outside", 2)], 1, 0))[0], None)
-    for _ in range(2):
-        assert (await agent.ask("A")).rcode() == dns.rcode.SERVFAIL
-    assert strings((await agent.ask("A", flags=0)).answer) == [f"{START} 0 IN CNAME xx.example0."]
+    for qtype in ("A", "AAAA", "ANY") * 2:
+        reply = await agent.ask(qtype)
+        assert (reply.rcode(), strings(reply.answer)) == (dns.rcode.NOERROR, [f"{START} 0 IN CNAME xx.example0."])
+        assert not reply.authority, "a SOA record would let resolvers cache the missing address"
     assert strings((await agent.ask("SRV")).answer) == [f"{START} 0 IN SRV 1 1 0 xx.example0."]
 
 

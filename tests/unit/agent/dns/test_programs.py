@@ -91,6 +91,7 @@ def test_glibc_musl_and_nginx(tmp_path: Path) -> None:
     for libc in ("glibc", "musl"):
         assert all(len(shares) == 6 and shares[0] >= 90 for shares in seen[f"{libc} shares"])
         assert seen[f"{libc} chains"] == ["127.0.0.2"] * 2
+        assert seen[f"{libc} failed AAAA"] == ["127.0.0.2"]
         assert seen[f"{libc} reverse"] == ["example.com"]
         assert seen[f"{libc} ndots:1"] == ["192.0.2.9"] * 2
     assert seen["nginx"] == ["200"] * 3
