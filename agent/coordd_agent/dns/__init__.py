@@ -7,6 +7,7 @@ A question passes through these modules:
 - `names.py` parses the name.
 - `answers.py` builds the answer. `views.py` gives it the catalog, `selection.py` the instances,
   and `records.py` the records.
-- `packets.py` encodes the answer, and `rotation.py` its other orders of instances.
+- `packets.py` encodes the answer, and `rotation.py` its other orders of instances. `recent.py`
+  reuses them if the cache has no room for all.
 - `recursors.py` forwards questions about other domains.
 """

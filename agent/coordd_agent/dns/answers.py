@@ -90,7 +90,7 @@ class Resolution:
     """Returns whether the recursors have failed to resolve a host. It is None if there are none."""
 
     def __post_init__(self) -> None:
-        self._shuffled, self._choices = False, 1
+        self._shuffled, self._choices, self._rotates = False, 1, True
         self._pool: Pool | None = None
         self._is_broken = False
         """Whether a CNAME chain has a loop, is too long, or needs a missing view."""
@@ -111,7 +111,8 @@ class Resolution:
             # Stub resolvers would take the chain without an address for "no such host".
             return DnsAnswer(SERVFAIL)
         answer.shuffled, answer.choices = self._shuffled, self._choices
-        answer.pool = self._pool if self._choices == 1 else None
+        answer.rotates = self._rotates and self._choices == 1
+        answer.pool = self._pool if answer.rotates else None
         return answer
 
     def _answer(self) -> DnsAnswer:
@@ -213,7 +214,7 @@ class Resolution:
         records = [Record(rr) for rr in chain if rr.type != TXT]
         metadata = [rr for rr in chain if rr.type == TXT] + txt_records
         if self.qtype == ANY:
-            self._pool = None  # a pool must be the end of its answer
+            self._rotates = False  # a pool must be the end of its answer
             return DnsAnswer(records=records + [Record(rr) for rr in metadata])
         return DnsAnswer(records=records, additional=metadata if self.settings.node_meta_txt else [])
 
@@ -384,8 +385,8 @@ class Resolution:
             if len(records) == MAX_TCP_SRV_ANSWERS and not self.wants_pool:
                 break
         # A rotation would repeat the targets' own random choices.
-        self.views.cacheable &= not self._shuffled and self._choices == 1
-        self._shuffled, self._choices, self._pool = len(records) > 1, 1, None
+        self._rotates = not self._shuffled and self._choices == 1
+        self._shuffled, self._choices, self._pool = len(records) > 1 or not self._rotates, 1, None
         if self._shuffled and self.wants_pool:
             listed = [record.instance for record in records if record.instance is not None]
             self._pool = Pool(records, tier_lengths(listed, selection.rank))

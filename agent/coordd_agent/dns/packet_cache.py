@@ -5,8 +5,9 @@ iterator, so that other questions don't affect whose turn it is (see `rotation.p
 `take` searches all entries; if that misses too, the answer is built and stored with `put`.
 
 An answer with several instances gets a `Rotation` on its second query. The responses of a small
-one are encoded at once. Those of a large one are encoded when their turn comes, and are kept only
-if the cache has room for all of them.
+one are encoded at once, and those of a large one when their turn comes. If the cache has no room
+for all of them, it keeps the last few (see `recent.py`). If it has no room for the rotation either,
+each new response is built from the views, in random order.
 
 The cache is bounded by entries and bytes, and evicts the oldest first. A negative answer is cached
 only on its second query, so that a flood of random names can't evict useful answers.
@@ -17,12 +18,15 @@ from itertools import repeat
 from typing import NamedTuple
 
 from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.dns.recent import RecentResponses, TimeBudget
 from coordd_agent.dns.rotation import OBJECT_BYTES, Rotation, in_rounds
 
 MISS = repeat(b"")
 _ONLY_TURN: Iterator[int] = repeat(0)
 _MAX_EAGER_TURNS, _MAX_EAGER_BYTES = 16, 16 * 1024
 """The largest rotation whose responses are all encoded at once."""
+_MAX_BUILT_TURNS = 128
+"""The most responses that are kept if each is built from the views. Their cost grows with the square of this."""
 _MAX_KEY_BYTES = 300
 """Longest cacheable query. Ordinary queries are shorter."""
 
@@ -33,16 +37,16 @@ class Miss(NamedTuple):
     turn: int = 0
     period: int = 1
     repeated: bool = False
-    """Whether the cache has seen the question before."""
+    """Whether the cache has seen the question before, and would take a rotation for it."""
 
 
 _UNKNOWN = Miss()
 
 
 class _Entry:
-    """The responses to one question. `responses` is `MISS` until all of them are encoded."""
+    """The responses to one question. `responses` is `MISS` until all of them are encoded, or else `recent`."""
 
-    __slots__ = ("encoded", "keeps", "period", "queries", "responses", "rotation", "round", "size", "turns")
+    __slots__ = ("encoded", "period", "queries", "recent", "responses", "rotation", "round", "size", "turns")
 
     def __init__(self, period: int, round_length: int, random: Callable[[], float]) -> None:
         self.queries: frozenset[AnyQuery] = frozenset()
@@ -51,11 +55,15 @@ class _Entry:
         self.encoded: dict[int, bytes] = {}
         self.responses: Iterator[bytes] = MISS
         self.rotation: Rotation | None = None
-        self.keeps = True
-        """Whether the responses that `rotation` encodes are kept."""
+        self.recent: RecentResponses | None = None
         self.size = 0
 
     def keep(self, turn: int, message: bytes, random: Callable[[], float]) -> None:
+        if self.recent is not None:
+            self.recent.add(message)
+            held = sum(map(len, self.recent.messages)) + len(self.recent.messages) * OBJECT_BYTES
+            self.size = held + (self.rotation.size if self.rotation else 0)
+            return
         if self.responses is not MISS or turn in self.encoded:
             return
         self.size += len(message) + OBJECT_BYTES
@@ -88,6 +96,7 @@ class PacketCache:
         self._max_entries = max_entries
         self._max_bytes = max_bytes
         self._random = random
+        self._budget = TimeBudget()
 
     def put(
         self,
@@ -96,41 +105,56 @@ class PacketCache:
         queries: Iterable[AnyQuery],
         turn: int = 0,
         period: int = 1,
+        *,
         negative: bool = False,
+        shuffled: bool = False,
+        rotates: bool = True,
     ) -> None:
         """Cache `message` as one of the `period` responses to the question `key`, or with b"" only count its turns.
 
-        The response depends on the views of `queries`. `negative` marks an NXDOMAIN response.
+        The response depends on the views of `queries`. `negative` marks an NXDOMAIN response. See
+        `DnsAnswer` for `shuffled` and `rotates`.
         """
-        if not key or len(key) > _MAX_KEY_BYTES or len(key) + period * (len(message) + OBJECT_BYTES) > self._max_bytes:
+        if not key or len(key) > _MAX_KEY_BYTES or len(key) + len(message) + OBJECT_BYTES > self._max_bytes:
             return
         entry = self._entries.get(key)
         if entry is None and negative and self._is_first_miss(key):
             return
         if entry is None or entry.period != period:
-            if entry is not None and period == 1 and not message:
+            if entry is not None and period == 1 and (shuffled or not message):
                 return  # the query has waited for a view, and another one has stored a rotation meanwhile
             entry = self._add(key, period, period)
+            is_large = period > _MAX_BUILT_TURNS or period * len(message) > self._max_bytes // 4
+            if message and ((period > 1 and is_large) or (shuffled and not rotates)):
+                self._keep_only_recent(entry)
+        elif entry.recent is not None and not message:
+            entry = self._add(key, period, period)  # the turns that can be reused would get more than their share
         self._link(key, entry, queries)
-        if message:
+        if message and (not shuffled or entry.recent is not None):
             self._keep(key, entry, turn % period, message)
         self._enforce_limits()
 
     def put_rotation(self, key: bytes, rotation: Rotation, response_bytes: int, queries: Iterable[AnyQuery]) -> None:
         """Replace the entry of `key`, if it has one, with a rotation whose responses have about `response_bytes`."""
-        if key not in self._entries or rotation.size > self._max_bytes // 2:
+        if key not in self._entries:
             return
-        entry = self._add(key, rotation.period, rotation.round)
-        self._link(key, entry, queries)
-        entry.rotation, entry.size = rotation, rotation.size
-        self.bytes += entry.size
+        # A large service takes at most half of the free space, so that it does not evict others.
+        room = (self._max_bytes - self.bytes) // 2
         total = rotation.period * (response_bytes + OBJECT_BYTES)
-        if rotation.period <= _MAX_EAGER_TURNS and total <= _MAX_EAGER_BYTES:
+        fits = rotation.size + total <= room and total <= self._max_bytes // 4
+        is_eager = total <= _MAX_EAGER_BYTES and (rotation.period <= _MAX_EAGER_TURNS or not fits)
+        if is_eager or rotation.size <= room:
+            entry = self._add(key, rotation.period, rotation.round)
+            entry.rotation, entry.size = rotation, rotation.size
+            self.bytes += entry.size
+        else:
+            entry = self._add(key, 1, 1)
+        self._link(key, entry, queries)
+        if is_eager:
             for turn in range(rotation.period):
                 self._keep(key, entry, turn, rotation.encode(turn))
-        else:
-            # Large services get at most half of the cache, so that they don't evict each other.
-            entry.keeps = total <= self._max_bytes // 4 and self.bytes + total <= self._max_bytes // 2
+        elif not fits:
+            self._keep_only_recent(entry)
         self._enforce_limits()
 
     def take(self, key: bytes) -> bytes | Miss:
@@ -139,15 +163,17 @@ class PacketCache:
         if entry is None:
             return _UNKNOWN
         self.ready[key] = entry.responses
-        if message := next(entry.responses):
+        recent = entry.recent
+        if not (recent and recent.is_due) and (message := next(entry.responses)):
             return message
+        if recent is not None:
+            recent.begin()
         turn = next(entry.turns)
         if entry.rotation is None:
-            return entry.encoded.get(turn) or Miss(turn, entry.period, repeated=True)
+            return entry.encoded.get(turn) or Miss(turn, entry.period, repeated=recent is None)
         message = entry.rotation.encode(turn)
-        if entry.keeps:
-            self._keep(key, entry, turn, message)
-            self._enforce_limits()
+        self._keep(key, entry, turn, message)
+        self._enforce_limits()
         return message
 
     def take_used(self) -> set[AnyQuery]:
@@ -183,6 +209,9 @@ class PacketCache:
         entry = self._entries[key] = _Entry(period, round_length, self._random)
         self.bytes += len(key)
         return entry
+
+    def _keep_only_recent(self, entry: _Entry) -> None:
+        entry.responses = entry.recent = RecentResponses(self._budget, self._random)
 
     def _keep(self, key: bytes, entry: _Entry, turn: int, message: bytes) -> None:
         self.bytes -= entry.size

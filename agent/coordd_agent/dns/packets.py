@@ -87,6 +87,8 @@ class DnsAnswer(msgspec.Struct):
     """Whether the client needs only one of the records, so that a subset is a complete answer."""
     shuffled: bool = False
     """Whether the records are in random order, so that the next answer may differ."""
+    rotates: bool = True
+    """Whether the other orders of a shuffled answer are rotations of one pool."""
     pool: Pool | None = None
     """The records that are shuffled, if the caller has asked for them."""
     choices: int = 1

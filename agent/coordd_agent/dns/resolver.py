@@ -276,8 +276,16 @@ class Resolver:
             rotation = rotation_of(question, answer, answer.pool, message, encode, self.settings.compression)
             packed.put_rotation(question.key, rotation, len(message), views.used)
         elif views.cacheable or answer.choices > 1:
-            reusable = message if views.cacheable and not answer.shuffled else b""
-            packed.put(question.key, reusable, views.used, turn, answer.choices, answer.rcode == NXDOMAIN)
+            packed.put(
+                question.key,
+                message if views.cacheable else b"",
+                views.used,
+                turn,
+                answer.choices,
+                negative=answer.rcode == NXDOMAIN,
+                shuffled=answer.shuffled,
+                rotates=answer.rotates,
+            )
         return message
 
     def _may_forward(self, transport: Transport) -> bool:

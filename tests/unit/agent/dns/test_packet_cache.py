@@ -19,7 +19,10 @@ def check_invariants(packed: PacketCache) -> None:
     assert all(responses is entries[key].responses for key, responses in packed.ready.items())
     assert packed.bytes == sum(len(key) + entry.size for key, entry in entries.items())
     for entry in entries.values():
-        complete = [] if entry.responses is MISS else [next(entry.responses) for _ in range(entry.period)]
+        if entry.recent is not None:
+            complete = list(entry.recent.messages)
+        else:
+            complete = [] if entry.responses is MISS else [next(entry.responses) for _ in range(entry.period)]
         held = sum(map(len, {*complete, *entry.encoded.values()})) + (entry.rotation.size if entry.rotation else 0)
         assert held <= entry.size
     named = {(query, key) for query, keys in packed._keys_by_query.items() for key in keys}
@@ -85,7 +88,8 @@ def test_entries_and_bytes_are_bounded_under_random_use() -> None:
         elif action < 0.3:
             packed.put(key, bytes(size), used, rng.randrange(100), period)
         elif action < 0.4:
-            packed.put_rotation(key, Rotation(lambda turn: bytes(turn + 1), period, period, size), 10, used)
+            rotation = Rotation(lambda turn: bytes(turn + 1), period, period, size)
+            packed.put_rotation(key, rotation, rng.choice([10, 1000]), used)
         else:
             packed.take(key)
         assert len(packed) <= 20, f"seed {seed}"
