@@ -8,7 +8,8 @@ A response that lacks a field on which an address depends is an error. Each `rea
 ValueError for an invalid response.
 """
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from ipaddress import ip_address
 from typing import Annotated, NamedTuple
@@ -104,6 +105,7 @@ class Event(NamedTuple):
 _Id = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z][\w.:-]{0,127}\Z")]
 """An id becomes part of a request's path."""
 _Time = Annotated[datetime, msgspec.Meta(tz=True)]
+_PORT = re.compile(r"(\d{1,5})(?:/(.+))?", re.ASCII)
 
 
 class _Endpoint(msgspec.Struct):
@@ -114,6 +116,7 @@ class _Endpoint(msgspec.Struct):
 class _HostPort(msgspec.Struct, rename="pascal"):
     host_ip: str
     host_port: str
+    """Empty on a network that Docker routes instead of translating its addresses."""
 
 
 class _NetworkSettings(msgspec.Struct, rename="pascal"):
@@ -205,7 +208,7 @@ def read_inspection(content: bytes, *, reads_environment: bool) -> Container | N
     labels = _service_labels(reply.config.labels)
     variables = registrator_labels.from_environment(reply.config.env or ())
     naming = next(filter(registrator_labels.is_name, variables), "")
-    ports = {_port(text): bound or () for text, bound in (reply.network_settings.ports or {}).items()}
+    ports = {port: bound or () for key, bound in (reply.network_settings.ports or {}).items() if (port := _port(key))}
     return Container(
         id=reply.id,
         name=reply.name.removeprefix("/"),
@@ -220,16 +223,19 @@ def read_inspection(content: bytes, *, reads_environment: bool) -> Container | N
         network_mode=reply.host_config.network_mode,
         addresses=_addresses(reply.network_settings.networks),
         bindings=tuple(
-            Binding(port, _checked(host.host_ip), int(host.host_port)) for port in ports for host in ports[port]
+            Binding(port, _checked(host.host_ip), int(host.host_port))
+            for port in ports
+            for host in ports[port]
+            if host.host_port
         ),
         mapped_ports=tuple(ports),
-        exposed_ports=tuple(map(_port, reply.config.exposed_ports or ())),
+        exposed_ports=_ports(reply.config.exposed_ports or ()),
     )
 
 
 def read_image_ports(content: bytes) -> tuple[Port, ...]:
     config = msgspec.json.decode(content, type=_Image).config
-    return tuple(map(_port, config.exposed_ports or ())) if config else ()
+    return _ports(config.exposed_ports or ()) if config else ()
 
 
 def read_summaries(content: bytes, not_healthy: bytes) -> list[Summary]:
@@ -281,9 +287,14 @@ def _addresses(endpoints: Mapping[str, _Endpoint] | None) -> dict[str, str]:
     return {name: ip for name, endpoint in (endpoints or {}).items() if (ip := endpoint.ipv4 or endpoint.ipv6)}
 
 
-def _port(text: str) -> Port:
-    number, _, protocol = text.partition("/")
-    return Port(int(number), protocol or "tcp")
+def _ports(texts: Iterable[str]) -> tuple[Port, ...]:
+    return tuple(filter(None, map(_port, texts)))
+
+
+def _port(text: str) -> Port | None:
+    """Return a single port, or None. An image can expose any string, such as a range, which Docker ignores."""
+    parts = _PORT.fullmatch(text)
+    return Port(int(parts[1]), parts[2] or "tcp") if parts else None
 
 
 def _checked(host_ip: str) -> str:

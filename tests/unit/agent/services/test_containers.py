@@ -279,6 +279,23 @@ def test_host_network_uses_exposed_ports_and_keeps_the_plain_name() -> None:
     }
 
 
+@pytest.mark.parametrize("exposed", ["33060-33061/tcp", "9" * 30 + "/tcp", "${PORT}/tcp"])
+def test_unusual_exposed_port_is_skipped(exposed: str) -> None:
+    """Docker takes the exposed ports of an image or of Compose as they are. Buildah writes ranges."""
+    config = {"ExposedPorts": {"8080/tcp": {}, exposed: {}}}
+    parsed = container(inspection({"coordd.name": "web"}, PUBLISHED | {"0/tcp": None}, Config=config))
+    assert parsed.exposed_ports == ((8080, "tcp"),)
+    assert container_inventory.Inventory().record(parsed.id, parsed)
+    assert [service.definition.port for service in wanted(parsed).described["web-1"].description.services] == [32768]
+
+
+def test_routed_port_is_not_published() -> None:
+    """Docker 27 documents this reply for a network whose gateway mode is `routed`."""
+    web, routed = {"coordd.name": "web"}, [{"HostIp": "::", "HostPort": ""}]
+    assert reached(services(web, {"80/tcp": on(("0.0.0.0", 8080)) + routed}, ipv6=HOST)) == {"web": ("", 8080)}
+    assert reached(services(web, {"80/tcp": routed}, ipv6=HOST)) == {"web": ("172.17.0.2", 80)}
+
+
 def test_huge_range_of_ports_is_refused() -> None:
     ports: Ports = {f"{port}/udp": on(("", port)) for port in range(10_000, 15_000)}
     assert description({"coordd.name": "rtp"}, ports).error.endswith("choose one with coordd.port")
