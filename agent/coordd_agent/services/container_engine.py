@@ -183,7 +183,11 @@ class ContainerEngine:
         """Find out which networks are internal: always, or only if one in `needed` is unknown."""
 
         def is_known() -> bool:
-            return needed is not None and (self._networks is None or all(name in self._networks for name in needed))
+            # A network in use has been looked up before. Podman lists its default network under another name.
+            return needed is not None and all(
+                self._networks is None or name in self._networks or self._inventory.uses_network(name)
+                for name in needed
+            )
 
         if is_known():
             return

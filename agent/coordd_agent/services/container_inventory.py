@@ -95,6 +95,9 @@ class Inventory:
             self.containers[container_id] = self.containers.pop(container_id)
         return False
 
+    def uses_network(self, name: str) -> bool:
+        return any(name in container.addresses for container in self.containers.values())
+
     def namesakes(self, container: Container) -> list[str]:
         """Return the other containers with this one's name. They have been renamed or removed."""
         return [key for key, other in self.containers.items() if other.name == container.name and key != container.id]

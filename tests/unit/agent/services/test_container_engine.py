@@ -95,6 +95,18 @@ async def test_unchanged_container_agrees_with_its_row_in_the_list(name: str, mo
             assert engine.inspections == before, step.title
 
 
+@each_engine
+async def test_event_costs_no_list_of_networks(name: str) -> None:
+    """Podman's default network is `podman` in an inspection, and `bridge` in the list of networks."""
+    engine = with_containers(20, name)
+    async with Follower().following(engine):
+        assert engine.requests[container_api.NETWORKS] <= 2
+        engine.requests.clear()
+        engine.put(state := web(engine, 20))
+        await asyncio.sleep(3)
+        assert engine.requests == {f"/containers/{state.id}/json": 1}
+
+
 @pytest.mark.slow
 async def test_event_costs_one_inspection_among_a_thousand_containers() -> None:
     engine = with_containers(1000)
