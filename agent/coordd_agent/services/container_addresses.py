@@ -8,19 +8,21 @@
 If no rule applies, the container can't be reached, and the host's address is no substitute.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
 
 from coordd.messages.validation import is_unspecified
-from coordd_agent.services.container_replies import Binding, Container
+from coordd_agent.services.container_replies import Binding, Container, Network
 
 HOST = ""
 """A service without an address has its node's."""
 _HOST_NETWORK = "host"
 _USER_MODE_NETWORKS = ("slirp4netns", "pasta")
 """Rootless Podman's networks. They publish ports, and give a container no reachable address."""
+_DIRECT_DRIVERS = ("macvlan", "ipvlan")
+"""Their containers are on the host's LAN, and no port is forwarded to them."""
 _SWARM_INGRESS = "ingress"
 """The network through which Docker Swarm publishes ports. Containers are not reachable on it."""
 
@@ -58,11 +60,15 @@ class Attachment(msgspec.Struct, frozen=True):
         return f"port {port} can't be reached: {self.problem}" if port else self.problem
 
 
-def attachment_of(container: Container, internal: Collection[str], host_ipv6: str | None) -> Attachment:
+def can_publish(network: Network) -> bool:
+    return not network.is_internal and network.driver not in _DIRECT_DRIVERS
+
+
+def attachment_of(container: Container, networks: Mapping[str, Network], host_ipv6: str | None) -> Attachment:
     """Return the attachment of a container that uses no other container's network.
 
-    `internal` names the internal networks. `host_ipv6` is the host's IPv6 address: `HOST` if that is
-    its main address, and None if it has none.
+    `networks` must include those that can't publish ports. `host_ipv6` is the host's IPv6 address:
+    `HOST` if that is its main address, and None if it has none.
     """
     mode = container.network_mode.partition(":")[0]
     if mode == _HOST_NETWORK:
@@ -70,12 +76,13 @@ def attachment_of(container: Container, internal: Collection[str], host_ipv6: st
     if mode in _USER_MODE_NETWORKS:
         problem = f"with {mode}, other hosts reach only the ports that are published for them"
         return Attachment(published=_published(container.bindings, host_ipv6), problem=problem)
+    internal = {name for name in container.addresses if name in networks and networks[name].is_internal}
     names = sorted(container.addresses, key=lambda name: (name == _SWARM_INGRESS, name in internal, name))
     # Podman also reports the bindings that no network carries.
-    can_publish = any(name not in internal for name in names)
+    is_published = any(name not in networks or can_publish(networks[name]) for name in names)
     return Attachment(
         addresses=tuple((name, container.addresses[name]) for name in names),
-        published=_published(container.bindings, host_ipv6) if can_publish else {},
+        published=_published(container.bindings, host_ipv6) if is_published else {},
     )
 
 

@@ -18,7 +18,7 @@ from coordd import limits
 from coordd.limits.limit import Limit
 from coordd_agent.checks.http import read_headers, read_status
 from coordd_agent.services import container_replies as replies
-from coordd_agent.services.container_replies import Container, Event, Summary
+from coordd_agent.services.container_replies import Container, Event, Network, Summary
 
 ENGINE_ERRORS = (OSError, ValueError, RecursionError)
 _TIMEOUT_S = 10.0
@@ -69,8 +69,8 @@ class ContainerApi:
         not_healthy = await self._get(NOT_HEALTHY_CONTAINERS, limits.CONTAINER_LIST, _LIST_TIMEOUT_S)
         return await asyncio.to_thread(replies.read_summaries, live, not_healthy)
 
-    async def networks(self) -> dict[str, bool] | None:
-        """Return whether each network is internal, or None if the request is denied."""
+    async def networks(self) -> dict[str, Network] | None:
+        """Return the networks by name, or None if the request is denied."""
         content = await self._get_unless(_DENIED, NETWORKS, limits.CONTAINER_LIST, _LIST_TIMEOUT_S)
         return None if content is None else replies.read_networks(content)
 

@@ -24,10 +24,10 @@ from coordd.backoff import Backoff
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.check import CheckSpec
 from coordd_agent.catalog.diff import LocalNode
-from coordd_agent.services.container_addresses import HOST
+from coordd_agent.services.container_addresses import HOST, can_publish
 from coordd_agent.services.container_api import ENGINE_ERRORS, ContainerApi
 from coordd_agent.services.container_inventory import Described, Host, Inventory, Snapshot, wanted_services
-from coordd_agent.services.container_replies import Container, Event
+from coordd_agent.services.container_replies import Container, Event, Network
 from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
 from coordd_agent.settings import ContainerSettings
@@ -104,8 +104,8 @@ class ContainerEngine:
         self._node = node
         self._inventory = Inventory()
         self._queue = _InspectionQueue()
-        self._networks: dict[str, bool] | None = {}
-        """Whether each network is internal. None if a proxy denies their list."""
+        self._networks: dict[str, Network] | None = {}
+        """By name. None if a proxy denies their list."""
         self._reading_networks = asyncio.Lock()
         self._list_wanted = asyncio.Event()
         self._listed = asyncio.Event()
@@ -180,7 +180,7 @@ class ContainerEngine:
             await asyncio.sleep(_MIN_LIST_INTERVAL_S)
 
     async def _read_networks(self, needed: Collection[str] | None = None) -> None:
-        """Find out which networks are internal: always, or only if one in `needed` is unknown."""
+        """List the networks: always, or only if one in `needed` is unknown."""
 
         def is_known() -> bool:
             # A network in use has been looked up before. Podman lists its default network under another name.
@@ -254,9 +254,10 @@ class ContainerEngine:
 
     def _snapshot(self) -> Snapshot:
         node = self._node()
-        internal = frozenset(name for name, is_internal in (self._networks or {}).items() if is_internal)
         ipv6 = HOST if ":" in node.address else node.tagged_addresses.get("lan_ipv6")
-        host = Host(internal, ipv6, self._api.is_podman_4)
+        # Only the networks that matter, because each change of `Host` has all containers described again.
+        networks = {name: network for name, network in (self._networks or {}).items() if not can_publish(network)}
+        host = Host(networks, ipv6, self._api.is_podman_4)
         return Snapshot(dict(self._inventory.containers), dict(self._inventory.uninspected), host)
 
     async def _register(

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd_agent.services.container_addresses import Attachment, attachment_of
-from coordd_agent.services.container_replies import Container, Event, Summary
+from coordd_agent.services.container_replies import Container, Event, Network, Summary
 from coordd_agent.services.containers import Description, describe
 from coordd_agent.services.registrations import MAX_SERVICES
 
@@ -26,7 +26,7 @@ _MAX_OWNERS = 8
 
 
 class Host(NamedTuple):
-    internal_networks: frozenset[str]
+    networks: Mapping[str, Network]
     ipv6: str | None
     """See `attachment_of`."""
     is_podman_4: bool
@@ -170,7 +170,7 @@ def _attachment(chain: Sequence[Container], host: Host) -> Attachment:
     container, owner = chain[0], chain[-1]
     if owner.network_owner:
         return Attachment(problem=f"the network belongs to container {owner.network_owner:.12}, which is not running")
-    attachment = attachment_of(owner, host.internal_networks, host.ipv6)
+    attachment = attachment_of(owner, host.networks, host.ipv6)
     # A restart gives the owner a new network namespace, and the others stay in the old one. Only a
     # restart policy of Podman 4 keeps the namespace.
     if owner.started > container.started and not attachment.on_host and not (host.is_podman_4 and owner.restarts):

@@ -95,6 +95,11 @@ class Summary(NamedTuple):
         )
 
 
+class Network(NamedTuple):
+    driver: str
+    is_internal: bool
+
+
 class Event(NamedTuple):
     container_id: str
     """Empty if the event does not say."""
@@ -182,6 +187,7 @@ class _Row(_Identified):
 
 class _Network(msgspec.Struct, rename="pascal"):
     name: str
+    driver: str
     internal: bool
 
 
@@ -261,9 +267,9 @@ def read_summaries(content: bytes, not_healthy: bytes) -> list[Summary]:
     return summaries
 
 
-def read_networks(content: bytes) -> dict[str, bool]:
-    """Return whether each network is internal, by name."""
-    return {network.name: network.internal for network in msgspec.json.decode(content, type=list[_Network])}
+def read_networks(content: bytes) -> dict[str, Network]:
+    """Return the networks by name."""
+    return {row.name: Network(row.driver, row.internal) for row in msgspec.json.decode(content, type=list[_Network])}
 
 
 def read_event(line: bytes) -> Event:

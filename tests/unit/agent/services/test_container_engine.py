@@ -284,6 +284,19 @@ async def test_proxy_may_deny_networks_and_images(caplog: pytest.LogCaptureFixtu
     assert messages(caplog) == ["/run/engine.sock denies the list of networks, so internal ones count as any other"]
 
 
+@pytest.mark.parametrize("name", ["podman", "podman5"])
+async def test_port_is_not_published_on_macvlan(name: str) -> None:
+    """Podman reports the binding, but nothing answers at the host's address."""
+    engine = Replay(name)
+    engine.put(state := state_of(engine.recording, "published", "api3"))
+    networks = [network | {"Driver": "macvlan"} for network in engine.recording.steps[0].networks]
+    engine.overrides[container_api.NETWORKS] = 200, msgspec.json.encode(networks)
+    async with Follower().following(engine) as agent:
+        assert agent.answers() == {
+            "api": [(state.inspection["NetworkSettings"]["Networks"]["net1"]["IPAddress"], 8080)]
+        }
+
+
 async def test_removed_service_returns_with_the_next_listing() -> None:
     async with Follower().following(with_containers(1)) as agent:
         await agent.registrar.change(lambda known: remove_service(known, "container:c0:8080"))

@@ -11,7 +11,7 @@ from coordd.messages.check import CheckSpec
 from coordd_agent.services import container_inventory
 from coordd_agent.services.container_addresses import HOST
 from coordd_agent.services.container_inventory import Host, Snapshot, Wanted, wanted_services
-from coordd_agent.services.container_replies import Container, read_inspection, read_summaries
+from coordd_agent.services.container_replies import Container, Network, read_inspection, read_summaries
 from coordd_agent.services.containers import Description
 from coordd_agent.services.registrations import ServiceWithChecks
 from tests.compat.engines.replay import recording_of, state_of
@@ -23,6 +23,7 @@ def on(*bindings: tuple[str, int]) -> list[dict[str, str]]:
     return [{"HostIp": ip, "HostPort": str(port)} for ip, port in bindings]
 
 
+NETWORKS = {"back": Network("bridge", is_internal=True)}
 PUBLISHED: Ports = {"8080/tcp": on(("0.0.0.0", 32768), ("::", 32768))}
 TWO: Ports = PUBLISHED | {"9090/tcp": on(("", 32769))}
 
@@ -45,7 +46,7 @@ def container(reply: dict[str, Any], *, reads_environment: bool = False) -> Cont
 
 
 def wanted(*containers: Container, ipv6: str | None = None, is_podman_4: bool = False) -> Wanted:
-    host = Host(frozenset({"back"}), ipv6, is_podman_4)
+    host = Host(NETWORKS, ipv6, is_podman_4)
     return wanted_services(Snapshot({each.id: each for each in containers}, {}, host), {})
 
 
@@ -362,6 +363,4 @@ def test_unchanged_container_is_not_described_again(monkeypatch: pytest.MonkeyPa
     web = container(inspection({"coordd.name": "web"}))
     first = wanted(web)
     monkeypatch.delattr(container_inventory, "describe")
-    assert (
-        wanted_services(Snapshot({web.id: web}, {}, Host(frozenset({"back"}), None, False)), first.described) == first
-    )
+    assert wanted_services(Snapshot({web.id: web}, {}, Host(NETWORKS, None, False)), first.described) == first
