@@ -86,8 +86,8 @@ def _labelled_ports(container: Container) -> Iterator[tuple[int, dict[str, str]]
     if chosen is None and "name" in common:
         published = {binding.port.number for binding in container.bindings if not binding.is_loopback}
         ports |= published or {port.number for port in container.mapped_ports or container.exposed_ports}
-        if len(ports) > 1 and not (by_port or container.mapped_ports):
-            chosen = 0  # the plain name resolves too, which users of the host's network rely on
+        if len(ports) > 1 and len(by_port) <= 1 and not container.mapped_ports:
+            chosen = next(iter(by_port), 0)  # the plain name resolves too, which users of the host's network rely on
     if chosen is not None:
         ports.add(chosen)
     if len(ports) > MAX_SERVICES:

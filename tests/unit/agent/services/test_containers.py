@@ -280,6 +280,11 @@ def test_host_network_uses_exposed_ports_and_keeps_the_plain_name() -> None:
     }
 
 
+def test_only_labelled_port_on_the_host_network_keeps_the_plain_name() -> None:
+    labels = {"SERVICE_NAME": "web", "SERVICE_8080_CHECK_HTTP": "/health"}
+    assert reached(services(labels, **mode("host", "80/tcp"))) == {"web": ("", 8080), "web-80": ("", 80)}
+
+
 @pytest.mark.parametrize("exposed", ["33060-33061/tcp", "9" * 30 + "/tcp", "${PORT}/tcp"])
 def test_unusual_exposed_port_is_skipped(exposed: str) -> None:
     """Docker takes the exposed ports of an image or of Compose as they are. Buildah writes ranges."""
