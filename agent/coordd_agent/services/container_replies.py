@@ -214,6 +214,8 @@ def read_inspection(content: bytes, *, reads_environment: bool) -> Container | N
     labels = _service_labels(reply.config.labels)
     variables = registrator_labels.from_environment(reply.config.env or ())
     naming = next(filter(registrator_labels.is_name, variables), "")
+    # Variables become public metadata, and only a container that is set up for Registrator expects that.
+    uses_variables = reads_environment and (naming or any(map(registrator_labels.is_name, labels)))
     ports = {port: bound or () for key, bound in (reply.network_settings.ports or {}).items() if (port := _port(key))}
     return Container(
         id=reply.id,
@@ -224,7 +226,7 @@ def read_inspection(content: bytes, *, reads_environment: bool) -> Container | N
         restarts=reply.restart_count,
         is_paused=reply.state.status == "paused",
         health=reply.state.health.status if reply.state.health else "",
-        labels=variables | labels if reads_environment and (naming or labels) else labels,
+        labels=variables | labels if uses_variables else labels,
         ignored_variable="" if reads_environment or labels else naming,
         network_mode=reply.host_config.network_mode,
         addresses=_addresses(reply.network_settings.networks),

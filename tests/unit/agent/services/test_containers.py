@@ -357,6 +357,12 @@ def test_environment_is_read_only_on_request_and_labels_win() -> None:
     assert services(None, PUBLISHED, Config={"Env": ["SERVICE_KEY=secret"]}, reads_environment=True) == {}
 
 
+def test_environment_is_not_published_for_a_container_without_registrators_name() -> None:
+    config = {"Env": ["SERVICE_PASSWORD=secret"]}
+    web = services({"coordd.name": "web"}, PUBLISHED, Config=config, reads_environment=True)["web"]
+    assert web.definition.meta == {}
+
+
 def test_malformed_row_is_inspected_and_hides_no_other() -> None:
     state = state_of(recording_of("docker"), "two start", "web1")
     assert state.row is not None
