@@ -28,7 +28,7 @@ from coordd_agent.services.container_addresses import HOST, can_publish
 from coordd_agent.services.container_api import ENGINE_ERRORS, ContainerApi
 from coordd_agent.services.container_inventory import Described, Host, Inventory, Snapshot, wanted_services
 from coordd_agent.services.container_replies import Container, Event, Network
-from coordd_agent.services.registrar import Registrar
+from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
 from coordd_agent.settings import ContainerSettings
 
@@ -118,6 +118,8 @@ class ContainerEngine:
         """Why events or lists can't currently be read."""
         self._failures: dict[str, str] = {}
         """Why containers can't currently be inspected, by id. "" after the first failure."""
+        self._warned: set[str] = set()
+        """The names of the containers whose ignored variable has been logged."""
 
     async def run(self) -> None:
         """Watch the containers. If no socket is configured, only deregister services left by
@@ -218,7 +220,6 @@ class ContainerEngine:
         try:
             container = await self._api.inspect(container_id)
             await self._read_networks(container.addresses if container else ())
-            is_new = container_id not in self._inventory.containers
             has_changed = self._inventory.record(container_id, container)
         except ENGINE_ERRORS as error:
             is_removed = self._inventory.record_failure(container_id)
@@ -229,8 +230,7 @@ class ContainerEngine:
         if container is not None and has_changed:
             for other in self._inventory.namesakes(container):
                 self._look_again(other)
-            if is_new:
-                _warn_of_ignored_variable(container)
+            self._warn_of_ignored_variable(container)
         return has_changed
 
     async def _reconcile(self) -> None:
@@ -308,16 +308,17 @@ class ContainerEngine:
         if is_repeated or len(self._failures) < _MAX_FAILURES:
             self._failures[container_id] = problem
 
+    def _warn_of_ignored_variable(self, container: Container) -> None:
+        """Warn once per name, and only of the first few, because many programs use SERVICE_NAME themselves."""
+        if container.ignored_variable and container.name not in self._warned and len(self._warned) < MAX_LINES:
+            self._warned.add(container.name)
+            log.warning(
+                "container %s sets the environment variable %s, which is ignored: make it a label, or set "
+                "containers.environment = true",
+                container.name,
+                container.ignored_variable,
+            )
+
 
 def _reason(error: Exception) -> str:
     return (error.strerror.lower() if isinstance(error, OSError) and error.strerror else str(error)) or "no response"
-
-
-def _warn_of_ignored_variable(container: Container) -> None:
-    if container.ignored_variable:
-        log.warning(
-            "container %s sets the environment variable %s, which is ignored: make it a label, or set "
-            "containers.environment = true",
-            container.name,
-            container.ignored_variable,
-        )

@@ -388,6 +388,18 @@ async def test_environment_is_ignored_by_default_with_one_warning(caplog: pytest
     assert "container env1 sets the environment variable SERVICE_NAME, which is ignored" in message
 
 
+async def test_ignored_variables_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    engine = Replay("docker")
+    state = state_of(engine.recording, "named by an environment variable", "env1")
+    async with Follower(environment=False).following(engine):
+        for number in (0, 0, 0, *range(30)):  # a restart loop, and then short jobs
+            engine.put(clone := state.cloned(number))
+            await asyncio.sleep(0.1)
+            engine.remove(clone.id)
+            await asyncio.sleep(0.1)
+    assert [line.split()[1] for line in messages(caplog)] == [f"c{number}" for number in range(20)]
+
+
 async def test_limit_keeps_the_oldest_containers(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
