@@ -192,7 +192,8 @@ class _Network(msgspec.Struct, rename="pascal"):
 
 
 class _NetworkAttributes(msgspec.Struct):
-    container: _Id | None = None
+    container: str = ""
+    """In a container's event, this is one of its labels."""
 
 
 class _Actor(msgspec.Struct, rename="pascal"):
@@ -278,12 +279,12 @@ def read_event(line: bytes) -> Event:
     """Return the event. One that can't be read still says that something has changed."""
     try:
         event = msgspec.json.decode(line, type=_Event)
+        # The actor of a network's event is the network on Docker, and the container on Podman.
+        attributes = event.actor.attributes
+        connected = attributes.container if attributes and event.type == "network" else ""
+        return Event(msgspec.convert(connected or event.actor.id, _Id), event.action.partition(":")[0])
     except ValueError:
         return Event("", "")
-    # The actor of a network's event is the network on Docker, and the container on Podman.
-    attributes = event.actor.attributes
-    connected = attributes.container if attributes and event.type == "network" else None
-    return Event(connected or event.actor.id, event.action.partition(":")[0])
 
 
 def _service_labels(labels: Mapping[str, str] | None) -> dict[str, str]:

@@ -275,6 +275,19 @@ async def test_unreadable_event_causes_a_listing(event: bytes) -> None:
         assert agent.containers == set()
 
 
+async def test_label_named_container_does_not_hide_an_event() -> None:
+    """An event's attributes contain the container's labels."""
+    engine = with_containers(1)
+    async with Follower().following(engine) as agent:
+        key, state = engine.containers.popitem()
+        engine.lagging_rows = [state.row]
+        actor = {"ID": key, "Attributes": {"container": "web server"}}
+        engine.send(msgspec.json.encode({"Type": "container", "Action": "die", "Actor": actor}))
+        await asyncio.sleep(2)
+        assert engine.requests[container_api.LIVE_CONTAINERS] == 1
+        assert agent.containers == set()
+
+
 async def test_proxy_may_deny_networks_and_images(caplog: pytest.LogCaptureFixture) -> None:
     engine = with_containers(1, "podman")
     engine.put(state_of(engine.recording, "no network, and the host's network", "local1"))
