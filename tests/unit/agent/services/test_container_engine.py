@@ -13,10 +13,11 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.services import container_api, container_engine, container_inventory
 from coordd_agent.services.container_engine import LIST_INTERVAL_S
+from coordd_agent.services.registrar import CriticalServices
 from coordd_agent.services.registrations import add_check, register, remove_service, set_maintenance
 from coordd_agent.services.services_files import read_files
 from tests.compat.engines import scenario
-from tests.compat.engines.hosts import ENGINES
+from tests.compat.engines.hosts import ENGINES, HOST_ADDRESS
 from tests.compat.engines.replay import Replay, State, state_of, states_after
 from tests.unit.agent.services.container_harness import Disk, Follower
 
@@ -308,6 +309,52 @@ async def test_port_is_not_published_on_macvlan(name: str) -> None:
         assert agent.answers() == {
             "api": [(state.inspection["NetworkSettings"]["Networks"]["net1"]["IPAddress"], 8080)]
         }
+        engine.overrides.clear()
+        await asyncio.sleep(AFTER_A_LISTING_S)
+        assert [address for address, _ in agent.answers()["api"]] == [HOST_ADDRESS]
+
+
+async def test_container_whose_name_is_taken_is_inspected() -> None:
+    engine = with_containers(1)
+    async with Follower().following(engine) as agent:
+        renamed, successor = web(engine, 0), web(engine, 1)
+        renamed.inspection["Name"], successor.inspection["Name"] = "/old", "/c0"
+        engine.put(renamed, event=False)
+        engine.put(successor)
+        await asyncio.sleep(1)
+        assert agent.containers == {"old", "c0"}
+
+
+async def test_restarted_container_stays_if_its_inspection_fails() -> None:
+    engine = with_containers(1)
+    async with Follower().following(engine) as agent:
+        engine.overrides["/containers/0"] = 500, b""
+        for action in ("die", "start"):
+            engine.announce(web(engine, 0).id, action)
+        await asyncio.sleep(2)
+        assert agent.containers == {"c0"}
+
+
+async def test_check_label_that_is_gone_after_a_restart_leaves_no_check() -> None:
+    engine = Replay("docker")
+    engine.put(web(engine, 0, check__ttl="5s"))
+    async with Follower().following(engine) as first:
+        assert first.registry.checks
+    engine.put(web(engine, 0))
+    async with Follower(first.disk).following(engine) as agent:
+        assert (agent.containers, agent.registry.checks) == ({"c0"}, {})
+
+
+async def test_other_containers_do_not_postpone_the_removal_of_a_critical_service() -> None:
+    engine = Replay("docker")
+    engine.put(web(engine, 0, check__ttl="5s", check__deregister_critical_service_after="1m"))
+    async with Follower().following(engine) as agent:
+        critical = CriticalServices(agent.registry, agent.registrar)
+        critical.changed((), now=0)
+        engine.put(web(engine, 1))
+        await asyncio.sleep(1)
+        critical.changed((), now=50)
+        assert list(critical.due(now=60)) == ["container:c0:8080"]
 
 
 async def test_removed_service_returns_with_the_next_listing() -> None:
@@ -430,7 +477,8 @@ async def test_memory_for_containers_is_bounded(
 ) -> None:
     monkeypatch.setattr(container_inventory, "MAX_BYTES", 5000)
     engine = with_containers(1)
-    async with Follower().following(engine) as agent:
+    async with Follower().following(engine, settle_s=30 * LIST_INTERVAL_S) as agent:
+        assert messages(caplog) == []
         engine.put(web(engine, 1, tags="x" * 5000))
         await asyncio.sleep(5)
         assert agent.containers == {"c0"}
