@@ -24,11 +24,11 @@ from typing import Protocol
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.check import CheckSpec
-from coordd_agent.services.container_addresses import HOST
+from coordd_agent.services.container_addresses import HOST, can_publish
 from coordd_agent.services.container_api import ENGINE_ERRORS, ContainerApi
 from coordd_agent.services.container_inventory import Described, Host, Inventory, Snapshot, wanted_services
-from coordd_agent.services.container_replies import Container, Event
-from coordd_agent.services.registrar import Registrar
+from coordd_agent.services.container_replies import Container, Event, Network
+from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
 from coordd_agent.settings import ContainerSettings
 
@@ -111,8 +111,8 @@ class ContainerEngine:
         self._node = node
         self._inventory = Inventory()
         self._queue = _InspectionQueue()
-        self._networks: dict[str, bool] | None = {}
-        """Whether each network is internal. None if a proxy denies their list."""
+        self._networks: dict[str, Network] | None = {}
+        """By name. None if a proxy denies their list."""
         self._reading_networks = asyncio.Lock()
         self._list_wanted = asyncio.Event()
         self._listed = asyncio.Event()
@@ -125,6 +125,8 @@ class ContainerEngine:
         """Why events or lists can't currently be read."""
         self._failures: dict[str, str] = {}
         """Why containers can't currently be inspected, by id. "" after the first failure."""
+        self._warned: set[str] = set()
+        """The names of the containers whose ignored variable has been logged."""
 
     async def run(self) -> None:
         """Watch the containers. If no socket is configured, only deregister services left by
@@ -187,10 +189,14 @@ class ContainerEngine:
             await asyncio.sleep(_MIN_LIST_INTERVAL_S)
 
     async def _read_networks(self, needed: Collection[str] | None = None) -> None:
-        """Find out which networks are internal: always, or only if one in `needed` is unknown."""
+        """List the networks: always, or only if one in `needed` is unknown."""
 
         def is_known() -> bool:
-            return needed is not None and (self._networks is None or all(name in self._networks for name in needed))
+            # A network in use has been looked up before. Podman lists its default network under another name.
+            return needed is not None and all(
+                self._networks is None or name in self._networks or self._inventory.uses_network(name)
+                for name in needed
+            )
 
         if is_known():
             return
@@ -221,7 +227,6 @@ class ContainerEngine:
         try:
             container = await self._api.inspect(container_id)
             await self._read_networks(container.addresses if container else ())
-            is_new = container_id not in self._inventory.containers
             has_changed = self._inventory.record(container_id, container)
         except ENGINE_ERRORS as error:
             is_removed = self._inventory.record_failure(container_id)
@@ -232,8 +237,7 @@ class ContainerEngine:
         if container is not None and has_changed:
             for other in self._inventory.namesakes(container):
                 self._look_again(other)
-            if is_new:
-                _warn_of_ignored_variable(container)
+            self._warn_of_ignored_variable(container)
         return has_changed
 
     async def _reconcile(self) -> None:
@@ -257,9 +261,10 @@ class ContainerEngine:
 
     def _snapshot(self) -> Snapshot:
         node = self._node()
-        internal = frozenset(name for name, is_internal in (self._networks or {}).items() if is_internal)
         ipv6 = HOST if ":" in node.address else node.tagged_addresses.get("lan_ipv6")
-        host = Host(internal, ipv6, self._api.is_podman_4)
+        # Only the networks that matter, because each change of `Host` has all containers described again.
+        networks = {name: network for name, network in (self._networks or {}).items() if not can_publish(network)}
+        host = Host(networks, ipv6, self._api.is_podman_4)
         return Snapshot(dict(self._inventory.containers), dict(self._inventory.uninspected), host)
 
     async def _register(
@@ -310,16 +315,17 @@ class ContainerEngine:
         if is_repeated or len(self._failures) < _MAX_FAILURES:
             self._failures[container_id] = problem
 
+    def _warn_of_ignored_variable(self, container: Container) -> None:
+        """Warn once per name, and only of the first few, because many programs use SERVICE_NAME themselves."""
+        if container.ignored_variable and container.name not in self._warned and len(self._warned) < MAX_LINES:
+            self._warned.add(container.name)
+            log.warning(
+                "container %s sets the environment variable %s, which is ignored: make it a label, or set "
+                "containers.environment = true",
+                container.name,
+                container.ignored_variable,
+            )
+
 
 def _reason(error: Exception) -> str:
     return (error.strerror.lower() if isinstance(error, OSError) and error.strerror else str(error)) or "no response"
-
-
-def _warn_of_ignored_variable(container: Container) -> None:
-    if container.ignored_variable:
-        log.warning(
-            "container %s sets the environment variable %s, which is ignored: make it a label, or set "
-            "containers.environment = true",
-            container.name,
-            container.ignored_variable,
-        )

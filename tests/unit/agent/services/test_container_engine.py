@@ -13,10 +13,11 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.services import container_api, container_engine, container_inventory
 from coordd_agent.services.container_engine import LIST_INTERVAL_S
+from coordd_agent.services.registrar import CriticalServices
 from coordd_agent.services.registrations import add_check, register, remove_service, set_maintenance
 from coordd_agent.services.services_files import read_files
 from tests.compat.engines import scenario
-from tests.compat.engines.hosts import ENGINES
+from tests.compat.engines.hosts import ENGINES, HOST_ADDRESS
 from tests.compat.engines.replay import Replay, State, state_of, states_after
 from tests.unit.agent.services.container_harness import Disk, Follower
 
@@ -93,6 +94,18 @@ async def test_unchanged_container_agrees_with_its_row_in_the_list(name: str, mo
             before = engine.inspections
             await asyncio.sleep(AFTER_A_LISTING_S)
             assert engine.inspections == before, step.title
+
+
+@each_engine
+async def test_event_costs_no_list_of_networks(name: str) -> None:
+    """Podman's default network is `podman` in an inspection, and `bridge` in the list of networks."""
+    engine = with_containers(20, name)
+    async with Follower().following(engine):
+        assert engine.requests[container_api.NETWORKS] <= 2
+        engine.requests.clear()
+        engine.put(state := web(engine, 20))
+        await asyncio.sleep(3)
+        assert engine.requests == {f"/containers/{state.id}/json": 1}
 
 
 @pytest.mark.slow
@@ -263,6 +276,19 @@ async def test_unreadable_event_causes_a_listing(event: bytes) -> None:
         assert agent.containers == set()
 
 
+async def test_label_named_container_does_not_hide_an_event() -> None:
+    """An event's attributes contain the container's labels."""
+    engine = with_containers(1)
+    async with Follower().following(engine) as agent:
+        key, state = engine.containers.popitem()
+        engine.lagging_rows = [state.row]
+        actor = {"ID": key, "Attributes": {"container": "web server"}}
+        engine.send(msgspec.json.encode({"Type": "container", "Action": "die", "Actor": actor}))
+        await asyncio.sleep(2)
+        assert engine.requests[container_api.LIVE_CONTAINERS] == 1
+        assert agent.containers == set()
+
+
 async def test_proxy_may_deny_networks_and_images(caplog: pytest.LogCaptureFixture) -> None:
     engine = with_containers(1, "podman")
     engine.put(state_of(engine.recording, "no network, and the host's network", "local1"))
@@ -270,6 +296,65 @@ async def test_proxy_may_deny_networks_and_images(caplog: pytest.LogCaptureFixtu
     async with Follower().following(engine, settle_s=60) as agent:
         assert agent.containers == {"c0", "local1"}
     assert messages(caplog) == ["/run/engine.sock denies the list of networks, so internal ones count as any other"]
+
+
+@pytest.mark.parametrize("name", ["podman", "podman5"])
+async def test_port_is_not_published_on_macvlan(name: str) -> None:
+    """Podman reports the binding, but nothing answers at the host's address."""
+    engine = Replay(name)
+    engine.put(state := state_of(engine.recording, "published", "api3"))
+    networks = [network | {"Driver": "macvlan"} for network in engine.recording.steps[0].networks]
+    engine.overrides[container_api.NETWORKS] = 200, msgspec.json.encode(networks)
+    async with Follower().following(engine) as agent:
+        assert agent.answers() == {
+            "api": [(state.inspection["NetworkSettings"]["Networks"]["net1"]["IPAddress"], 8080)]
+        }
+        engine.overrides.clear()
+        await asyncio.sleep(AFTER_A_LISTING_S)
+        assert [address for address, _ in agent.answers()["api"]] == [HOST_ADDRESS]
+
+
+async def test_container_whose_name_is_taken_is_inspected() -> None:
+    engine = with_containers(1)
+    async with Follower().following(engine) as agent:
+        renamed, successor = web(engine, 0), web(engine, 1)
+        renamed.inspection["Name"], successor.inspection["Name"] = "/old", "/c0"
+        engine.put(renamed, event=False)
+        engine.put(successor)
+        await asyncio.sleep(1)
+        assert agent.containers == {"old", "c0"}
+
+
+async def test_restarted_container_stays_if_its_inspection_fails() -> None:
+    engine = with_containers(1)
+    async with Follower().following(engine) as agent:
+        engine.overrides["/containers/0"] = 500, b""
+        for action in ("die", "start"):
+            engine.announce(web(engine, 0).id, action)
+        await asyncio.sleep(2)
+        assert agent.containers == {"c0"}
+
+
+async def test_check_label_that_is_gone_after_a_restart_leaves_no_check() -> None:
+    engine = Replay("docker")
+    engine.put(web(engine, 0, check__ttl="5s"))
+    async with Follower().following(engine) as first:
+        assert first.registry.checks
+    engine.put(web(engine, 0))
+    async with Follower(first.disk).following(engine) as agent:
+        assert (agent.containers, agent.registry.checks) == ({"c0"}, {})
+
+
+async def test_other_containers_do_not_postpone_the_removal_of_a_critical_service() -> None:
+    engine = Replay("docker")
+    engine.put(web(engine, 0, check__ttl="5s", check__deregister_critical_service_after="1m"))
+    async with Follower().following(engine) as agent:
+        critical = CriticalServices(agent.registry, agent.registrar)
+        critical.changed((), now=0)
+        engine.put(web(engine, 1))
+        await asyncio.sleep(1)
+        critical.changed((), now=50)
+        assert list(critical.due(now=60)) == ["container:c0:8080"]
 
 
 async def test_removed_service_returns_with_the_next_listing() -> None:
@@ -363,6 +448,18 @@ async def test_environment_is_ignored_by_default_with_one_warning(caplog: pytest
     assert "container env1 sets the environment variable SERVICE_NAME, which is ignored" in message
 
 
+async def test_ignored_variables_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    engine = Replay("docker")
+    state = state_of(engine.recording, "named by an environment variable", "env1")
+    async with Follower(environment=False).following(engine):
+        for number in (0, 0, 0, *range(30)):  # a restart loop, and then short jobs
+            engine.put(clone := state.cloned(number))
+            await asyncio.sleep(0.1)
+            engine.remove(clone.id)
+            await asyncio.sleep(0.1)
+    assert [line.split()[1] for line in messages(caplog)] == [f"c{number}" for number in range(20)]
+
+
 async def test_limit_keeps_the_oldest_containers(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -380,7 +477,8 @@ async def test_memory_for_containers_is_bounded(
 ) -> None:
     monkeypatch.setattr(container_inventory, "MAX_BYTES", 5000)
     engine = with_containers(1)
-    async with Follower().following(engine) as agent:
+    async with Follower().following(engine, settle_s=30 * LIST_INTERVAL_S) as agent:
+        assert messages(caplog) == []
         engine.put(web(engine, 1, tags="x" * 5000))
         await asyncio.sleep(5)
         assert agent.containers == {"c0"}

@@ -11,7 +11,7 @@ from coordd.messages.check import CheckSpec
 from coordd_agent.services import container_inventory
 from coordd_agent.services.container_addresses import HOST
 from coordd_agent.services.container_inventory import Host, Snapshot, Wanted, wanted_services
-from coordd_agent.services.container_replies import Container, read_inspection, read_summaries
+from coordd_agent.services.container_replies import Container, Network, read_inspection, read_summaries
 from coordd_agent.services.containers import Description
 from coordd_agent.services.registrations import ServiceWithChecks
 from tests.compat.engines.replay import recording_of, state_of
@@ -23,6 +23,7 @@ def on(*bindings: tuple[str, int]) -> list[dict[str, str]]:
     return [{"HostIp": ip, "HostPort": str(port)} for ip, port in bindings]
 
 
+NETWORKS = {"back": Network("bridge", is_internal=True)}
 PUBLISHED: Ports = {"8080/tcp": on(("0.0.0.0", 32768), ("::", 32768))}
 TWO: Ports = PUBLISHED | {"9090/tcp": on(("", 32769))}
 
@@ -45,7 +46,7 @@ def container(reply: dict[str, Any], *, reads_environment: bool = False) -> Cont
 
 
 def wanted(*containers: Container, ipv6: str | None = None, is_podman_4: bool = False) -> Wanted:
-    host = Host(frozenset({"back"}), ipv6, is_podman_4)
+    host = Host(NETWORKS, ipv6, is_podman_4)
     return wanted_services(Snapshot({each.id: each for each in containers}, {}, host), {})
 
 
@@ -279,6 +280,28 @@ def test_host_network_uses_exposed_ports_and_keeps_the_plain_name() -> None:
     }
 
 
+def test_only_labelled_port_on_the_host_network_keeps_the_plain_name() -> None:
+    labels = {"SERVICE_NAME": "web", "SERVICE_8080_CHECK_HTTP": "/health"}
+    assert reached(services(labels, **mode("host", "80/tcp"))) == {"web": ("", 8080), "web-80": ("", 80)}
+
+
+@pytest.mark.parametrize("exposed", ["33060-33061/tcp", "9" * 30 + "/tcp", "${PORT}/tcp"])
+def test_unusual_exposed_port_is_skipped(exposed: str) -> None:
+    """Docker takes the exposed ports of an image or of Compose as they are. Buildah writes ranges."""
+    config = {"ExposedPorts": {"8080/tcp": {}, exposed: {}}}
+    parsed = container(inspection({"coordd.name": "web"}, PUBLISHED | {"0/tcp": None}, Config=config))
+    assert parsed.exposed_ports == ((8080, "tcp"),)
+    assert container_inventory.Inventory().record(parsed.id, parsed)
+    assert [service.definition.port for service in wanted(parsed).described["web-1"].description.services] == [32768]
+
+
+def test_routed_port_is_not_published() -> None:
+    """Docker 27 documents this reply for a network whose gateway mode is `routed`."""
+    web, routed = {"coordd.name": "web"}, [{"HostIp": "::", "HostPort": ""}]
+    assert reached(services(web, {"80/tcp": on(("0.0.0.0", 8080)) + routed}, ipv6=HOST)) == {"web": ("", 8080)}
+    assert reached(services(web, {"80/tcp": routed}, ipv6=HOST)) == {"web": ("172.17.0.2", 80)}
+
+
 def test_huge_range_of_ports_is_refused() -> None:
     ports: Ports = {f"{port}/udp": on(("", port)) for port in range(10_000, 15_000)}
     assert description({"coordd.name": "rtp"}, ports).error.endswith("choose one with coordd.port")
@@ -334,6 +357,12 @@ def test_environment_is_read_only_on_request_and_labels_win() -> None:
     assert services(None, PUBLISHED, Config={"Env": ["SERVICE_KEY=secret"]}, reads_environment=True) == {}
 
 
+def test_environment_is_not_published_for_a_container_without_registrators_name() -> None:
+    config = {"Env": ["SERVICE_PASSWORD=secret"]}
+    web = services({"coordd.name": "web"}, PUBLISHED, Config=config, reads_environment=True)["web"]
+    assert web.definition.meta == {}
+
+
 def test_malformed_row_is_inspected_and_hides_no_other() -> None:
     state = state_of(recording_of("docker"), "two start", "web1")
     assert state.row is not None
@@ -345,6 +374,4 @@ def test_unchanged_container_is_not_described_again(monkeypatch: pytest.MonkeyPa
     web = container(inspection({"coordd.name": "web"}))
     first = wanted(web)
     monkeypatch.delattr(container_inventory, "describe")
-    assert (
-        wanted_services(Snapshot({web.id: web}, {}, Host(frozenset({"back"}), None, False)), first.described) == first
-    )
+    assert wanted_services(Snapshot({web.id: web}, {}, Host(NETWORKS, None, False)), first.described) == first
