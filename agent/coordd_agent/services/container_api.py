@@ -81,13 +81,17 @@ class ContainerApi:
         if content is None:
             return None
         container = replies.read_inspection(content, reads_environment=self._reads_environment)
-        if not (self.is_podman_4 and container and container.labels and container.network_mode == "host"):
-            return container
-        # Podman 4 reports no exposed ports on the host's network.
-        image = await self._get_unless(_DENIED, f"/images/{quote(container.image, safe=':')}/json", limit)
-        if container.exposed_ports or image is None:
-            return container
-        return msgspec.structs.replace(container, exposed_ports=replies.read_image_ports(image))
+        return await self._adapt_to_podman_4(container) if self.is_podman_4 and container else container
+
+    async def _adapt_to_podman_4(self, container: Container) -> Container:
+        # Released versions saw only bound ports here, so users rely on the plain name of a container without any.
+        bound = tuple(dict.fromkeys(binding.port for binding in container.bindings))
+        exposed = container.exposed_ports
+        if container.labels and container.network_mode == "host" and not exposed:  # it reports none there
+            path = f"/images/{quote(container.image, safe=':')}/json"
+            image = await self._get_unless(_DENIED, path, limits.CONTAINER_INSPECTION)
+            exposed = () if image is None else replies.read_image_ports(image)
+        return msgspec.structs.replace(container, mapped_ports=bound, exposed_ports=exposed)
 
     async def _negotiate(self) -> None:
         async with self._open("/_ping", _TIMEOUT_S) as (_, headers):

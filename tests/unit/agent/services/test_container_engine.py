@@ -289,6 +289,15 @@ async def test_label_named_container_does_not_hide_an_event() -> None:
         assert agent.containers == set()
 
 
+async def test_plain_name_of_a_container_with_several_exposed_ports_still_resolves_on_podman_4() -> None:
+    engine = Replay("podman")
+    engine.put(state := state_of(engine.recording, "only exposed, and only on loopback", "exposed"))
+    state.inspection["Config"]["ExposedPorts"]["7071/tcp"] = {}
+    state.inspection["NetworkSettings"]["Ports"]["7071/tcp"] = None
+    async with Follower().following(engine) as agent:
+        assert set(agent.answers()) == {"web", "web-7070", "web-7071"}
+
+
 async def test_proxy_may_deny_networks_and_images(caplog: pytest.LogCaptureFixture) -> None:
     engine = with_containers(1, "podman")
     engine.put(state_of(engine.recording, "no network, and the host's network", "local1"))
