@@ -5,7 +5,7 @@
 3. A published port is reached at the host's address, if other hosts can connect to it there.
 4. Otherwise it is the container's address on its first network by name, internal ones last.
 
-If no rule applies, the container can't be reached, and the host's address is no substitute.
+If no rule applies, the container can't be reached. It never gets the host's address by default.
 """
 
 from collections.abc import Iterable, Mapping

@@ -66,7 +66,7 @@ class _InspectionQueue:
     def __init__(self) -> None:
         self._urgent: dict[str, bool] = {}
         """Whether each inspection is the first after its event."""
-        self._routine: dict[str, bool] = {}
+        self._routine: dict[str, None] = {}
         self._running: set[str] = set()
         self._changed = asyncio.Event()
 
@@ -76,7 +76,7 @@ class _InspectionQueue:
             self._changed.set()
 
     def set_routine(self, container_ids: Iterable[str]) -> None:
-        self._routine = dict.fromkeys(container_ids, False)
+        self._routine = dict.fromkeys(container_ids)
         self._changed.set()
 
     async def acquire(self) -> tuple[str, bool]:
@@ -118,7 +118,6 @@ class ContainerEngine:
         self._listed = asyncio.Event()
         """Set by the first list. Before it, a container that is not known may still be running."""
         self._changed = asyncio.Event()
-        self._described: dict[str, Described] = {}
         self._errors: dict[str, str] = {}
         """Why containers are not registered, by name. Each error is logged once."""
         self._outages: dict[str, str] = {}
@@ -241,13 +240,14 @@ class ContainerEngine:
         return has_changed
 
     async def _reconcile(self) -> None:
+        previous: dict[str, Described] = {}
         await self._listed.wait()
         while True:
             await self._changed.wait()
             self._changed.clear()
             # In a thread: a thousand containers may be new.
-            wanted = await asyncio.to_thread(wanted_services, self._snapshot(), self._described)
-            self._described = wanted.described
+            wanted = await asyncio.to_thread(wanted_services, self._snapshot(), previous)
+            previous = wanted.described
             services: list[ServiceWithChecks] = []
             for name, described in wanted.described.items():
                 try:

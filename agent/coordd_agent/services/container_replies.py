@@ -68,7 +68,7 @@ class Container(msgspec.Struct, frozen=True):
 
     @property
     def network_owner(self) -> str:
-        """The id or name of the container whose network this one uses, or ""."""
+        """Return the id or name of the container whose network this one uses, or ""."""
         mode, _, owner = self.network_mode.partition(":")
         return owner if mode == "container" else ""
 
@@ -296,8 +296,8 @@ def _addresses(endpoints: Mapping[str, _Endpoint] | None) -> dict[str, str]:
     return {name: ip for name, endpoint in (endpoints or {}).items() if (ip := endpoint.ipv4 or endpoint.ipv6)}
 
 
-def _ports(texts: Iterable[str]) -> tuple[Port, ...]:
-    return tuple(filter(None, map(_port, texts)))
+def _ports(keys: Iterable[str]) -> tuple[Port, ...]:
+    return tuple(filter(None, map(_port, keys)))
 
 
 def _port(text: str) -> Port | None:

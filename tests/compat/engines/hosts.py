@@ -70,10 +70,10 @@ def prepare_host(directory: Path) -> None:
 
 
 def fetch(address: str, port: int, *, from_neighbour: bool) -> str:
-    """Return the page at an address, or "nobody"."""
+    """Return the page at an address, or "unreachable"."""
     prefix = ["ip", "netns", "exec", "neighbour"] if from_neighbour else []
     command = [*prefix, "curl", "--silent", "--noproxy", "*", "--max-time", "2", f"http://{address}:{port}/"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False).stdout or "nobody"
+    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False).stdout or "unreachable"
 
 
 class Engine:
