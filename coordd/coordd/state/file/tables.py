@@ -34,6 +34,9 @@ from coordd.state.file.meter import BYTES_PER_UNIT, ROW_CACHED, ROW_CHANGED, ROW
 
 SqlValue: TypeAlias = str | int | bytes
 Key: TypeAlias = tuple[SqlValue, ...]
+Delta: TypeAlias = tuple[Key, int]
+"""The key of a changed row, and what the change has added to the table's digest."""
+OnCommit: TypeAlias = Callable[[Sequence[Delta] | None], None]
 Row = TypeVar("Row", bound=tuple[SqlValue, ...])
 
 MODULUS = 1 << 128
@@ -124,11 +127,14 @@ class Table(Generic[Row]):
         self._uncommitted: list[Key] | None = []
         """Keys that were flushed since the last commit. None means that any row may have changed."""
         self._marked = False
-        self._at_mark = (0, 0)
+        self._at_mark = (0, 0, 0)
         self._written: set[Key] = set()
         """Keys that were flushed since the mark."""
         self._replaced = False
         """Whether all rows were replaced since the mark."""
+        self._on_commit: OnCommit | None = None
+        self._deltas: list[Delta] | None = None
+        """The flushed changes since the last commit, if `_on_commit` is set and they are all known."""
 
     def get(self, *key: SqlValue) -> Row | None:
         self._meter.spend(ROW_CACHED)
@@ -310,7 +316,7 @@ class Table(Generic[Row]):
         for swapped in (self, twin):
             self._touched[swapped] = None
             swapped._cache, swapped._absent, swapped._uncommitted = {}, (), None
-            swapped._replaced = swapped._marked
+            swapped._replaced, swapped._deltas = swapped._marked, None
 
     def clear(self) -> None:
         """Delete all rows. SQLite does that in one step, which can't be paused."""
@@ -320,7 +326,7 @@ class Table(Generic[Row]):
         self.changed, self.flush_context = {}, None
         self._cache, self._absent, self._uncommitted = {}, (), None
         self.count = self.digest = 0
-        self._replaced = self._marked
+        self._replaced, self._deltas = self._marked, None
 
     def take(self, twin: "Table[Row]") -> None:
         """Take over the twin's rows, and leave it empty. Only for tables that are never large."""
@@ -366,9 +372,10 @@ class Table(Generic[Row]):
                 self._uncommitted = None
         puts: list[Key] = []
         deletes: list[Key] = []
-        digest, hash_of = self.digest, self._hash
+        digest, hash_of, deltas = self.digest, self._hash, self._deltas
         for key, (row, before) in self.changed.items():
             digest -= before
+            hashed = 0
             if row is not None:
                 hashed = hash_of(row)
                 digest += hashed
@@ -379,6 +386,8 @@ class Table(Generic[Row]):
                 deletes.append(key)
                 if not evict:
                     self._keep(key, None, 0)
+            if deltas is not None:
+                deltas.append((key, hashed - before))
         self.digest = digest % MODULUS
         if evict:
             for key in self._cache.keys() & self.changed.keys():
@@ -427,7 +436,7 @@ class Table(Generic[Row]):
         """Set the point to which `undo` returns. There is one mark at a time."""
         self.flush()
         self._marked = True
-        self._at_mark = self.count, self.digest
+        self._at_mark = self.count, self.digest, len(self._deltas or ())
 
     def keep(self) -> None:
         self._marked = False
@@ -439,11 +448,23 @@ class Table(Generic[Row]):
         for key in list(self._cache) if self._replaced else self._written:
             self._cache.pop(key, None)
         self.changed, self._absent = {}, ()
-        self.count, self.digest = self._at_mark
+        self.count, self.digest, deltas = self._at_mark
+        if self._deltas is not None:
+            del self._deltas[deltas:]
         self.keep()
+
+    def observe(self, on_commit: OnCommit | None) -> None:
+        """Call `on_commit` after each commit with the rows that it has changed, or with None if they
+        are unknown: all rows were replaced, or some were flushed before this call. It is called by
+        the thread that commits. There is one observer at a time."""
+        self._on_commit = on_commit
+        self._deltas = [] if on_commit is not None and self._uncommitted == [] else None
 
     def note_commit(self) -> None:
         self._uncommitted = []
+        if self._on_commit is not None:
+            deltas, self._deltas = self._deltas, []
+            self._on_commit(deltas)
 
     def forget(self, count: int | None = None) -> None:
         """Drop the uncommitted rows after a rollback. Without `count`, the number of committed rows,
@@ -455,6 +476,7 @@ class Table(Generic[Row]):
                 self._cache.pop(key, None)
         self.changed, self.flush_context = {}, None
         self._absent, self._uncommitted = (), []
+        self._deltas = None if self._on_commit is None else []
         self.keep()
         if count is None:
             (count,) = self._connection.execute(f"SELECT count(*) FROM {self.name}").fetchone()  # noqa: S608
