@@ -33,7 +33,7 @@ from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
-from coordd.state.machine import Machine
+from coordd.state.machine import Applier, StateView
 from coordd.types import Index, Term
 
 _SECOND = 1_000_000_000
@@ -204,7 +204,7 @@ class RootCommits:
     moves: dict[str, Index] = field(default_factory=dict)
     """By prefix, the entry that began its last handover to a group."""
 
-    def replay_root(self, machine: Machine, entries: Iterator[LoggedEntry]) -> None:
+    def replay_root(self, machine: Applier, entries: Iterator[LoggedEntry]) -> None:
         """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
         which the group may have accepted writes before the root learned that it had taken over."""
         _apply(machine, map(self._noted, entries))
@@ -228,7 +228,7 @@ class RootCommits:
                 self.moves[prefix] = entry.index
         return entry
 
-    def replay_group(self, group: str, machine: Machine, entries: Iterator[LoggedEntry], log: Path) -> None:
+    def replay_group(self, group: str, machine: Applier, entries: Iterator[LoggedEntry], log: Path) -> None:
         """Apply `entries`, but go on to the last decided intent, and stop before any later commit.
         An intent precedes its decision in real time, so these two never contradict each other.
         Raises: InvalidError if the log is too short."""
@@ -260,7 +260,7 @@ def _command_in(entry: LoggedEntry) -> Command | None:
     return None
 
 
-def _apply(machine: Machine, entries: Iterator[LoggedEntry]) -> None:
+def _apply(machine: Applier, entries: Iterator[LoggedEntry]) -> None:
     while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
         machine.apply(batch[0].index, [(entry.term, entry.entry) for entry in batch])
 
@@ -306,7 +306,7 @@ def state_at(
     return writer.unpacked(replace(export.info, time=time))
 
 
-def _groups(machine: Machine) -> tuple[GroupArchive, ...]:
+def _groups(machine: StateView) -> tuple[GroupArchive, ...]:
     """Return the state's Raft groups, with their prefixes."""
     groups = machine.query(ListGroups(), ALLOW_ALL).value
     return groups_with_keys(groups) if isinstance(groups, Groups) else ()

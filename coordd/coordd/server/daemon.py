@@ -386,9 +386,9 @@ class Daemon:
             for completion in self._writer.completions():
                 if isinstance(completion, WriterFailed):
                     raise completion.error
-            if not self._node.holding:  # while applying is paused, a thread may write to the state file
+            if self._node.has_state and not self._node.holding:  # while holding, a thread may write to the file
                 with suppress(DiskFullError):  # the log still has all entries
-                    self._node.machine.checkpoint()
+                    self._node.writable.checkpoint()
             self._node.machine.close()
             self._files.close()
             self._snapshots.close()

@@ -2,7 +2,7 @@
 
 Every server applies the same commands in the same order, and so has the same rows:
 
-1. `machine.Machine.apply` receives a log entry and decodes the command.
+1. `machine.Applier.apply` receives a log entry and decodes the command.
 2. `commands.py` maps the command to its handler, such as `kv.put`.
 3. The handler changes the tables (`schema.py`) in `rows.Rows`, or raises `Refused`.
 4. Watchers of the affected topics wake up (`topics.py`).

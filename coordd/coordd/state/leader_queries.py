@@ -42,7 +42,7 @@ _MAX_PARTS = 1000
 
 
 class LeaderQueries:
-    """The base class of `Machine` that provides these lookups."""
+    """The base class of `StateView` that provides these lookups."""
 
     _rows: Rows
     state_time: int

@@ -1,6 +1,6 @@
 """All rows of the replicated state, and the context of the log entry being applied.
 
-Only `machine.py` and the command handlers (`kv.py`, `catalog.py` …) write to `Rows`. They wake
+Only `machine/` and the command handlers (`kv.py`, `catalog.py` …) write to `Rows`. They wake
 watchers with calls such as `rows.touch("nodes")`.
 """
 

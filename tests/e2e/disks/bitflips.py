@@ -55,7 +55,8 @@ KINDS = {
 }
 """The path of each kind of file in the server's directory. The kind `snapshot` is handled separately."""
 UNCHECKED = (
-    "import coordd.state.machine as machine, coordd.state.file.tables as tables; machine.Machine.verify = lambda self: True; "
+    "import coordd.state.machine as machine, coordd.state.file.tables as tables; "
+    "machine.StateFile.verify = lambda self: True; "
     "tables.Table._verified = lambda self, found: (self.row._make(found[:-1]), self._hash(found[:-1]))"
 )
 """Disables the checksums of the state's rows."""

@@ -17,11 +17,10 @@ from coordd.messages.command import DestroySession, Done, Failure, KvPut, LockAc
 from coordd.messages.entry import NOOP_ENTRY, encode_configuration
 from coordd.messages.lock import AcquireLocks, WantedLock
 from coordd.messages.query import KvGet, KvList, KvPairs, ListLocks, Locks
-from coordd.state import machine as machine_module
 from coordd.state.file import connections, tables
 from coordd.state.file.scrub import Scrub
 from coordd.state.keys.kv import put
-from coordd.state.machine import Machine, examine
+from coordd.state.machine import Machine, StateFile, examine
 from coordd.state.rows import Rows
 from coordd.state.schema import ADDED
 from coordd.types import Configuration
@@ -234,13 +233,13 @@ def test_file_is_verified_once_unless_it_is_migrated(
     if prepare is not None:
         prepare(path)
     before = path.read_bytes()
-    require = machine_module._require_whole
+    require = StateFile._load_verified
 
-    def noted(path: str, machine: Machine) -> None:
+    def noted(file: StateFile, path: str) -> object:
         read.append(path)
-        require(path, machine)
+        return require(file, path)
 
-    monkeypatch.setattr(machine_module, "_require_whole", noted)
+    monkeypatch.setattr(StateFile, "_load_verified", noted)
     unchanged = Machine.open_as_it_is(str(path))
     assert (unchanged is not None) == (prepare is None)
     assert path.read_bytes() == before

@@ -14,7 +14,7 @@ from coordd.raft.progress import FULL
 from coordd.raft.quorum import has_quorum
 from coordd.raft.replica import Replica
 from coordd.state.file.checkpoint import pending_growth
-from coordd.state.machine import Machine
+from coordd.state.machine import Applier, StateView
 from coordd.types import ServerId
 
 
@@ -45,7 +45,7 @@ _MAX_SAMPLED_ENTRIES = 10_000
 """The size of a longer backlog is extrapolated from this many of its newest entries."""
 
 
-def pending_bytes(replica: Replica, machine: Machine) -> int:
+def pending_bytes(replica: Replica, machine: StateView) -> int:
     """Estimate the disk space that the state needs until the whole log is checkpointed.
 
     Neither the log nor the state's WAL can shrink before that checkpoint. An entry that the state
@@ -86,14 +86,15 @@ class StateSpace:
     def recovered(self) -> None:
         self.lacking = self.pausing = False
 
-    def commit(self, machine: Machine, now: float, *, behind: bool) -> bool:
-        """Commit the state's changes. Return False if the disk is full. While entries remain to be
-        applied (`behind`), success does not prove that there is enough space."""
+    def commit(self, applier: Applier | None, now: float, *, behind: bool) -> bool:
+        """Commit the changes of the applier, if there is one. Return False if the disk is full. While
+        entries remain to be applied (`behind`), success does not prove that there is enough space."""
         self.resume_if_due(now)
         if self.pausing:
             return False
         try:
-            machine.commit()
+            if applier is not None:
+                applier.commit()
         except DiskFullError as error:
             self.refused(error, now)
             return False

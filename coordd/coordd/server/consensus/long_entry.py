@@ -11,14 +11,14 @@ Whether an entry is applied in this way is a local matter, and can't change its 
 from collections.abc import Callable
 
 from coordd.server.runtime.tasks import Budget, Task
-from coordd.state.machine import Applied, Machine
+from coordd.state.machine import Applied, Machine, StateView
 from coordd.types import Term
 
 
 class LongEntry:
     """A batch whose last entry is long. Nothing else may use `writer` until `finish` or `cancel`."""
 
-    def __init__(self, writer: Machine, before: Machine, entries: list[tuple[Term, bytes]], budget: Budget) -> None:
+    def __init__(self, writer: Machine, before: StateView, entries: list[tuple[Term, bytes]], budget: Budget) -> None:
         self.writer = writer
         self.entries = entries
         self._before = before
@@ -39,7 +39,7 @@ class LongEntry:
         return self._task.resume()
 
     def finish(self) -> list[Applied]:
-        """Close the snapshot, and return the results. Raises: the errors of `Machine.apply`."""
+        """Close the snapshot, and return the results. Raises: the errors of `Applier.apply`."""
         self._before.close()
         applied = self._task.result()
         self.writer.publish(applied[0].index)

@@ -48,7 +48,7 @@ from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.server.snapshots.resync import Resync, has_other_voter
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.machine import Applied, Machine
+from coordd.state.machine import Applied, Machine, StateView
 from coordd.storage.failures import RESTORE
 from coordd.storage.recovery import Recovered
 from coordd.storage.writer import (
@@ -71,10 +71,13 @@ class Node(Role):
 
     def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots) -> None:
         self.raft = raft = deps.raft
-        self.machine = machine
-        """The state. While a long entry is applied, it is a read-only snapshot."""
         self._budget = deps.budget
-        machine.count_steps(self._budget.cpu_clock)
+        self.machine: StateView
+        """The state that reads see: the writable one, a snapshot of it during a long entry, or an empty
+        view after it was lost."""
+        self._writable: Machine | None
+        """None while a long entry has it, and after it was lost."""
+        self._use(machine)
         self.queries = QueryRunner(self, deps.budget, deps.clock)
         self._path = deps.files.path
         self._long_entry: LongEntry | None = None
@@ -124,6 +127,21 @@ class Node(Role):
         self.on_event: Callable[[LogEvent], None] = deps.on_event
         self.on_machine: Callable[[], None] = lambda: None
         """Called after the state was replaced by a snapshot, or lost."""
+
+    @property
+    def writable(self) -> Machine:
+        """The state that can be changed. It requires that `has_state` and not `is_applying_long_entry`."""
+        if self._writable is None:
+            raise InvariantError("the state can't be changed: it is lost, or a long entry is being applied")
+        return self._writable
+
+    def _use(self, machine: Machine) -> None:
+        """Read from this state, and apply entries to it."""
+        self.machine = self._writable = machine
+        machine.count_steps(self._budget.cpu_clock)
+
+    def _only_read(self, view: StateView) -> None:
+        self.machine, self._writable = view, None
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -306,7 +324,8 @@ class Node(Role):
             return None
         if self._long_entry is not None:
             return self._continue_long_entry(self._long_entry, now)
-        first = self.machine.applied + 1
+        applier = self.writable
+        first = applier.applied + 1
         log_slice = self._replay.entries(first, min(self.committed, first + max_entries - 1))
         if log_slice is None:
             return None
@@ -320,13 +339,13 @@ class Node(Role):
             budget = None
         batch: Iterable[tuple[Term, bytes]] = entries
         if len(entries) > 1:
-            batch = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
+            batch = until(begin_slice(self._clock), applier.read_ahead(first, entries))
         try:
             # Held changes are written later in one batch. While the disk is full nothing is held,
             # so that each write needs little space. Without a budget they may not fit in memory.
-            applied = self.machine.apply(first, batch, held=not self.disk_full and budget is not None, budget=budget)
+            applied = applier.apply(first, batch, held=not self.disk_full and budget is not None, budget=budget)
         except OverBudgetError:
-            self._long_index = max(first, self.machine.aborted_at)
+            self._long_index = max(first, applier.aborted_at)
             return None
         except DiskFullError as error:
             self._space.refused(error, now)
@@ -343,14 +362,16 @@ class Node(Role):
         if before is None:
             return False
         before.stand_in_for(self.machine)
-        self._long_entry, self.machine = LongEntry(self.machine, before, entries, self._budget), before
+        self._long_entry = LongEntry(self.writable, before, entries, self._budget)
+        self._only_read(before)
         self.observed.long_entries += 1
         return True
 
     def _continue_long_entry(self, long_entry: LongEntry, now: float) -> AppliedBatch | None:
         if not long_entry.resume():
             return None
-        self._long_entry, self.machine = None, long_entry.writer
+        self._long_entry = None
+        self._use(long_entry.writer)
         was_long = long_entry.work > self._budget.slice
         self._long_command = long_entry.entries[-1][1][COMMAND_BEGIN:] if was_long else b""
         try:
@@ -361,10 +382,11 @@ class Node(Role):
         return self._applied(applied, long_entry.entries, now)
 
     def _applied(self, applied: list[Applied], entries: list[tuple[Term, bytes]], now: float) -> AppliedBatch:
-        if self.machine.fault is not None:
-            self.to_request_error(self.machine.fault)
-            self.machine.fault = None
-        if not self.machine.held:  # held changes are not written yet, so they prove nothing
+        applier = self.writable
+        if applier.fault is not None:
+            self.to_request_error(applier.fault)
+            applier.fault = None
+        if not applier.held:  # held changes are not written yet, so they prove nothing
             self._space.recovered()
         self.raft.applied(self.machine.applied)
         self._staleness.note(self.machine.applied, *self.raft.vouched(now))
@@ -375,9 +397,9 @@ class Node(Role):
         False if there is no space at the moment."""
         if self.holding:
             return not self.machine.held
-        return self._space.commit(self.machine, now, behind=self.machine.applied < self.committed)
+        return self._space.commit(self._writable, now, behind=self.machine.applied < self.committed)
 
-    def open_snapshot(self, now: float) -> Machine | None:
+    def open_snapshot(self, now: float) -> StateView | None:
         """Return a read-only copy of the current state, which the caller must close. Return None
         without disk space or file descriptors."""
         if self.resync.lost or (self.machine.held and not self.commit_state(now)):
@@ -395,7 +417,8 @@ class Node(Role):
         self.queries.close()
         if (long_entry := self._long_entry) is not None:
             long_entry.cancel()
-            self._long_entry, self.machine = None, long_entry.writer
+            self._long_entry = None
+            self._use(long_entry.writer)
         self._long_index = 0
 
     def renew_reserve(self, now: float) -> None:
@@ -435,8 +458,7 @@ class Node(Role):
             self._staleness = Staleness()
         self.cancel_tasks()
         self.machine.close()
-        self.machine = machine
-        machine.count_steps(self._budget.cpu_clock)
+        self._use(machine)
         invariant(self.machine.applied == snapshot.index, "snapshot and state differ", applied=self.machine.applied)
         self.state_file = state_file
         self._replay.forget()
@@ -460,7 +482,7 @@ class Node(Role):
         self.cancel_tasks()
         self.machine.close()
         self._snapshots.quarantine(self.state_file)
-        self.machine = Machine.open(":memory:")  # an empty placeholder that serves no requests
+        self._only_read(StateView.empty())
         self.resync.lost = True
         self._staleness = Staleness()
         self._report_state_lost(reason, now)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from coordd.raft.core import Raft
 from coordd.server.snapshots.resync import Resync
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.types import BOOTSTRAP_TERM, Configuration, Index, Member, SnapshotMeta
 
 ECHO_S = 1.0
@@ -45,7 +45,7 @@ class Role:
     """The part of `Node` that reports its role and the status of its state."""
 
     raft: Raft
-    machine: Machine
+    machine: StateView
     resync: Resync
     _staleness: Staleness
     _clock: Callable[[], float]

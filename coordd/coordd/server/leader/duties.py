@@ -46,7 +46,7 @@ from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
 from coordd.server.runtime.query_runner import SERVER
 from coordd.server.settings import ClientSettings, ServerSettings
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.state.services.health import CriticalService
 from coordd.state.topics import Topic, fold
 from coordd.types import Index, Term, server_name
@@ -279,13 +279,13 @@ class LeaderDuties:
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_S if crowded else math.inf)
         if now - self._clients_read_at >= self._clients.expiry / _CLIENT_SCANS:
             self._clients_read_at = now
-            self._scan(Machine.clients_alive, self._sync_clients)
-            self._scan(Machine.session_ids, self._session_shares.sync)  # the state may have refused some
+            self._scan(StateView.clients_alive, self._sync_clients)
+            self._scan(StateView.session_ids, self._session_shares.sync)  # the state may have refused some
         if now - self._critical_read_at >= _CRITICAL_S or self._critical.is_due(now):
             self._critical_read_at = now
-            self._scan(Machine.critical_services, self._sync_critical)
+            self._scan(StateView.critical_services, self._sync_critical)
 
-    def _scan(self, read: Callable[[Machine], T], then: Callable[[T], None]) -> None:
+    def _scan(self, read: Callable[[StateView], T], then: Callable[[T], None]) -> None:
         """Call `then` with the result of a scan, which may take several loop iterations. A failed
         scan is repeated at its next regular time."""
         term = self._term

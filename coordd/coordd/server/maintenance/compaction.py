@@ -158,7 +158,7 @@ class Compaction:
 
     def _release_pages(self, now: float) -> None:
         """Run a step of the vacuum, if one is due. All applied entries must be committed."""
-        machine = self._node.machine
+        machine = self._node.writable
         self._vacuum.observe(machine.file_usage(), now)
         is_idle = now - self._written_at >= DELAY_S
         if not (self._vacuum.is_active or (is_idle and log_bytes(machine) > self._wal_limit)):
@@ -289,7 +289,7 @@ class Compaction:
 
     def _shrink_wal(self) -> None:
         full = self._node.disk_full
-        self._wal_kept = shrink_wal(self._node.machine, 0 if full else self._wal_limit, at_once=full)
+        self._wal_kept = shrink_wal(self._node.writable, 0 if full else self._wal_limit, at_once=full)
 
     def _reclaim(self, now: float) -> None:
         """Free space on a full disk: compact the log, including the trailing entries, or else

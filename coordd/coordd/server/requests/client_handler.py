@@ -257,8 +257,8 @@ class ClientHandler:
         not delay every writer, though.
         """
         self.awake = True
-        self._changes |= self._node.machine.changes
-        self.watches.changed(self._node.machine.changes)
+        self._changes |= self._node.writable.changes
+        self.watches.changed(self._node.writable.changes)
         began = now = clock()
         if 0 < len(self.watches.due.owners) <= _MAX_WATCHES_FIRST and began >= self._replies_first_until:
             self.reads.serve_watches(clock)

@@ -25,7 +25,7 @@ from coordd.lru import LruCache
 from coordd.messages import levels
 from coordd.messages.query import Query, QueryResult
 from coordd.messages.timeline import Timeline
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.state.queries import is_restricted
 from coordd.state.stream.topic_history import TopicHistory
 from coordd.state.topics import ACCESSOR, ALL_TOKENS, KV, KV_PREFIX, Topic
@@ -90,7 +90,7 @@ class RestrictedIndexes:
         self._floors_at: Index = 0
         """The index of the ACLs for which `_floors` is valid."""
 
-    def index(self, machine: Machine, accessor: str, query: Query, value: QueryResult, applied: Index) -> Index:
+    def index(self, machine: StateView, accessor: str, query: Query, value: QueryResult, applied: Index) -> Index:
         """Return the index of a filtered result that was produced from the state at `applied`.
         `machine` is the current state."""
         if machine.topic_history is not self._history:  # the state was replaced
@@ -100,7 +100,7 @@ class RestrictedIndexes:
         results = self._seen if accessor else self._anonymous
         return max(1, results.index(_hash((accessor, query)), _hash(content), topics, applied, machine.applied))
 
-    def floor(self, machine: Machine, accessor: str, query: Query) -> Index:
+    def floor(self, machine: StateView, accessor: str, query: Query) -> Index:
         """Return the lowest index for a token's unfiltered result. It is the same on all servers."""
         # All servers must agree on the floor: an agent polls while its subscription's index exceeds that of its reads.
         if machine.feature_level < levels.PERMISSION_WAKEUPS or not is_restricted(query, DENY_ALL):

@@ -21,7 +21,7 @@ from coordd.server.rpc.answer_cache import AnswerCache, encode_query
 from coordd.server.runtime.fair_queue import Owner
 from coordd.server.runtime.query_runner import Job
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.machine import Machine, QueryAnswer
+from coordd.state.machine import QueryAnswer, StateView
 from coordd.state.queries import is_common, is_restricted
 from coordd.types import Index
 
@@ -133,7 +133,7 @@ class Results:
         return encode_query(request.query), None if request.whose is None else request.token, blocks, self._generation
 
     def _look_up(
-        self, request: _Authorized, floor: Index, after: Index, shown: tuple[Index, bool] | None, machine: Machine
+        self, request: _Authorized, floor: Index, after: Index, shown: tuple[Index, bool] | None, machine: StateView
     ) -> tuple[QueryAnswer | None, bool]:
         """Return the result as `get` does, and whether it is not from the cache."""
         _, query, accessor, authorizer, whose = request
@@ -149,7 +149,7 @@ class Results:
             raise OverBudgetError
         return machine.query(query, authorizer, accessor, self._authority.date()), True
 
-    def _prepare(self, request: _Authorized, blocks: bool) -> Callable[[Machine], Result]:
+    def _prepare(self, request: _Authorized, blocks: bool) -> Callable[[StateView], Result]:
         if request.whose is not None:  # the permissions must be as new as the snapshot
             request = self._authorize(request.token, request.query)
         return partial(_build, request, blocks, self._authority.date())
@@ -177,13 +177,13 @@ class Results:
         return answer
 
 
-def _build(request: _Authorized, blocks: bool, date: int, snapshot: Machine) -> Result:
+def _build(request: _Authorized, blocks: bool, date: int, snapshot: StateView) -> Result:
     answer = snapshot.query(request.query, request.authorizer, request.accessor, date)
     changed = _changed(request, snapshot) if blocks else None
     return Result(request, answer, snapshot.applied, changed, snapshot.two_phase.blocks(request.query))
 
 
-def _changed(request: _Authorized, machine: Machine) -> Index | None:
+def _changed(request: _Authorized, machine: StateView) -> Index | None:
     """Return the index of the query's topics, or None if it would reveal changes that the token may
     not see."""
     if is_restricted(request.query, request.authorizer) or _leaves_out(request.query):

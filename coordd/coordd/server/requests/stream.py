@@ -34,7 +34,7 @@ from coordd.server.rpc import answer_cache
 from coordd.server.rpc.answer_cache import Cached, encode_query
 from coordd.server.runtime.query_runner import MAX_S, Job
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.state.queries import is_common
 from coordd.state.stream.changelog import Position
 from coordd.state.stream.feed import Changes, Page
@@ -199,11 +199,11 @@ class Stream:
         key, max_bytes, now = _key_of(state), MAX_BATCH_BYTES if state.is_outpaced else 0, self._clock()
         age = self._node.age(now)
 
-        def prepare() -> Callable[[Machine], _Batch]:
+        def prepare() -> Callable[[StateView], _Batch]:
             current = self._node.machine
             changelog = current.feeds.copy_changelog(reader.query)
 
-            def read(machine: Machine) -> _Batch:
+            def read(machine: StateView) -> _Batch:
                 if machine is not current:  # without a snapshot, the job runs on the current state
                     machine.feeds.use_changelog(changelog)
                 return _read_batch(reader, key[2], max_bytes, machine)
@@ -289,7 +289,7 @@ def _key_of(state: StreamState) -> _Key:
     return state.query, state.whose, state.position if state.cursor is None else state.cursor
 
 
-def _read_batch(reader: _Reader, start: _Start, max_bytes: int, machine: Machine) -> _Batch:
+def _read_batch(reader: _Reader, start: _Start, max_bytes: int, machine: StateView) -> _Batch:
     """Read at least one chunk, and stop after the last page, the last change or `max_bytes`."""
     feeds, chunks, size = machine.feeds, list[_Chunk](), 0
     chunk: _Chunk | None

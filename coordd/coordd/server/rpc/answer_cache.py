@@ -20,7 +20,7 @@ from coordd.messages.query import (
     QueryResult,
     ServiceHealth,
 )
-from coordd.state.machine import Machine, QueryAnswer
+from coordd.state.machine import QueryAnswer, StateView
 from coordd.state.stream.feed import Changes, Page
 from coordd.types import Index
 
@@ -56,7 +56,7 @@ class AnswerCache:
         self.now = 0.0
         """The time of the last call of `expire`."""
 
-    def answer(self, machine: Machine, query: Query, whose: Hashable) -> QueryAnswer | None:
+    def answer(self, machine: StateView, query: Query, whose: Hashable) -> QueryAnswer | None:
         """Return the current answer to a query, if it is cached. `whose` identifies the permissions,
         and is None for all tokens that may see everything."""
         cached = self.get((encode_query(query), whose))

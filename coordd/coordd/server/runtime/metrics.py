@@ -8,7 +8,7 @@ from typing import Any
 from coordd.errors import StorageError
 from coordd.processes.log_output import Log
 from coordd.raft.output import LogEvent
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.storage.latency import Latency
 
 SLOW_WRITE_S = 0.25
@@ -96,7 +96,7 @@ class ServerMetrics:
             self.entries_forgotten = int(str(event.values["missing"]))
 
 
-def state_metrics(machine: Machine, file_bytes: int) -> dict[str, int]:
+def state_metrics(machine: StateView, file_bytes: int) -> dict[str, int]:
     """Return the size of the state. The tables keep count of their rows, so no row is read."""
     counts = machine.row_counts
     metrics = {"keys": counts["kv"], "sessions": counts["sessions"], "locks": counts["locks"]}

@@ -24,7 +24,7 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.tasks import Budget, Task
 from coordd.state.file.checkpoint import log_bytes
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ SERVER: Owner = ("server", b"")
 class State(Protocol):
     """The part of `Node` that the runner uses."""
 
-    machine: Machine
+    machine: StateView
     observed: ServerMetrics
     checkpoint_blocked: bool
     checkpoint_began_at: float
@@ -51,14 +51,14 @@ class State(Protocol):
     @property
     def is_applying_long_entry(self) -> bool: ...
 
-    def open_snapshot(self, now: float) -> Machine | None: ...
+    def open_snapshot(self, now: float) -> StateView | None: ...
 
     def to_request_error(self, error: Exception) -> RequestError: ...
 
 
 @dataclass(slots=True, eq=False)
 class Job(Generic[T]):
-    prepare: Callable[[], Callable[[Machine], T]]
+    prepare: Callable[[], Callable[[StateView], T]]
     """Called when the snapshot is taken, and returns the work. The work may use only the state that
     it is given, and must have no side effects."""
     then: Callable[[T | RequestError], None]
@@ -72,7 +72,7 @@ class Job(Generic[T]):
 class _Run:
     key: Hashable
     jobs: list[Job[Any]]
-    snapshot: Machine
+    snapshot: StateView
     task: Task[Any]
     wal_bytes: int
 
@@ -90,12 +90,12 @@ class QueryRunner:
         """When the last run ended before a pause for a checkpoint."""
         self._draining = False
 
-    def attempt(self, work: Callable[[Machine], T]) -> T:
+    def attempt(self, work: Callable[[StateView], T]) -> T:
         """Return the result of the work on the current state. Raises: OverBudgetError."""
         machine = self._state.machine
         return machine.meter.run(partial(work, machine), self._budget.query)
 
-    def run(self, work: Callable[[Machine], T], owner: Owner, then: Callable[[T | RequestError], None]) -> None:
+    def run(self, work: Callable[[StateView], T], owner: Owner, then: Callable[[T | RequestError], None]) -> None:
         """Call `then` with the result of the work, at once if the work fits the budget."""
         try:
             result: T | RequestError = self.attempt(work)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from coordd.errors import BusyError
 from coordd.state.file.connections import FAILURES, storage_error
-from coordd.state.machine import Machine
+from coordd.state.machine import Machine, StateView
 
 _GIVEN_BACK_BYTES = 16 * 1024 * 1024
 
@@ -44,30 +44,22 @@ def shrink_wal(machine: Machine, kept: int, *, at_once: bool) -> int:
     """
     rest = 0 if at_once else log_bytes(machine) - _GIVEN_BACK_BYTES
     limit = max(kept, rest)
-    machine._connection.execute(f"PRAGMA journal_size_limit = {limit}")
+    machine.file.limit_wal(limit)
     return limit
 
 
-def log_bytes(machine: Machine) -> int:
+def log_bytes(machine: StateView) -> int:
     """Return the size of the write-ahead log's file, of which only a part may be in use."""
     try:
-        return Path(f"{_path(machine)}-wal").stat().st_size
+        return Path(f"{machine.path}-wal").stat().st_size
     except FileNotFoundError:
         return 0
 
 
-def pending_growth(machine: Machine) -> int:
+def pending_growth(machine: StateView) -> int:
     """Return how many bytes the next checkpoint will add to the state file."""
     try:
-        pages, page_bytes = (
-            machine._connection.execute(f"PRAGMA {number}").fetchone()[0] for number in ("page_count", "page_size")
-        )
-        path = _path(machine)
-        return max(0, int(pages * page_bytes) - path.stat().st_size) if path.name else 0  # it may be in memory
+        path = machine.path
+        return max(0, machine.database_bytes - path.stat().st_size) if path.name else 0  # it may be in memory
     except (OSError, *FAILURES):
         return 0  # the next use of the file reports what is wrong
-
-
-def _path(machine: Machine) -> Path:
-    (_, _, path) = machine._connection.execute("PRAGMA database_list").fetchone()
-    return Path(path)

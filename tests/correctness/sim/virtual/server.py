@@ -417,7 +417,8 @@ class VirtualServer:
         try:
             with self.disk.health.writing():
                 self.writer.log.close()
-                self.node.machine.checkpoint()
+                if self.node.has_state:
+                    self.node.writable.checkpoint()
         except StorageError:
             failed = True
             if not self.disk.health.faulty:

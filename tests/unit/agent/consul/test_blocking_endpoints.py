@@ -163,7 +163,7 @@ class BlockingReaders(ConsulApi):
             machine.apply(machine.applied + 1, batch)
         assert machine.applied >= server.node.committed
         server.machine.close()
-        server.node.machine = machine
+        server.node._use(machine)
         server.parts.clients.machine_replaced()
         server.parts.duties.run_once = server.parts.duties.tick = lambda *arguments, **options: None
         server.parts.clients.api._authority.of = lambda token: (OBJECT_ID, ALLOW_ALL)

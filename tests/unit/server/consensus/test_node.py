@@ -237,7 +237,7 @@ def test_restart_replays_the_entries_that_the_state_lacks(harness: NodeHarness) 
     digest, applied = harness.node.machine.digest, harness.node.machine.applied
     harness.node.machine.close()
     harness.files.remove(harness.node.state_file)  # as if none of it had become durable
-    harness.node.machine = Machine.open(":memory:")
+    harness.node._use(Machine.open(":memory:"))
     harness.restart()
     assert harness.node.machine.applied == 0
     replica = harness.node.raft.replica
@@ -257,7 +257,7 @@ def test_replay_reads_evicted_entries_from_disk(harness: NodeHarness) -> None:
     last = harness.node.committed
     replica.log.evict(0)
     assert replica.log.first > 2
-    harness.node.machine = Machine.open(":memory:")  # a state that is far behind the log in memory
+    harness.node._use(Machine.open(":memory:"))  # a state that is far behind the log in memory
     harness.disk.seen.clear()
     harness.settle()
     assert [job for job in harness.disk.seen if isinstance(job, ReadLog)]
@@ -278,7 +278,7 @@ def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNo
     log.evict(100)
     assert 10 < log.first < log.last
     harness.node.machine.close()
-    harness.node.machine = Machine.open(":memory:")
+    harness.node._use(Machine.open(":memory:"))
     assert harness.apply() is None
     harness.persist()
     batches = []

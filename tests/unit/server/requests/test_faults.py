@@ -28,7 +28,7 @@ from coordd.raft.output import LogEvent
 from coordd.server.rpc import validation
 from coordd.services.service import SERVICE
 from coordd.settings.config import Setting
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from tests.support.server import builders
 from tests.support.server.builders import expect
 from tests.support.server.harness import RequestHarness, run_until
@@ -48,7 +48,7 @@ def test_request_that_raises_is_answered_counted_and_logged_once(
     server.node.on_event = events.append
     waits = server.send(Read(KvGet("k"), index=server.node.machine.applied, wait_ms=5000))
     with monkeypatch.context() as patch:
-        patch.setattr(Machine, "query", broken)
+        patch.setattr(StateView, "query", broken)
         for body in (
             Read(KvGet("a")),
             Read(KvGet("a"), "stale"),

@@ -20,7 +20,7 @@ from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc import answer_cache
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.feeds import Feeds
 from tests.support.server.builders import expect, write
@@ -51,7 +51,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
         monkeypatch.setattr(owner, name, counted)
 
-    for owner, name in ((Feeds, "page"), (Feeds, "changes"), (Machine, "query"), (answer_cache, "encode_value")):
+    for owner, name in ((Feeds, "page"), (Feeds, "changes"), (StateView, "query"), (answer_cache, "encode_value")):
         spy(owner, name)
     return counts
 

@@ -176,7 +176,7 @@ def test_rollback_keeps_only_committed_rows_cached(machine: Machine, command: Co
 def test_prefix_indexes_are_dropped_instead_of_updated_for_very_many_keys(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordd.state.machine._MANY_CHANGES", 100)
+    monkeypatch.setattr("coordd.state.machine.applier._MANY_CHANGES", 100)
     machine.topic_index(PREFIX)
     machine.apply(KEYS + 1, entries(KvDeleteTree("k")), budget=1_000, pause=lambda: True)
     before = machine.meter.used

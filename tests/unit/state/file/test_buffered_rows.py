@@ -139,7 +139,7 @@ def test_flushes_for_queries_count_as_held_work(machine: Machine, monkeypatch: p
     """A rollback has to repeat them."""
     used = machine.meter.used
     hold(machine, *PUTS)
-    monkeypatch.setattr("coordd.state.machine._HELD_WORK", machine.meter.used - used + 100)
+    monkeypatch.setattr("coordd.state.machine.applier._HELD_WORK", machine.meter.used - used + 100)
     hold(machine)
     assert machine.held
     key_count(machine)

@@ -10,9 +10,8 @@ import pytest
 from coordd.errors import DiskFullError, InvariantError, StorageError
 from coordd.messages.command import KvPut, RegisterClient
 from coordd.messages.query import KvGet, KvPairs
-from coordd.state import machine as machine_module
 from coordd.state.file.connections import storage_error
-from coordd.state.machine import Machine
+from coordd.state.machine import Machine, applier
 from tests.support.state.harness import entry, result_of, rows
 from tests.support.storage.raft_log import limit_growth
 from tests.unit.state import recording
@@ -84,7 +83,7 @@ def test_other_connections_see_only_committed_batches(tmp_path: Path, commit: Ca
 def test_held_entries_and_bytes_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str) -> None:
     path = tmp_path / "state.db"
     machine = started(path)
-    limited, limit = (machine_module, 4) if setting == "_HELD_ENTRIES" else (machine, 100_000)
+    limited, limit = (applier, 4) if setting == "_HELD_ENTRIES" else (machine, 100_000)
     monkeypatch.setattr(limited, setting, limit)
     machine.apply(6, [put("d", bytes(100_000))], held=True)
     assert committed_index(path) == 6

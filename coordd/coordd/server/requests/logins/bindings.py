@@ -4,7 +4,7 @@ from coordd.access.claims import Identity
 from coordd.access.logins import Bound, bound
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import AuthMethodInfo
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 
 _RULES_PER_STEP, _CHARACTERS_PER_STEP = 64, 2048
 """A selector that is not cached takes about 4 microseconds for each character."""
@@ -18,7 +18,7 @@ class Bindings:
         self._after = ""
         self._parts: list[Bound] = []
 
-    def step(self, machine: Machine, method: AuthMethodInfo, who: Identity, datacenter: str) -> Bound | None:
+    def step(self, machine: StateView, method: AuthMethodInfo, who: Identity, datacenter: str) -> Bound | None:
         """Evaluate the next rules. Return what all rules give, or None if more remain."""
         if method != self._method:  # the claims may be mapped differently now
             self._method, self._after, self._parts = method, "", []

@@ -42,7 +42,7 @@ from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S, K
 from coordd.server.rpc.replies import Waiter
 from coordd.server.rpc.validation import require_lower_case
 from coordd.state.access.acl import HASH_BYTES
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 
 _MILLISECOND = 1_000_000
 _NO_RESPONSE = "no response before the request's deadline"
@@ -154,7 +154,7 @@ class Logins:
             return None
 
 
-def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, login: Login, date: int) -> AclSetToken:
+def _token_command(machine: StateView, method: AuthMethodInfo, bindings: Bound, login: Login, date: int) -> AclSetToken:
     """Return the command that creates the token for a login. Policies and roles that are bound but
     don't exist are left out, as in Consul. Raises: DeniedError."""
     if bindings.refusal:
@@ -199,14 +199,14 @@ def _stored_name(name: str, stored: Collection[str]) -> str:
     return name if name in stored else min((other for other in stored if other.lower() == name.lower()), default="")
 
 
-def _stored_policy(machine: Machine, name: str) -> str:
+def _stored_policy(machine: StateView, name: str) -> str:
     if machine.has_policy(name):  # the list would read the policy's rules
         return name
     listed = machine.query(ListPolicies(matching=(name,), brief=True), ALLOW_ALL).value
     return _stored_name(name, [policy.name for policy in listed.policies] if isinstance(listed, Policies) else ())
 
 
-def _require_new(machine: Machine, login: Login) -> None:
+def _require_new(machine: StateView, login: Login) -> None:
     """Check that the token is new: `AclSetToken` without a hash would change an existing one."""
     if len(login.secret_hash) != HASH_BYTES:
         raise InvalidError(f"the token's secret must be given as a SHA-256 hash of {HASH_BYTES} bytes")
@@ -215,6 +215,6 @@ def _require_new(machine: Machine, login: Login) -> None:
         raise ConflictError("Provided AccessorID is already in use")
 
 
-def _method(machine: Machine, name: str) -> AuthMethodInfo | None:
+def _method(machine: StateView, name: str) -> AuthMethodInfo | None:
     methods = machine.query(ListAuthMethods(name), ALLOW_ALL).value if name else None
     return methods.methods[0] if isinstance(methods, AuthMethods) and methods.methods else None

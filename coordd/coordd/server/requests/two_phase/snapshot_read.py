@@ -29,7 +29,7 @@ from coordd.server.rpc.replies import error_body
 from coordd.server.runtime.fair_queue import Owner
 from coordd.state import views
 from coordd.state.keys import transactions
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 
 _ROUNDS = 4
 
@@ -126,7 +126,7 @@ class SnapshotRead:
     def _read_root(self, now: float) -> None:
         self._run.node.queries.run(self._root_part, self._owner, self._root_is_read)
 
-    def _root_part(self, machine: Machine) -> _RootRead:
+    def _root_part(self, machine: StateView) -> _RootRead:
         state, plan = machine.two_phase, self._run.plan
         if state.shard_map_index != self._run.shard_map:
             raise BusyError("the shard map changed during the read: try again")
