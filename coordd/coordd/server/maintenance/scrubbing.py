@@ -1,32 +1,47 @@
 """Periodically rereads the state file, to detect corruption before the data is needed.
 
-First SQLite checks structure and indexes on the worker thread. Then the rows are verified against
-their digests, in short time slices on the loop. A corrupt state is taken out of service.
+First the rows and indexes are verified in short steps on the loop, between which anything may be
+written. Then SQLite checks the structure of pages on the worker thread. That needs one read
+transaction, so it covers only what is small: the whole file, or else each small table. A corrupt
+state is taken out of service.
 
-A reader blocks checkpoints, and thus log compaction. So a scrub is aborted if it takes too long, or
-if much is written meanwhile. The longer a scrub takes, the later the next one starts.
-
-If a snapshot of the state was corrupt, the next scrub has no time limit. If it is aborted anyway,
-the state is treated as corrupt: another server has an intact copy, whereas this one might keep
-returning wrong results.
+If a snapshot of the state was corrupt, a scrub begins at once, and SQLite checks the whole file.
 """
+
+from collections.abc import Mapping
 
 from coordd.errors import CoorddError
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.server.runtime.time_slices import begin_slice
-from coordd.state.file.scrub import Inspection, Scrub
-from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
+from coordd.server.runtime.time_slices import Pace, begin_slice
+from coordd.state.file.checkpoint import log_bytes
+from coordd.state.file.scrub import Inspection, LiveScrub
 
-_SLICE_S = 0.0015
-_PAUSE_S = 0.01
-"""Delay between time slices, and between polls of SQLite's check."""
-_INTEGRITY_TIMEOUT = 60.0
-"""Timeout of SQLite's check, in seconds."""
-_ROWS_TIMEOUT = 900.0
-"""Timeout of row verification, in seconds. A million rows take a few minutes."""
-_REST = 9
-"""Minimum delay after a scrub, in multiples of its duration."""
+_PACES = (Pace(0.002, 1 / 8), Pace(0.005, 1 / 2), Pace(0.01, 1), Pace(0.015, 1))
+"""The pace by the whole part of `LiveScrub.overrun`. A scan that chases inserted rows gets more time,
+finally more than applying does, and verifying a row is cheaper than inserting it. So it ends."""
+_WORK_PER_INTERVAL_S = 0.3
+"""A scrub that works for longer than this delays the next one in proportion. With the default
+interval, scrubs take at most 0.5 % of a core."""
+_MAX_DELAY_S = 6 * 3600.0
+_RETRY_S = 1.0
+_POLL_S = 0.01
+_SMALL_WORK = 100_000
+"""SQLite checks this much in a fraction of a second: 20,000 short rows, or 50 MB."""
+_GRACE_S = 0.5
+"""How long SQLite's check may run before it yields to a checkpoint."""
+_SUSPECT_WAL_BYTES = 256 * 1024 * 1024
+"""After a corrupt snapshot it yields only once the WAL has grown by this much."""
+
+
+def delay_after(work_s: float, interval_s: float) -> float:
+    """Return the time between a scrub that has worked for `work_s` and the next one."""
+    return max(interval_s, min(interval_s * work_s / _WORK_PER_INTERVAL_S, _MAX_DELAY_S))
+
+
+def inspected_tables(work: Mapping[str, int]) -> list[str] | None:
+    """Return the tables that are small enough for SQLite's check, or None if the whole file is."""
+    return None if sum(work.values()) <= _SMALL_WORK else [name for name in work if work[name] <= _SMALL_WORK]
 
 
 class Scrubbing:
@@ -39,41 +54,53 @@ class Scrubbing:
         self._interval = deps.settings.storage.scrub_interval_s
         self._report = deps.report
         self._clock = deps.clock
+        self._scrub: LiveScrub | None = None
         self._inspection: Inspection | None = None
-        self._scrub: Scrub | None = None
+        self._inspecting_since: float | None = None
+        self._wal_before = 0
+        """The size of the WAL before SQLite's check."""
         self._state_file = ""
         """Name of the file that is being checked, or ""."""
-        self._start: tuple[float, int] | None = None
-        """The time and the WAL size when the worker started the check."""
+        self._work_s = 0.0
+        self._is_thorough = False
+        """Whether this scrub has begun because of a corrupt snapshot."""
         self._suspect = ""
-        """Name of a state file whose snapshot was corrupt, until it has been fully scrubbed."""
+        """Name of a state file whose snapshot was corrupt, until a scrub of it begins."""
+        self._obstacle = ""
+        """The last failure of this scrub, which is logged once."""
+        self._verified = node.state_file, self._clock()
+        """The state file, and when it was last verified completely."""
         self.next_at = self._clock() + self._interval
         """When `run_once` has to be called next."""
         self.done = 0
 
     def now(self) -> None:
-        """Schedule a full scrub immediately, because a snapshot of the state was corrupt."""
+        """Schedule a scrub as soon as possible, because a snapshot of the state was corrupt."""
         self._suspect = self._node.state_file
         if not self._state_file:
             self.next_at = 0.0
 
+    def age(self, now: float) -> float:
+        """Return the seconds since the state was last verified, by a scrub or when it was opened.
+        Call this regularly, so that it notices a new state."""
+        if self._verified[0] != self._node.state_file:
+            self._verified = self._node.state_file, now
+        return max(0.0, now - self._verified[1])
+
     def run_once(self, now: float) -> None:
-        """Continue the current scrub, or start one that is due. Call in every loop iteration.
+        """Continue the current scrub, or start one that is due. No long entry may be in progress.
         Raises: DamagedError if the state is corrupt and no other server can replace it."""
         if now < self.next_at:
             return
-        if not self._state_file:
-            self._begin(now)
-            return
-        self.next_at = now + _PAUSE_S
+        self.next_at = now + _POLL_S
         if self._inspection is not None:
-            if self._replaced or self._has_timed_out(now):
+            if self._replaced or self._must_yield(now):
                 self._inspection.stop()
+        elif self._scrub is None:
+            self._begin(now)
         elif self._replaced:
             self._finish("")
-        elif self._has_timed_out(now):
-            self._abort()
-        elif self._scrub is not None:
+        else:
             self._advance(self._scrub)
 
     @property
@@ -81,71 +108,86 @@ class Scrubbing:
         """Return whether the file that is being checked is no longer the state."""
         return self._node.state_file != self._state_file or not self._node.has_state
 
-    def _has_timed_out(self, now: float) -> bool:
-        if self._start is None:
-            return False
-        began, wal = self._start
-        if wal_bytes(self._path(self._state_file)) - wal > SOURCE_WAL_LIMIT_BYTES:
-            return True
-        timeout = _INTEGRITY_TIMEOUT if self._inspection is not None else _ROWS_TIMEOUT
-        return now - began > timeout and self._suspect != self._state_file
-
     def _begin(self, now: float) -> None:
-        self.next_at = now + self._interval
         if not self._node.has_state:
+            self.next_at = now + self._interval
             return
-        self._state_file, self.next_at = self._node.state_file, now + _PAUSE_S
-        path = self._path(self._state_file)
-        self._inspection = inspection = Inspection(path)
+        self._state_file, self._work_s, self._obstacle = self._node.state_file, 0.0, ""
+        self._is_thorough, self._suspect = self._suspect == self._state_file, ""
+        self._scrub = LiveScrub(self._path(self._state_file), self._node.writable)
+        self._advance(self._scrub)
+
+    def _advance(self, scrub: LiveScrub) -> None:
+        is_urgent = self._is_thorough or self._suspect == self._state_file
+        pace, began = _PACES[min(max(int(scrub.overrun), is_urgent), len(_PACES) - 1)], self._clock()
+        try:
+            problem = scrub.step(begin_slice(self._clock, pace.slice_s))
+        except CoorddError as error:
+            self._report_once(str(error))
+            self.next_at = began + _RETRY_S
+            return
+        ended = self._clock()
+        self._work_s += ended - began
+        self.next_at = pace.next_at(began, ended)
+        if problem:
+            self._finish(problem)
+        elif problem is None:
+            return
+        elif scrub.unchecked:
+            self._report_once(f"an index can't be checked ({scrub.unchecked[0]})")
+            self._finish("")
+        else:
+            scrub.close()
+            self._inspect(None if self._is_thorough else inspected_tables(scrub.work))
+
+    def _inspect(self, tables: list[str] | None) -> None:
+        self._inspection = inspection = Inspection(self._path(self._state_file), tables)
+        self._wal_before = log_bytes(self._node.machine)
 
         def inspect() -> str | None:
-            self._start = self._clock(), wal_bytes(path)
-            return inspection.run()
+            self._inspecting_since = began = self._clock()
+            problem = inspection.run()
+            self._work_s += self._clock() - began
+            return problem
 
         self._helper.run(inspect, self._inspected, self._failed)
 
+    def _must_yield(self, now: float) -> bool:
+        """Return whether SQLite's check delays a checkpoint for too long."""
+        if self._inspecting_since is None or now - self._inspecting_since < _GRACE_S:
+            return False
+        if self._is_thorough:
+            return log_bytes(self._node.machine) - self._wal_before > _SUSPECT_WAL_BYTES
+        return self._node.checkpoint_began_at <= now or self._node.checkpoint_blocked
+
     def _inspected(self, problem: str | None) -> None:
-        self._inspection = None
-        if problem or self._replaced:
-            self._finish(problem or "")
-        elif problem is None:
-            self._abort()
-        else:
-            self._scrub = Scrub(self._path(self._state_file), lambda: self._node.machine.digests)
-            self.next_at = 0.0
-
-    def _abort(self) -> None:
-        self._report("scrub aborted", "it blocked checkpoints for too long: the state is too large")
-        self._finish("its snapshot was damaged" if self._suspect == self._state_file else "")
-
-    def _advance(self, scrub: Scrub) -> None:
-        try:
-            problem = scrub.step(begin_slice(self._clock, _SLICE_S))
-        except CoorddError as error:
-            self._failed(error)
-            return
-        if problem == "":
+        """End the scrub. It is complete even if SQLite's check had to yield."""
+        if not problem and not self._replaced:
             self.done += 1
-            self._suspect = ""
-        if problem is not None:
-            self._finish(problem)
+            self._verified = self._state_file, self._clock()
+        self._finish(problem or "")
 
     def _finish(self, problem: str) -> None:
         now, still_current = self._clock(), self._state_file == self._node.state_file
-        elapsed = now - self._start[0] if self._start is not None else 0.0
         if self._scrub is not None:
             self._scrub.close()
-        self._inspection = self._scrub = self._start = None
+        self._inspection = self._scrub = self._inspecting_since = None
         self._state_file = ""
-        self.next_at = now + max(self._interval, _REST * elapsed)
+        is_suspect = self._suspect == self._node.state_file
+        self.next_at = now if is_suspect else now + delay_after(self._work_s, self._interval)
         if problem and still_current:
             self._node.lose_state(problem, now)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, CoorddError):
             raise error
-        self._report("scrub failed", str(error))
+        self._report_once(str(error))
         self._finish("")
+
+    def _report_once(self, obstacle: str) -> None:
+        if obstacle != self._obstacle:
+            self._obstacle = obstacle
+            self._report("scrub failed", obstacle)
 
     def close(self) -> None:
         if self._inspection is not None:

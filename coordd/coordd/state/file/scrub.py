@@ -1,33 +1,155 @@
-"""Detects corruption in a state file by rereading it from disk while it is in use.
+"""Detects corruption in a state file by rereading it from disk, on a connection of its own.
 
-SQLite has no checksums, and cached pages hide corruption on disk. `Scrub` compares each table's
-digest with the stored one, and `Inspection` has SQLite compare the indexes with their tables.
+SQLite has no checksums, and cached pages hide corruption on disk.
+
+- `LiveScrub` verifies the rows and indexes of a file that is being written, in short steps.
+- `Scrub` verifies the rows of a file that does not change, such as a snapshot.
+- `Inspection` has SQLite check the structure of pages, which can't be done in steps.
 """
 
 import sqlite3
-from collections.abc import Callable, Generator, Mapping
+from collections import deque
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any, Protocol
 
 from coordd.errors import StorageError
-from coordd.state.file.tables import MODULUS, Table
+from coordd.state.file.btrees import read_trees
+from coordd.state.file.scans import DigestScan, IndexScan, MismatchError, RowScan, Scan, stored_digest
+from coordd.state.file.tables import MODULUS, OnCommit, Table
 from coordd.state.limits import Limits
 from coordd.state.rows import Rows
 
-_BAD = (sqlite3.DatabaseError, TypeError, ValueError)
-_NOT_NOW = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_NOMEM)
+_BAD = (sqlite3.DatabaseError, TypeError, ValueError, IndexError)
+_NOT_NOW = (
+    sqlite3.SQLITE_BUSY,
+    sqlite3.SQLITE_LOCKED,
+    sqlite3.SQLITE_PROTOCOL,
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_NOMEM,
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_READONLY,
+)
+_FEW_ROWS = 100
+
+
+class Writer(Protocol):
+    """The state machine that writes the file."""
+
+    @property
+    def digests(self) -> Mapping[str, int]: ...
+
+    @property
+    def row_counts(self) -> Mapping[str, int]: ...
+
+    def observe(self, table: str, on_commit: OnCommit | None) -> None: ...
+
+
+class LiveScrub:
+    """Verifies one table after another with the scans of `scans.py`. Each step is a read transaction
+    of its own. The writer may commit between steps, but not during one."""
+
+    def __init__(self, path: Path, writer: Writer) -> None:
+        self._path = path
+        self._writer = writer
+        self._connection: sqlite3.Connection | None = None
+        self._rows: Rows | None = None
+        self._tables: deque[Table[Any]] = deque()
+        """The tables that remain, beginning with the current one."""
+        self._scans: deque[Scan] = deque()
+        """The scans that remain for the current table."""
+        self._schema_version = 0
+        self._row_count = 0
+        """The size of the current table when the current scan began."""
+        self.work: dict[str, int] = {}
+        """The cost of hashing each table's rows, in the units of `meter.py`."""
+        self.unchecked: list[str] = []
+        """Why some indexes could not be checked."""
+
+    @property
+    def overrun(self) -> float:
+        """The entries that the current scan has verified, relative to the rows that it began with.
+        It exceeds 1 only if rows are inserted ahead of the cursor."""
+        return self._scans[0].visited / max(self._row_count, _FEW_ROWS) if self._scans else 0.0
+
+    def step(self, enough: Callable[[], bool]) -> str | None:
+        """Continue until `enough()`, called for each row, is true. Return None if more remains;
+        otherwise a description of the corruption, or "". The caller closes the scrub then.
+
+        Raises: StorageError if the file is temporarily unreadable. A later step continues.
+        """
+        try:
+            self._connection = connection = self._connection or _connect(self._path, "mode=ro")
+            connection.execute("BEGIN")
+            try:
+                return "" if self._advance(connection, enough) else None
+            finally:
+                connection.rollback()
+        except MismatchError as mismatch:
+            return str(mismatch)
+        except _BAD as error:
+            return _describe_error(self._path, error)
+
+    def close(self) -> None:
+        if self._scans:
+            self._writer.observe(self._tables[0].name, None)
+            self._scans.clear()
+        if self._connection is not None:
+            self._connection.close()
+
+    def _advance(self, connection: sqlite3.Connection, enough: Callable[[], bool]) -> bool:
+        if self._rows is None:
+            self._rows = Rows(connection, Limits())
+            self._tables.extend(self._rows.tables)
+        [(version,)] = connection.execute("PRAGMA schema_version").fetchall()
+        while self._tables:
+            table, before = self._tables[0], self._rows.meter.used
+            if not self._scans or version != self._schema_version:  # a restore exchanges tables with their indexes
+                self._begin_table(connection, table)
+                self._schema_version = version
+            is_complete = self._advance_scan(self._scans[0], enough)
+            self.work[table.name] = self.work.get(table.name, 0) + self._rows.meter.used - before
+            if is_complete:
+                self._end_scan(table)
+            if not is_complete or enough():
+                break
+        return not self._tables
+
+    def _begin_table(self, connection: sqlite3.Connection, table: Table[Any]) -> None:
+        trees = read_trees(connection, table.name)
+        digest_scan = DigestScan(connection, trees.primary, table, lambda: self._writer.digests[table.name])
+        self._scans = deque([digest_scan])
+        if trees.indexes:
+            self._scans.append(RowScan(connection, trees))
+            self._scans.extend(IndexScan(connection, index, trees.rows) for index in trees.indexes)
+        self._row_count = self._writer.row_counts[table.name]
+        self._writer.observe(table.name, digest_scan.on_commit)
+
+    def _advance_scan(self, scan: Scan, enough: Callable[[], bool]) -> bool:
+        try:
+            return scan.advance(enough)
+        except sqlite3.OperationalError as error:
+            # SQLite may reject a statement that was derived from an unknown index. That is no damage.
+            if isinstance(scan, DigestScan) or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_ERROR:
+                raise
+            self.unchecked.append(f"{scan.tree.name}: {error}")
+            return True
+
+    def _end_scan(self, table: Table[Any]) -> None:
+        self._writer.observe(table.name, None)
+        self._row_count = self._writer.row_counts[table.name]
+        self._scans.popleft()
+        if not self._scans:
+            self._tables.popleft()
 
 
 class Scrub:
-    """Verifies the tables of a file incrementally, one at a time. Reading a table blocks WAL
-    checkpoints, so no table may take too long."""
+    """Verifies the rows of a file that does not change, in the order in which they are stored."""
 
-    def __init__(self, path: Path, digests: Callable[[], Mapping[str, int]] | None = None) -> None:
-        """`digests` returns the committed table digests. It is called at the start of each table,
-        in the thread that writes the file. If it is None, the file must not change."""
+    def __init__(self, path: Path) -> None:
         self._connection: sqlite3.Connection | None = None
         self._path = path
-        self._digests = digests
         self._going = self._check()
 
     def step(self, enough: Callable[[], bool]) -> str | None:
@@ -55,57 +177,57 @@ class Scrub:
             self._connection = None
 
     def _check(self) -> Generator[None, None, str]:
-        options = "mode=ro" if self._digests else "mode=ro&immutable=1"
-        self._connection = connection = sqlite3.connect(
-            f"{self._path.absolute().as_uri()}?{options}", uri=True, isolation_level=None
-        )
+        self._connection = connection = _connect(self._path, "mode=ro&immutable=1")
         rows = Rows(connection, Limits())
         rows.leave_out_missing()
         for table in rows.tables:
-            known = self._digests()[table.name] if self._digests is not None else None
-            connection.execute("BEGIN")
-            wanted = _stored(connection, table)  # reads, and so begins the transaction now
-            if known not in (None, wanted):
-                return f"the digest of table {table.name} is not the one that was written"
-            total = 0
+            wanted, total = stored_digest(connection, table.name), 0
             for hashed in table.hashes():
                 total += hashed
                 yield
             if total % MODULUS != wanted:
                 return f"the rows of table {table.name} do not match their stored digest"
-            connection.execute("COMMIT")
             yield
         return ""
-
-
-def _stored(connection: sqlite3.Connection, table: Table[tuple[str | int | bytes, ...]]) -> int:
-    (digest,) = connection.execute("SELECT digest FROM digests WHERE name = ?", (table.name,)).fetchone()
-    return int(digest, 16)
 
 
 class Inspection:
     """Runs SQLite's integrity check, in C and in one thread. It blocks WAL checkpoints
     meanwhile."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, tables: Sequence[str] | None = None) -> None:
+        """With `tables`, only their b-trees are checked, each in a transaction of its own."""
         self._path = path
+        self._tables = ("",) if tables is None else tables
         self._connection: sqlite3.Connection | None = None
+        self._is_stopped = False
 
     def run(self) -> str | None:
         """Return what is wrong with the file, or "", or None if stopped. Raises: StorageError."""
         try:
             with closing(sqlite3.connect(f"{self._path.absolute().as_uri()}?mode=ro", uri=True)) as self._connection:
-                return integrity_error(self._connection)
+                for table in self._tables:
+                    if self._is_stopped:
+                        return None
+                    if problem := integrity_error(self._connection, table):
+                        return problem
+                return ""
         except _BAD as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
                 return None
             return _describe_error(self._path, error)
 
     def stop(self) -> None:
-        """Interrupt `run`. Repeat this until `run` has returned: it may not have started yet."""
+        """Interrupt `run`. Repeat this until `run` has returned: it may be between two statements."""
+        self._is_stopped = True
         if self._connection is not None:
             with suppress(sqlite3.ProgrammingError):  # closed
                 self._connection.interrupt()
+
+
+def _connect(path: Path, options: str) -> sqlite3.Connection:
+    """Open a connection for steps on the loop, which must never wait for a lock."""
+    return sqlite3.connect(f"{path.absolute().as_uri()}?{options}", uri=True, isolation_level=None, timeout=0)
 
 
 def _describe_error(path: Path, error: Exception) -> str:
@@ -115,6 +237,7 @@ def _describe_error(path: Path, error: Exception) -> str:
     return f"it can't be read: {error}"
 
 
-def integrity_error(connection: sqlite3.Connection) -> str:
-    (report,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+def integrity_error(connection: sqlite3.Connection, table: str = "") -> str:
+    """Return the first error that SQLite finds in one table or in the whole file, or ""."""
+    (report,) = connection.execute(f"PRAGMA integrity_check({table or 1})").fetchone()
     return "" if report == "ok" else str(report).splitlines()[0]
