@@ -61,7 +61,7 @@ class Rows(Tables):
         self._touched = touched = dict[Table[Any], None]()
         """Tables that differ from the file, or have differed since the last `store_digests`."""
         for name, (row, facts) in TABLES.items():
-            setattr(self, name, Table(connection, self.meter, touched, name, row, facts.key))
+            setattr(self, name, Table(connection, self.meter, touched, name, row, facts.key, has_rowid=facts.has_rowid))
         self.tables: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TABLES)
         self.staged = {
             table.name: table.twin(f"restored_{table.name}") for table in self.tables if table.name in ARCHIVED

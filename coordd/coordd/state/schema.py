@@ -418,13 +418,16 @@ class Facts(NamedTuple):
     moment."""
     refers: tuple[str, str] | None = None
     """Columns that refer to a row of another table, and the name of that table."""
+    has_rowid: bool = False
+    """Whether the rows are stored apart from the index of their keys, which suits large rows
+    (`file/layout.py`). A statement without ORDER BY then returns them in any order."""
 
 
 class Tables:
     """All tables. New ones must be added at the end: some commands go through them in this order."""
 
     meta: Annotated[Table[MetaRow], Facts()]
-    kv: Annotated[Table[KvRow], Facts(archived="state")]
+    kv: Annotated[Table[KvRow], Facts(archived="state", has_rowid=True)]
     kv_delays: Annotated[Table[KvDelayRow], Facts()]
     clients: Annotated[Table[ClientRow], Facts()]
     topics: Annotated[Table[TopicRow], Facts(key=2)]
@@ -468,7 +471,7 @@ class Tables:
     lock_grants: Annotated[Table[LockGrantRow], Facts(key=2, since=5)]
     lock_requests: Annotated[Table[LockRequestRow], Facts(since=5)]
     lost_locks: Annotated[Table[LostLockRow], Facts(key=2, since=5)]
-    key_events: Annotated[Table[KeyEventRow], Facts(key=2, since=5)]
+    key_events: Annotated[Table[KeyEventRow], Facts(key=2, since=5, has_rowid=True)]
     key_history: Annotated[Table[KeyHistoryRow], Facts(since=5)]
     password_salts: Annotated[Table[access.PasswordSaltRow], Facts(since=7, archived="access control")]
     admission: Annotated[Table[AdmissionRow], Facts(since=7)]

@@ -73,9 +73,11 @@ class Table(Generic[Row]):
         row: type[Row],
         key: int,
         stands_for: str = "",
+        has_rowid: bool = False,
     ) -> None:
         """The table adds itself to `touched` when it changes. For a staging table, `stands_for`
-        names the live table."""
+        names the live table. `has_rowid` selects the layout of a new table (`layout.py`)."""
+        self.has_rowid = has_rowid
         self.name = name
         self.row = row
         self.columns = _columns_of(row)
@@ -89,7 +91,8 @@ class Table(Generic[Row]):
         columns: tuple[str, ...] = row._fields  # type: ignore[attr-defined]  # a NamedTuple, which has no common type
         match = " AND ".join(f"{column} = ?" for column in columns[:key])
         updates = ", ".join(f"{column} = excluded.{column}" for column in (*columns[key:], "checksum"))
-        self.create = _create_table(name, row, columns[:key])
+        self.create = _create_table(name, row, columns[:key]) + ("" if has_rowid else " WITHOUT ROWID")
+        self.key_columns = ", ".join(columns[:key])
         self._select = f"SELECT {', '.join(columns)}, checksum FROM {name}"  # noqa: S608  # names of this program, no input
         self._get = f"{self._select} WHERE {match}"
         self._get_many = f"{self._select} WHERE {match.removesuffix('= ?')} IN ({', '.join('?' * READ_AT_ONCE)})"
@@ -303,7 +306,9 @@ class Table(Generic[Row]):
 
     def twin(self, name: str) -> "Table[Row]":
         """Return a staging table with the same row type, which can replace this one."""
-        return Table(self._connection, self._meter, self._touched, name, self.row, self._width, stands_for=self.name)
+        return Table(
+            self._connection, self._meter, self._touched, name, self.row, self._width, self.name, self.has_rowid
+        )
 
     def exchange(self, twin: "Table[Row]") -> None:
         """Exchange all rows with the twin, however many there are. Both must have the same indexes."""
@@ -339,8 +344,7 @@ class Table(Generic[Row]):
     def remove_first(self, goes: Callable[[Row], bool], maximum: int) -> None:
         """Delete rows in the order of their keys, until `maximum` are gone or `goes` is false of one."""
         self.flush()
-        order = ", ".join(list(self.columns)[: self._width])
-        for stored in self._connection.execute(f"{self._select} ORDER BY {order} LIMIT ?", (maximum,)):
+        for stored in self._connection.execute(f"{self._select} ORDER BY {self.key_columns} LIMIT ?", (maximum,)):
             row, hashed = self._verified(stored)
             if not goes(row):
                 break
@@ -349,8 +353,8 @@ class Table(Generic[Row]):
         self._touched[self] = None
 
     def rows(self) -> Iterator[Row]:
-        """Yield all rows as stored in the file. Raises: DamagedError."""
-        for stored in self._connection.execute(self._select):
+        """Yield all rows as stored in the file, in the order of their keys. Raises: DamagedError."""
+        for stored in self._connection.execute(f"{self._select} ORDER BY {self.key_columns}"):
             yield self._verified(stored)[0]
 
     def flush(self, *, evict: bool = False) -> None:
@@ -572,7 +576,7 @@ def fetch_all(
 def _create_table(name: str, row: type[tuple[object, ...]], key: tuple[str, ...]) -> str:
     """Return the SQL that creates the table of these rows. Each row has its checksum beside it."""
     columns = ", ".join(f"{column} {_SQL_TYPES[kind]} NOT NULL" for column, kind in _columns_of(row).items())
-    return f"CREATE TABLE {name} ({columns}, checksum INTEGER NOT NULL, PRIMARY KEY ({', '.join(key)})) WITHOUT ROWID"
+    return f"CREATE TABLE {name} ({columns}, checksum INTEGER NOT NULL, PRIMARY KEY ({', '.join(key)}))"
 
 
 def _row_hash(table: str, meter: Meter) -> Callable[[tuple[object, ...]], int]:
