@@ -1,4 +1,4 @@
-"""Runs three etcd servers on loopback, and measures their failover.
+"""Runs etcd servers on loopback, and measures their failover.
 
 The few protobuf fields that this needs are encoded by hand.
 """
@@ -9,9 +9,8 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import IO
 
 import grpc
 
@@ -19,6 +18,7 @@ from tests.support.ports import own_ports
 
 START_S = 30.0
 PUT, RANGE, STATUS = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status"
+_MEMBER_ADD, _MEMBER_PROMOTE = "/etcdserverpb.Cluster/MemberAdd", "/etcdserverpb.Cluster/MemberPromote"
 
 
 def field(number: int, content: bytes) -> bytes:
@@ -34,15 +34,29 @@ def field(number: int, content: bytes) -> bytes:
 class EtcdServer:
     """An etcd process that can be killed and restarted."""
 
-    def __init__(self, address: str, command: list[str], log: IO[bytes]) -> None:
-        self.address = address
+    def __init__(self, program: Path | str, directory: Path, name: str) -> None:
+        peer_port, client_port = own_ports(2)
+        self.name, self.peer_url, self.data = name, f"http://127.0.0.1:{peer_port}", directory / name
+        self.address = f"127.0.0.1:{client_port}"
         """The address for clients."""
-        self._command = command
-        self._log = log
-        self.start()
+        self._command = [str(program)]
+
+    def configure(self, members: "list[EtcdServer]", settings: Mapping[str, object]) -> None:
+        options = {
+            "name": self.name,
+            "data-dir": self.data,
+            "initial-cluster": ",".join(f"{member.name}={member.peer_url}" for member in members),
+            "initial-advertise-peer-urls": self.peer_url,
+            "listen-peer-urls": self.peer_url,
+            "listen-client-urls": f"http://{self.address}",
+            "advertise-client-urls": f"http://{self.address}",
+            **settings,
+        }
+        self._command[1:] = (f"--{key}={value}" for key, value in options.items())
 
     def start(self) -> None:
-        self._process = subprocess.Popen(self._command, stderr=self._log, stdout=self._log)
+        with self.data.with_suffix(".log").open("ab") as log:
+            self._process = subprocess.Popen(self._command, stderr=log, stdout=log)
 
     @property
     def pid(self) -> int:
@@ -54,28 +68,39 @@ class EtcdServer:
 
 
 @contextlib.contextmanager
-def etcd_servers(program: Path | str = "etcd") -> Iterator[list[EtcdServer]]:
-    """Yield three running servers, the leader first."""
-    ports = own_ports(6)
-    members = [(f"e{n}", f"http://127.0.0.1:{ports[n]}", f"127.0.0.1:{ports[n + 3]}") for n in range(3)]
-    cluster = ",".join(f"{name}={peer}" for name, peer, _ in members)
-    servers: list[EtcdServer] = []
+def etcd_servers(
+    program: Path | str = "etcd", count: int = 3, settings: Mapping[str, object] | None = None
+) -> Iterator[list[EtcdServer]]:
+    """Yield running servers, the leader first. `settings` has additional flags, without their dashes."""
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        for name, peer, client in members:
-            options = {
-                "name": name,
-                "data-dir": f"{directory}/{name}",
-                "initial-cluster": cluster,
-                "initial-advertise-peer-urls": peer,
-                "listen-peer-urls": peer,
-                "listen-client-urls": f"http://{client}",
-                "advertise-client-urls": f"http://{client}",
-            }
-            log = stack.enter_context((Path(directory) / f"{name}.log").open("wb"))
-            command = [str(program), *(f"--{key}={value}" for key, value in options.items())]
-            servers.append(EtcdServer(client, command, log))
-            stack.callback(servers[-1].kill)
+        servers = [EtcdServer(program, Path(directory), f"e{number}") for number in range(count)]
+        for server in servers:
+            server.configure(servers, settings or {})
+            server.start()
+            stack.callback(server.kill)
         yield leader_first(servers)
+
+
+def add_learner(member: EtcdServer, learner: EtcdServer) -> bytes | None:
+    """Return the request that promotes the new learner, or None if the cluster refuses a member for now."""
+    is_learner = b"\x10\x01"
+    response = _try_call(member, _MEMBER_ADD, field(1, learner.peer_url.encode()) + is_learner)
+    if response is None:
+        return None
+    added = _decode(response)[2]
+    assert isinstance(added, bytes)
+    return added  # a Member has its id in the same field as a MemberPromoteRequest
+
+
+def promote(member: EtcdServer, request: bytes) -> bool:
+    """Return whether the learner has become a voter. It must have caught up first."""
+    return _try_call(member, _MEMBER_PROMOTE, request) is not None
+
+
+def _try_call(server: EtcdServer, method: str, request: bytes) -> bytes | None:
+    with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(server.address) as channel:
+        return bytes(channel.unary_unary(method)(request, timeout=START_S))
+    return None
 
 
 def leader_first(servers: list[EtcdServer]) -> list[EtcdServer]:

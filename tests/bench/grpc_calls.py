@@ -62,7 +62,7 @@ def request(stream: int, headers: bytes, message: bytes, *, ended: bool = True) 
     return _frame(_HEADERS, _END_HEADERS, stream, headers) + _frame(_DATA, flags, stream, body)
 
 
-class _Caller:
+class Caller:
     def __init__(self, address: str, method: str, *, timeouts: bool = False) -> None:
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)))
@@ -134,7 +134,7 @@ def _name(index: int) -> bytes:
 
 def call(address: str, method: str, message: bytes) -> bytes:
     """Make one call, and return the response."""
-    caller = _Caller(address, method)
+    caller = Caller(address, method)
     caller.send(message)
     while (response := caller.receive()) is None:
         pass
@@ -153,7 +153,7 @@ def call_in_turns(
 ) -> tuple[int, list[float]]:
     """Call for `seconds` or up to `calls` times. Return the number of responses after the warm-up, and their latencies."""
     latencies: list[float] = []
-    callers = [_Caller(address, method, timeouts=True) for _ in range(clients)]
+    callers = [Caller(address, method, timeouts=True) for _ in range(clients)]
     began = time.perf_counter() + warm_up
     end = began + seconds
     with selectors.DefaultSelector() as selector:
@@ -176,26 +176,3 @@ def call_in_turns(
     for caller in callers:
         caller.socket.close()
     return len(latencies), latencies
-
-
-def follow(
-    address: str, method: str, message: bytes, clients: int, count: Callable[[bytes], int], maximum: int
-) -> float:
-    """Return the seconds until each client has received `maximum` items on its stream. `count` counts those of a response."""
-    callers = [_Caller(address, method) for _ in range(clients)]
-    left = dict.fromkeys(callers, maximum)
-    began = time.perf_counter()
-    with selectors.DefaultSelector() as selector:
-        for caller in callers:
-            selector.register(caller.socket, selectors.EVENT_READ, caller)
-            caller.send(message, ended=False)
-        while left:
-            for key, _ in selector.select(60):
-                left[key.data] -= sum(map(count, key.data.messages()))
-                if left[key.data] <= 0:
-                    del left[key.data]
-                    selector.unregister(key.data.socket)
-    took = time.perf_counter() - began
-    for caller in callers:
-        caller.socket.close()
-    return took

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from tests.bench.etcd import etcd_servers, leader_first
+from tests.bench.etcd import EtcdServer, etcd_servers, leader_first
 from tests.bench.speed.measure import Roles
 from tests.compat.differential.programs import RELEASE, consul
 from tests.support.agents import AgentProcess
@@ -36,41 +36,56 @@ def server_roles(cluster: ServerCluster, token: str = "") -> Roles:
 
 
 @contextmanager
-def coordd_servers(count: int = 3) -> Iterator[ServerCluster]:
-    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory), count) as cluster:
+def coordd_servers(count: int = 3, *, source: str = "", settings: str = "") -> Iterator[ServerCluster]:
+    """`source` is the PYTHONPATH of another version of coordd, and `settings` is TOML for every server."""
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory), count, settings) as cluster:
+        for server in cluster.servers if source else ():
+            server.environment["PYTHONPATH"] = source
         cluster.bootstrap()
         yield cluster
 
 
 @contextmanager
-def coordd_agent(servers: int, *, etcd_api: bool) -> Iterator[Deployment]:
-    with coordd_servers(servers) as cluster:
-        agent = AgentProcess(cluster, "a")
-        address = f"127.0.0.1:{own_ports(1)[0]}"
-        if etcd_api:
-            with (agent.directory / "agent.toml").open("a") as config:
-                config.write(f'[etcd]\naddress = "{address}"\nprogress_s = 5\n')
-        agent.start()
-        try:
-            yield Deployment(
-                address if etcd_api else agent.http,
-                lambda: {"agent": [agent.process.pid], **server_roles(cluster)},
-                agent.dns_port,
-            )
-        finally:
-            agent.stop()
+def agent_of(cluster: ServerCluster, *, etcd_api: bool, source: str = "") -> Iterator[Deployment]:
+    agent = AgentProcess(cluster, "a", source=source)
+    address = f"127.0.0.1:{own_ports(1)[0]}"
+    if etcd_api:
+        with (agent.directory / "agent.toml").open("a") as config:
+            config.write(f'[etcd]\naddress = "{address}"\nprogress_s = 5\n')
+    agent.start()
+    try:
+        yield Deployment(
+            address if etcd_api else agent.http,
+            lambda: {"agent": [agent.process.pid], **server_roles(cluster)},
+            agent.dns_port,
+        )
+    finally:
+        agent.stop()
+
+
+@contextmanager
+def coordd_agent(servers: int, *, etcd_api: bool, source: str = "") -> Iterator[Deployment]:
+    with (
+        coordd_servers(servers, source=source) as cluster,
+        agent_of(cluster, etcd_api=etcd_api, source=source) as agent,
+    ):
+        yield agent
+
+
+def etcd_program() -> Path:
+    return debian_program("etcd", "trixie", "etcd-server")
+
+
+def etcd_roles(servers: list[EtcdServer]) -> Roles:
+    leader, *followers = leader_first(servers)
+    return {"leader": [leader.pid], "follower": [follower.pid for follower in followers]}
 
 
 @contextmanager
 def etcd(*, follower: bool = False) -> Iterator[Deployment]:
     """Run three servers of etcd 3.5. Clients connect to the leader, or to a follower."""
-    with etcd_servers(debian_program("etcd", "trixie", "etcd-server")) as servers:
-
-        def roles() -> Roles:
-            leader, *followers = leader_first(servers)
-            return {"leader": [leader.pid], "follower": [follower.pid for follower in followers]}
-
-        yield Deployment(servers[1 if follower else 0].address, roles)
+    with etcd_servers(etcd_program()) as servers:
+        yield Deployment(servers[1 if follower else 0].address, lambda: etcd_roles(servers))
 
 
 @contextmanager

@@ -15,14 +15,13 @@ from coordd.messages.command import CreateSession, KvPut, Step
 from coordd.messages.lock import AcquiredLocks, AcquireLocks, ReleaseLocks, WantedLock
 from coordd_agent.etcd.connection import wire
 from tests.bench.etcd import PUT, RANGE
-from tests.bench.grpc_calls import call, call_in_turns, follow
+from tests.bench.grpc_calls import call, call_in_turns
 from tests.bench.load import KEYS, VALUE_BYTES, key_name
 from tests.support.cluster import ServerCluster
 
-_TXN, _WATCH = "/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"
+_TXN = "/etcdserverpb.KV/Txn"
 _KEYS_PER_TXN = 50
 """A transaction must fit into one HTTP/2 frame."""
-_FOLLOWED_EVENTS = 2_000
 
 Cycle = Callable[[], Awaitable[None]]
 
@@ -31,14 +30,11 @@ def _key(number: int) -> bytes:
     return b"bench/%05d" % number
 
 
-def fill_etcd(address: str, count: int = KEYS) -> int:
-    """Write the first `count` keys through etcd's API, and return the first revision."""
-    revisions = []
-    for first in range(0, count, _KEYS_PER_TXN):
+def fill_etcd(address: str) -> None:
+    for first in range(0, KEYS, _KEYS_PER_TXN):
         puts = [wire.PutRequest(key=_key(n), value=bytes(VALUE_BYTES)) for n in range(first, first + _KEYS_PER_TXN)]
         request = wire.TxnRequest(success=[wire.RequestOp(request_put=put) for put in puts])
-        revisions.append(wire.TxnResponse.FromString(call(address, _TXN, request.SerializeToString())).header.revision)
-    return revisions[0]
+        call(address, _TXN, request.SerializeToString())
 
 
 def fill_native(cluster: ServerCluster, token: str) -> None:
@@ -64,18 +60,6 @@ def etcd_ranges(address: str, seconds: float, *, keys: int, serializable: bool =
     if len(wire.RangeResponse.FromString(call(address, RANGE, range_())).kvs) != keys:
         raise RuntimeError(f"a range did not return {keys} keys")
     return call_in_turns(address, RANGE, range_, 64, seconds=seconds)[0] / seconds
-
-
-def etcd_events(address: str, _seconds: float) -> float:
-    """Return the events per second that 64 watches receive of the same past changes."""
-    watch = wire.WatchCreateRequest(key=b"bench/", range_end=b"bench0")
-    watch.start_revision = fill_etcd(address, _FOLLOWED_EVENTS)
-    request = wire.WatchRequest(create_request=watch).SerializeToString()
-
-    def count(response: bytes) -> int:
-        return len(wire.WatchResponse.FromString(response).events)
-
-    return 64 * _FOLLOWED_EVENTS / follow(address, _WATCH, request, 64, count, _FOLLOWED_EVENTS)
 
 
 async def _repeat(cycles: list[Cycle], seconds: float) -> float:

@@ -40,7 +40,6 @@ def etcd_api() -> Iterator[Case]:
             "etcd range of 100 keys, 64 clients": partial(loads.etcd_ranges, keys=100),
             "etcd put, 64 clients": partial(loads.etcd_puts, clients=64),
             "etcd put, 1 client": partial(loads.etcd_puts, clients=1),
-            "etcd watch events, 64 clients": loads.etcd_events,
         }.items():
             yield Case(name, _target(ours, load), _target(peer, load))
 

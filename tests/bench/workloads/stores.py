@@ -1,0 +1,178 @@
+"""One interface to clusters of coordd and of etcd, whose clients all use etcd's API."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import grpc
+
+from coordd.errors import CoorddError
+from tests.bench import etcd
+from tests.bench.speed import deployments
+from tests.bench.speed.deployments import Deployment
+from tests.support.cluster import ServerCluster, ServerProcess
+from tests.support.etcd_client import EtcdClient
+from tests.support.waiting import wait_for
+
+PRODUCTS = ("coordd", "etcd", "consul")
+LONG_S = 900.0
+"""The deadline for work whose duration grows with the state."""
+_ETCD_SETTINGS = {"quota-backend-bytes": 8 << 30}
+
+Results = Iterator[tuple[str, str]]
+"""The name and the value of each row."""
+
+
+class Run(NamedTuple):
+    store: str
+    """One of `PRODUCTS`, or the directory of another checkout of coordd."""
+    scale: float
+    seconds: float
+    scrub_interval_s: int | None = None
+
+    def scaled(self, size: int) -> int:
+        return max(1, round(size * self.scale))
+
+    @property
+    def source(self) -> str:
+        """The PYTHONPATH of the other checkout, or ""."""
+        if self.store in PRODUCTS:
+            return ""
+        return os.pathsep.join(str(Path(self.store).resolve() / package) for package in ("coordd", "agent", "cli"))
+
+
+Case = Callable[[Run], Results]
+
+
+class Store(Protocol):
+    """A running cluster. "The server" is its first one, for the cases that have only one."""
+
+    deployment: Deployment
+
+    @property
+    def pid(self) -> int: ...
+
+    @property
+    def data(self) -> Path:
+        """The server's data directory."""
+
+    def metrics(self) -> dict[str, Any]:
+        """Return the server's metrics and its number of `aborted_scrubs`, or nothing for etcd."""
+
+    def term(self) -> int: ...
+
+    def restart(self) -> None:
+        """Kill the server, start it, and wait until it has answered a linearizable read."""
+
+    def add_server(self) -> Callable[[], None]:
+        """Start a new server and add it. Return a function that waits until it votes and has applied the state."""
+
+
+class _Coordd:
+    def __init__(self, cluster: ServerCluster, agent: Deployment) -> None:
+        self.deployment = agent
+        self._cluster, self._server = cluster, cluster.servers[0]
+
+    @property
+    def pid(self) -> int:
+        return self._server.pid
+
+    @property
+    def data(self) -> Path:
+        return self._server.data
+
+    def metrics(self) -> dict[str, Any]:
+        return self._cluster.metrics(self._server) | {"aborted_scrubs": self._server.log.count("scrub aborted")}
+
+    def term(self) -> int:
+        return int(self._cluster.metrics(self._cluster.leader())["term"])
+
+    def restart(self) -> None:
+        self._server.kill()
+        self._server.start()
+        with self._cluster.client(timeout=LONG_S) as client:
+            client.kv_get("none", consistency="consistent")
+
+    def add_server(self) -> Callable[[], None]:
+        cluster = self._cluster
+        committed = cluster.metrics(cluster.leader())["commit_index"]
+        server = ServerProcess(cluster.directory / "new", "new", *cluster.new_ports(2))
+        join = {"address": self._server.client_address, "public_key": self._server.public_key}
+        server.configure(cluster.name, {"join": join} | cluster.settings)
+        server.environment = self._server.environment
+        cluster.servers.append(server)
+        server.start()
+        cluster.operate(server.add_request())
+
+        def has_joined() -> bool:
+            with suppress(CoorddError):
+                return (cluster.info(server) or {}).get("applied_index", 0) >= committed and cluster.is_voter(server)
+            return False
+
+        return lambda: _wait_long(has_joined, "the new server to vote")
+
+
+class _Etcd:
+    def __init__(self, servers: list[etcd.EtcdServer], stack: ExitStack) -> None:
+        self.deployment = Deployment(servers[0].address, lambda: deployments.etcd_roles(servers))
+        self._servers, self._server, self._stack = servers, servers[0], stack
+
+    @property
+    def pid(self) -> int:
+        return self._server.pid
+
+    @property
+    def data(self) -> Path:
+        return self._server.data
+
+    def metrics(self) -> dict[str, Any]:
+        return {}
+
+    def term(self) -> int:
+        return int(_header(self._server).raft_term)
+
+    def restart(self) -> None:
+        self._server.kill()
+        self._server.start()
+        _wait_long(lambda: _header(self._server), "etcd to answer")
+
+    def add_server(self) -> Callable[[], None]:
+        revision = _header(self._server).revision
+        server = etcd.EtcdServer(deployments.etcd_program(), self.data.parent, "new")
+        promotion = wait_for(lambda: etcd.add_learner(self._server, server), "etcd to accept a learner")
+        server.configure([*self._servers, server], {**_ETCD_SETTINGS, "initial-cluster-state": "existing"})
+        server.start()
+        self._stack.callback(server.kill)
+
+        def wait() -> None:
+            _wait_long(lambda: etcd.promote(self._server, promotion), "the new server to vote")
+            _wait_long(lambda: (header := _header(server)) and header.revision >= revision, "it to apply the state")
+
+        return wait
+
+
+def _header(server: etcd.EtcdServer) -> Any:
+    """Return the header of a linearizable read, or None if the read fails."""
+    with suppress(grpc.RpcError), closing(EtcdClient(server.address)) as client:
+        return client.start("Range", key=b"none").result().header
+    return None
+
+
+def _wait_long(condition: Callable[[], object], what: str) -> None:
+    wait_for(condition, what, timeout_s=LONG_S)
+
+
+@contextmanager
+def start(run: Run, servers: int) -> Iterator[Store]:
+    """Run a new cluster. coordd's clients use an agent, and etcd's the leader."""
+    with ExitStack() as stack:
+        if run.store == "etcd":
+            yield _Etcd(
+                stack.enter_context(etcd.etcd_servers(deployments.etcd_program(), servers, _ETCD_SETTINGS)), stack
+            )
+            return
+        settings = f"storage.scrub_interval_s = {run.scrub_interval_s}" if run.scrub_interval_s else ""
+        cluster = stack.enter_context(deployments.coordd_servers(servers, source=run.source, settings=settings))
+        yield _Coordd(cluster, stack.enter_context(deployments.agent_of(cluster, etcd_api=True, source=run.source)))
