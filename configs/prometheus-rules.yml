@@ -322,6 +322,16 @@ groups:
           description: "Its data directory is an older copy, or its disk lost them. The leader has resent them."
           runbook_url: docs/troubleshooting.md#damaged-files
 
+      # `scrub_interval_s` is at most a day.
+      - alert: CoorddScrubOverdue
+        expr: max without (instance) (coordd_scrub_age_seconds) > 36 * 3600
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of server {{ $labels.name }} was last verified {{ $value | humanizeDuration }} ago"
+          description: "Damage to its file may go unnoticed. Look for `scrub failed` in its log."
+          runbook_url: docs/troubleshooting.md#a-scrub-is-overdue
+
       - alert: CoorddDigestsDiffer
         expr: |
           max without (instance, name) (increase(coordd_digests_differed_total[1h])) > 0

@@ -156,6 +156,7 @@ _STORAGE = (
     _gauge("snapshot_receive_seconds", "seconds", "Time to receive the last snapshot."),
     _gauge("snapshot_install_seconds", "seconds", "Time to install the last snapshot."),
     _former_gauge("scrubs", "Complete reads of the state file that found no damage."),
+    _gauge("scrub_age_seconds", "seconds", "Time since the state was last verified, by a scrub or when it was opened."),
     Metric("state_digest", "text", "", "Checksum of the state, equal on all servers at the same index."),
     _former_gauge("digests_compared", "Comparisons of the state's digest with another server's."),
     _former_gauge("digests_differed", "Comparisons in which another server's state differed."),

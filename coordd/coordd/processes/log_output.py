@@ -46,7 +46,6 @@ _FORMER_EVENTS = {
     "peer address overridden": "reached elsewhere",
     "peer unreachable": "not reached",
     "receiving snapshot": "snapshot coming",
-    "scrub aborted": "scrub given up",
     "server key differs from the stored key; requesting a key change": (
         "another key than this folder knows: the cluster is asked for it"
     ),

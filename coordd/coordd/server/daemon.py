@@ -374,8 +374,8 @@ class Daemon:
         self._discovery.close()
         self._bootstrap.close()
         self._clients.api.saving.close()
-        self._maintenance.scrubbing.close()
         self._node.cancel_tasks()
+        self._maintenance.scrubbing.close()
         self._files.pace.stop()
         self._helper.close()
         self._flusher.close()
@@ -402,7 +402,7 @@ class Daemon:
             return 0.0
         if self._clients.inbox.count and self._clients.has_backlog:
             return 0.0
-        due = min(self._node.next_deadline, self._tick_at, self._maintenance.scrubbing.next_at, now + _MAX_SLEEP)
+        due = min(self._node.next_deadline, self._tick_at, self._maintenance.next_at, now + _MAX_SLEEP)
         if behind:
             due = min(due, self._apply_schedule.due_at)
         if self._gateway.unsent:
@@ -458,7 +458,7 @@ class Daemon:
             self._clients.publish(clock)
         if self._snapshots.active:
             self._peers.advance_snapshots(now)
-        if now >= self._maintenance.scrubbing.next_at:
+        if now >= self._maintenance.next_at:
             self._maintenance.run_once(now)
         if now >= self._tick_at:
             self._tick_at = now + _TICK_S

@@ -27,6 +27,7 @@ from coordd.storage.checksum import rows_of
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal, Record
 from coordd.storage.log_store import LogStore
 from coordd.storage.log_tail import LogTail, joined
+from coordd.storage.vacuum import NewSlice, endless_slice
 from coordd.types import Base, HardState, Index, LogSlice, LogWrite, Term
 
 _slice_of = attrgetter("slice")
@@ -160,14 +161,14 @@ class JournaledLog:
         full = self._journal is not None and self._journal.used >= self._full_bytes
         return full or self._wanted or self._store.upkeep_due
 
-    def upkeep(self) -> None:
+    def upkeep(self, new_slice: NewSlice = endless_slice) -> None:
         """See `LogStore.upkeep`. Flushing a full journal has the lowest priority: a later write
         would flush it anyway, whereas nothing else bounds the WAL."""
         if self._wanted:
             self._wanted = False
             self._open_journal()
         elif self._store.upkeep_due:
-            self._store.upkeep()
+            self._store.upkeep(new_slice)
         else:
             self._flush()
 

@@ -47,7 +47,12 @@ _TAIL_BYTES = 16 * 1024 * 1024
 _WAL_LIMIT_BYTES = 16 * 1024 * 1024
 """A checkpoint is due when about this much was written since the last one."""
 _TRIM_ENTRIES = 512
-"""Entries deleted per compaction batch."""
+_TRIM_BYTES = 8 * 1024 * 1024
+"""Limits of a compaction batch. SQLite reads each page of a deleted entry."""
+_LAST_TO_TRIM = (
+    "SELECT max(idx) FROM (SELECT idx, sum(size) OVER (ORDER BY idx) - size AS before"
+    " FROM (SELECT idx, length(data) AS size FROM entries WHERE idx <= ? ORDER BY idx LIMIT ?)) WHERE before < ?"
+)
 _PAGES_OF_A_WRITE = 4
 """Upper bound on the pages that a transaction changes in addition to its entries."""
 _BYTES_OF_A_ROW = 40
@@ -75,6 +80,7 @@ class LogStore:
         self._stored_hard_state = verdict.stored_hard_state
         self._wal_limit = wal_limit
         self._unsaved_bytes = self._database_syncs = 0
+        self._is_vacuum_due = False
         self._high_water = HighWater(directory / HIGH_WATER)
         self._connection = open_database(self._path, wal_limit)
         try:
@@ -334,16 +340,22 @@ class LogStore:
 
     @property
     def upkeep_due(self) -> bool:
-        return self._unsaved_bytes >= self._wal_limit or self._stored_first <= self._base.index
+        return self._unsaved_bytes >= self._wal_limit or self._stored_first <= self._base.index or self._is_vacuum_due
 
-    def upkeep(self) -> None:
-        """Do one short maintenance task: a checkpoint, or one compaction batch."""
+    def upkeep(self, new_slice: vacuum.NewSlice = vacuum.endless_slice) -> None:
+        """Do one short maintenance task: a checkpoint, one compaction batch, or one slice of a vacuum."""
         if self._unsaved_bytes >= self._wal_limit:
             self.checkpoint()
         elif self._stored_first <= self._base.index:
             self._trim()
             if self._stored_first > self._base.index:
-                vacuum.reclaim(self._connection, self._path, self.checkpoint)
+                self._vacuum(new_slice)
+        elif self._is_vacuum_due:
+            self._vacuum(new_slice)
+
+    def _vacuum(self, new_slice: vacuum.NewSlice) -> None:
+        self._is_vacuum_due = False  # after a failure, the next compaction tries again
+        self._is_vacuum_due = vacuum.reclaim(self._connection, self._path, self.checkpoint, new_slice)
 
     def checkpoint(self, mode: str = "RESTART") -> None:
         """Checkpoint the WAL into raft.db. The WAL file is kept, since overwriting it is cheaper
@@ -372,8 +384,9 @@ class LogStore:
     def _trim(self) -> None:
         """Delete one batch of compacted entries. This is not synced: entries that reappear after a
         crash are deleted again."""
-        stop = min(self._base.index, self._stored_first + _TRIM_ENTRIES - 1)
         with storing(self._path):
+            limits = self._base.index, _TRIM_ENTRIES, _TRIM_BYTES
+            stop = self._connection.execute(_LAST_TO_TRIM, limits).fetchall()[0][0] or self._base.index
             self._connection.execute("PRAGMA synchronous=NORMAL")
         try:
             with self._transaction(synced=False):

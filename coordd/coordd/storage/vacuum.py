@@ -3,6 +3,8 @@
 SQLite keeps and reuses the pages of deleted rows, which is cheaper than shrinking the file.
 Databases shrink in chunks (`incremental_vacuum`). Those created by older versions of coordd need a
 full `VACUUM`. The state file also shrinks while there is space (`state/file/free_pages.py`).
+
+The cost of a page grows with the number of free pages, so a chunk also ends after a time slice.
 """
 
 import os
@@ -10,10 +12,14 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import TypeAlias
 
 from coordd.errors import DiskFullError, StorageError
 from coordd.processes.file_access import exists
 from coordd.storage.failures import storing
+
+NewSlice: TypeAlias = Callable[[], Callable[[], bool]]
+"""Begins a time slice, and returns a function that is true once the slice is used up."""
 
 _OLDEST_SQLITE = (3, 37, 0)
 """The first version with STRICT tables."""
@@ -25,6 +31,9 @@ _INCREMENTAL = 2
 """The value of `PRAGMA auto_vacuum` for a file that supports incremental vacuum."""
 _MIN_CHUNK, _MAX_CHUNK = 128 * 1024, 64 * 1024 * 1024
 """Limits of the bytes by which a file is shortened at once."""
+_MIN_DROPPED_BYTES, _MIN_DROPPED_SHARE = 4 * 1024 * 1024, 1 / 256
+"""`drop_end` ignores the time until it has dropped this much, and this fraction of the unused bytes.
+A chunk may write the whole list of free pages, 1/1024 of their size, so a smaller one may gain nothing."""
 _COST_OF_A_CHUNK = 4
 """Write amplification of an incremental vacuum: it writes the moved pages and those that point to
 them."""
@@ -41,7 +50,11 @@ def require_version(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> N
         )
 
 
-def shrink(path: Path) -> bool:
+def endless_slice() -> Callable[[], bool]:
+    return lambda: False
+
+
+def shrink(path: Path, new_slice: NewSlice) -> bool:
     """Shrink a database if disk space is low. There must be no concurrent writer.
 
     The WAL is truncated first: that needs no space, and may be the only step possible on a full
@@ -60,10 +73,10 @@ def shrink(path: Path) -> bool:
         wal = Path(f"{path}-wal")
         if exists(wal) and wal.stat().st_size:
             checkpoint("TRUNCATE")
-        return reclaim(connection, path, checkpoint)
+        return reclaim(connection, path, checkpoint, new_slice)
 
 
-def drop_end(path: Path, minimum: int) -> int:
+def drop_end(path: Path, minimum: int, new_slice: NewSlice) -> int:
     """Drop free pages at the end of a database, so that a checkpoint need not grow the file for
     them. This is for a disk too full to checkpoint. There must be no concurrent writer.
 
@@ -85,22 +98,23 @@ def drop_end(path: Path, minimum: int) -> int:
         if unused < max(minimum, _MIN_CHUNK) or not room or not _is_incremental(connection):
             return max(minimum, _MIN_CHUNK)
         written = wal.stat().st_size
-        run(connection, free)
+        run(connection, free, new_slice, max(_MIN_DROPPED_BYTES, int(unused * _MIN_DROPPED_SHARE)))
         gained = used + unused - sum(_sizes(connection)) - (wal.stat().st_size - written)
         return 0 if gained > 0 else unused + used // 2
 
 
-def reclaim(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[str], None]) -> bool:
+def reclaim(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[str], None], new_slice: NewSlice) -> bool:
     """Shrink the database if disk space is low. Return whether another chunk is due."""
     with storing(path):
         if not is_due(connection, path.parent):
             return False
+        _, unused = _sizes(connection)
     checkpoint("RESTART")
     with suppress(DiskFullError), storing(path):  # another program may have taken the space
-        run(connection, _free(path.parent))
+        run(connection, _free(path.parent), new_slice)
     checkpoint("TRUNCATE")  # otherwise the WAL would occupy the rest of the disk
     with storing(path):
-        return _is_incremental(connection) and is_due(connection, path.parent)
+        return _sizes(connection)[1] < unused and is_due(connection, path.parent)
 
 
 def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
@@ -116,13 +130,12 @@ def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
     return needed < free < _SCARCE * unused
 
 
-def run(connection: sqlite3.Connection, free: int = 0) -> None:
-    """Shrink the file. `free`, the free disk space, limits the chunk size."""
+def run(connection: sqlite3.Connection, free: int, new_slice: NewSlice, minimum: int = 0) -> None:
+    """Shrink the file by one chunk. It is limited by `free`, the free disk space, and beyond
+    `minimum` bytes by a time slice."""
     if _is_incremental(connection):
         size = max(_MIN_CHUNK, min(_MAX_CHUNK, free // _COST_OF_A_CHUNK))
-        (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-        # Each freed page is a result row without columns. `execute` would fetch only the first one, and free one page.
-        connection.executescript(f"PRAGMA incremental_vacuum({size // page_bytes})")
+        _drop_pages(connection, min(size, _sizes(connection)[1]), minimum, new_slice())
         return
     in_memory = _sizes(connection)[0] <= _MAX_IN_MEMORY  # a large temporary copy becomes a file
     connection.execute(f"PRAGMA temp_store = {'MEMORY' if in_memory else 'FILE'}")
@@ -131,6 +144,18 @@ def run(connection: sqlite3.Connection, free: int = 0) -> None:
         connection.execute("VACUUM")
     finally:
         connection.execute("PRAGMA temp_store = MEMORY")
+
+
+def _drop_pages(connection: sqlite3.Connection, size: int, minimum: int, enough: Callable[[], bool]) -> None:
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    pages = size // page_bytes
+    connection.execute("BEGIN IMMEDIATE")
+    with connection:
+        for dropped in range(1, pages + 1):
+            # A statement for several pages has a result row without columns for each, and Python fetches only one.
+            connection.execute("PRAGMA incremental_vacuum(1)").fetchall()
+            if dropped * page_bytes >= minimum and enough():
+                break
 
 
 def enable_incremental(connection: sqlite3.Connection) -> None:

@@ -35,6 +35,8 @@ _MAX_GROUP_BYTES = 8 * 1024 * 1024
 _MAX_GROUP_WRITES = 4096
 RETRY_S = 0.2
 """Delay between retries on a full disk."""
+_UPKEEP_S = 0.02
+"""The time slice of a vacuum, for which writes have to wait."""
 _SMOOTHING = 32
 """A slower write moves `usual_seconds` by 1/_SMOOTHING of the difference."""
 
@@ -334,9 +336,14 @@ class LogWriter:
     def _upkeep(self) -> None:
         if self._store.upkeep_due and time.monotonic() >= self._upkeep_not_before:
             try:
-                self._store.upkeep()
+                self._store.upkeep(_new_slice)
             except DiskFullError:
                 self._upkeep_not_before = time.monotonic() + self._retry_seconds
+
+
+def _new_slice() -> Callable[[], bool]:
+    end = time.monotonic() + _UPKEEP_S
+    return lambda: time.monotonic() >= end
 
 
 def _size(job: Job) -> int:

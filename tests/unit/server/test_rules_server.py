@@ -46,7 +46,7 @@ def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued(monke
     loop, never = MagicMock(_observed=ServerMetrics(), _tick_at=float("inf")), float("inf")
     loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
     loop._node.machine.applied = loop._node.committed = 0
-    loop._maintenance.scrubbing.next_at, loop._node.next_deadline = never, 90.0
+    loop._maintenance.next_at, loop._node.next_deadline = never, 90.0
     loop._peers.receive.side_effect = lambda clock: setattr(loop._node, "next_deadline", never)
     monkeypatch.setattr(daemon, "clock", lambda: 100.0)
     daemon.Daemon._run_once(loop, {loop._peer_sockets})
@@ -65,7 +65,7 @@ def test_rule_101_clock_is_read_again_after_a_slow_write(monkeypatch: pytest.Mon
     loop._small_writes.write.side_effect = write
     loop._clients.awake = loop._clients.has_backlog = loop._snapshots.active = False
     loop._node.machine.applied, loop._node.committed = 0, 1
-    loop._maintenance.scrubbing.next_at = loop._node.next_deadline = float("inf")
+    loop._maintenance.next_at = loop._node.next_deadline = float("inf")
     monkeypatch.setattr(daemon, "clock", lambda: time_now[0])
     daemon.Daemon._run_once(loop, set())
     loop._apply.assert_called_once_with(105.0)

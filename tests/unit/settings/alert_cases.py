@@ -42,6 +42,7 @@ _SERVER: dict[str, Value] = {
     "coordd_states_lost_total": 0,
     "coordd_state_damaged_at_start": 0,
     "coordd_entries_forgotten": 0,
+    "coordd_scrub_age_seconds": 86_400,
     "coordd_digests_differed_total": 0,
     "coordd_datacenters_cut": 0,
     "coordd_datacenter_round_trip_seconds": 0.1,
@@ -168,6 +169,7 @@ CASES = {
     ),
     "old-data": Case(on("b", {"coordd_entries_forgotten": 7, "coordd_uptime_seconds": 60}), ("CoorddOldData name=b",)),
     "damaged-long-ago": Case(on("b", {"coordd_state_damaged_at_start": 1, "coordd_entries_forgotten": 7})),
+    "scrub-overdue": Case(on("b", {"coordd_scrub_age_seconds": 2 * 86_400}), ("CoorddScrubOverdue name=b",)),
     "digests-differ": Case(on("abc", {"coordd_digests_differed_total": _once(1)}), ("CoorddDigestsDiffer",)),
     "datacenter-lost": Case(
         _followers_report("lost_datacenters=dc2") | on("bc", {"coordd_datacenters_cut": 1}) | _MIRROR_FAILS,

@@ -13,7 +13,7 @@ checkpoint has several passes:
 Otherwise ext4 may flush several seconds of it during a log sync, and delay that sync until a busy
 leader is deposed.
 
-**Free space.** Between checkpoints, the state file's free pages are returned in small steps
+**Free space.** Between checkpoints, the state file's free pages are returned in time slices
 (`vacuum_schedule.py`). A WAL above its limit shrinks with the first commit after each checkpoint, so
 an idle server makes empty commits until it fits.
 
@@ -37,7 +37,8 @@ from coordd.errors import BusyError, DamagedError, DiskFullError
 from coordd.raft.snapshots import follower_positions
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.server.maintenance.vacuum_schedule import DELAY_S, STEP_BYTES, VacuumSchedule
+from coordd.server.maintenance.vacuum_schedule import CHECKPOINT_BYTES, DELAY_S, MAX_STEP_BYTES, PACE, VacuumSchedule
+from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_growth, shrink_wal
 from coordd.storage import vacuum
 from coordd.types import Index
@@ -56,8 +57,8 @@ pages, and the WAL holds whole pages."""
 _MIN_PENDING_GROWTH = 1024 * 1024
 _WAL_LIMITS = 4
 """Size that the state's WAL may keep, in multiples of `wal_limit_bytes`."""
-_VACUUM_STEPS = 8
-"""Steps of a vacuum between two checkpoints."""
+_SHRINK_S = 0.05
+"""The time slice of a vacuum on a full disk. It runs on a thread, but applying is paused."""
 
 
 class Compaction:
@@ -113,8 +114,11 @@ class Compaction:
         self._deferred: Index = 0
         """The index of a compaction that was deferred for a follower, or 0."""
         self._vacuum = VacuumSchedule()
-        self._vacuum_steps = 0
-        """Steps since the last checkpoint."""
+        self._released = 0
+        """Bytes that the vacuum has released since the last checkpoint, at least 1 for each step."""
+        self._rests_until = 0.0
+        self.next_at = math.inf
+        """When `run_once` has to be called for the vacuum's next step, besides on each tick."""
         self._written_at = self._last_at
         self._long_entries = node.observed.long_entries
         self.checkpoints = 0
@@ -136,6 +140,7 @@ class Compaction:
             self.run_once(self._written_at)
 
     def run_once(self, now: float) -> None:
+        self.next_at = math.inf
         if self._node.holding or self._node.is_applying_long_entry:
             return
         self._follow_state()
@@ -159,17 +164,24 @@ class Compaction:
     def _release_pages(self, now: float) -> None:
         """Run a step of the vacuum, if one is due. All applied entries must be committed."""
         machine = self._node.writable
-        self._vacuum.observe(machine.file_usage(), now)
+        before = machine.file_usage()
+        self._vacuum.observe(before, now)
         is_idle = now - self._written_at >= DELAY_S
         if not (self._vacuum.is_active or (is_idle and log_bytes(machine) > self._wal_limit)):
             return
+        if now < self._rests_until:
+            self.next_at = self._rests_until
+            return
+        began = self._clock()
         try:
-            machine.release_pages(STEP_BYTES)
+            machine.release_pages(MAX_STEP_BYTES, begin_slice(self._clock, PACE.slice_s))
         except DiskFullError as error:
             self._wait(error, _RETRY_S)
             return
-        self._vacuum.observe(machine.file_usage(), now)
-        self._vacuum_steps += 1
+        after = machine.file_usage()
+        self._vacuum.observe(after, now)
+        self._released += max(1, before.reclaimable - after.reclaimable)
+        self.next_at = self._rests_until = PACE.next_at(began, self._clock())
         self._seen = 0  # the WAL has new pages, so a concurrent pass has work to do
 
     def _should_delay_commit(self, now: float) -> bool:
@@ -323,12 +335,13 @@ class Compaction:
             self._min_unused = minimum
             ended(minimum == 0)
 
+        new_slice = partial(begin_slice, self._clock, _SHRINK_S)
         if fits:
             self._min_unused = 0
-            self._flusher.run(lambda: vacuum.shrink(path), ended, partial(self._failed, name))
+            self._flusher.run(lambda: vacuum.shrink(path, new_slice), ended, partial(self._failed, name))
         else:
             minimum = self._min_unused
-            self._flusher.run(lambda: vacuum.drop_end(path, minimum), dropped, partial(self._failed, name))
+            self._flusher.run(lambda: vacuum.drop_end(path, minimum, new_slice), dropped, partial(self._failed, name))
 
     def _position(self) -> tuple[Index, int]:
         return self._node.machine.applied, self._all_bytes
@@ -356,7 +369,7 @@ class Compaction:
         applied = self._node.machine.applied
         if self._deferred_compaction_due(now) or (self._node.disk_full and applied > self._in_file):
             return True
-        if self._vacuum_steps >= (_VACUUM_STEPS if self._vacuum.is_active else 1):
+        if self._released >= (CHECKPOINT_BYTES if self._vacuum.is_active else 1):
             return True
         if applied == self._last_index:
             return False
@@ -393,7 +406,7 @@ class Compaction:
             return
         now, applied = self._clock(), self._node.machine.applied
         self._last_at, self._last_index, self._in_file = now, applied, applied
-        self._vacuum_steps = 0
+        self._released = 0
         self._shrink_wal()
         self.checkpoints += 1
         if self._obstacle:

@@ -107,6 +107,7 @@ class StateMaintenance:
         self._deps = deps
         self._every = deps.settings.storage.compare_every_entries
         self._state_file = node.state_file
+        self._long_entries = node.observed.long_entries
         replica = node.raft.replica
         self._comparison = Comparison(self._me, lambda holds: has_quorum(replica.voter_sets, holds))
         self.compaction = Compaction(node, deps, snapshots)
@@ -121,15 +122,27 @@ class StateMaintenance:
         index = self._node.machine.applied
         if index % self._every == 0:
             self._compare(index, now)
+        if self._long_entries != self._node.observed.long_entries:
+            # The next entry may be long too, and begin before the loop calls `run_once`.
+            self._long_entries = self._node.observed.long_entries
+            self.scrubbing.run_once(now)
+
+    @property
+    def next_at(self) -> float:
+        """When `run_once` has to be called next."""
+        return min(self.scrubbing.next_at, self.compaction.next_at)
 
     def run_once(self, now: float) -> None:
-        """Continue scrubbing. Call in every loop iteration. Raises: DamagedError if the state is
-        corrupt and no other server can replace it."""
-        if not self._node.is_applying_long_entry:  # the file may already be ahead of the known digests
+        """Continue scrubbing and vacuuming. Raises: DamagedError if the state is corrupt and no
+        other server can replace it."""
+        if now >= self.compaction.next_at:
+            self.compaction.run_once(now)
+        elif not self._node.is_applying_long_entry:  # its commit may run concurrently with the loop
             self.scrubbing.run_once(now)
         self._deps.server_metrics.scrubs = self.scrubbing.done
 
     def tick(self, now: float) -> None:
+        self._deps.server_metrics.scrub_age_seconds = round(self.scrubbing.age(now), 1)
         self.compaction.run_once(now)
         self._node.renew_reserve(now)
 

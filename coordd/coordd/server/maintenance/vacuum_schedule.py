@@ -1,14 +1,20 @@
 """Decides when the state file returns its free pages to the file system. No I/O.
 
 SQLite reuses free pages, so they are kept unless they have been a large part of the file for a
-while. Then all of them are returned, in steps that each take a few milliseconds.
+while. Then all of them are returned, in steps that end after a time slice.
 """
 
 import math
 
+from coordd.server.runtime.time_slices import Pace
 from coordd.state.file.free_pages import FileUsage
 
-STEP_BYTES = 2 * 1024 * 1024
+PACE = Pace(0.004, 1 / 4)
+"""The slice leaves time for the commit, which may take as long again if pages were moved."""
+MAX_STEP_BYTES = 2 * 1024 * 1024
+"""Limits the disk space that a step needs in the WAL."""
+CHECKPOINT_BYTES = 16 * 1024 * 1024
+"""A checkpoint is due when this much was released. Only a checkpoint shrinks the file."""
 DELAY_S = 10.0
 _MIN_BYTES = 2 * 1024 * 1024
 _MIN_SHARE = 1 / 4

@@ -30,6 +30,8 @@ class ServerMetrics:
     """How often the state was found damaged and fetched from another server."""
     scrubs: int = 0
     """How often the whole state file was read again without finding damage."""
+    scrub_age_seconds: float = 0.0
+    """Time since the state was last verified completely, by a scrub or when it was opened."""
     digests_compared: int = 0
     digests_differed: int = 0
     """Number of indexes at which another server's state differed from this one's."""
@@ -143,7 +145,6 @@ _LEVELS = {
     "lost contact with the quorum": "warning",
     "replacing a leader with a bad link": "warning",
     "scrub failed": "warning",
-    "scrub aborted": "warning",
     "server not admitted": "warning",
     "snapshot failed": "warning",
     "time of the cluster is wrong": "warning",

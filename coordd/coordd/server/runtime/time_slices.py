@@ -1,7 +1,7 @@
 """Divide long work into short slices, so that it never delays a heartbeat."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
 
@@ -13,6 +13,18 @@ def begin_slice(clock: Callable[[], float], seconds: float = SLICE_S) -> Callabl
     """Start a time slice. Returns a function that is true once the slice is used up."""
     end = clock() + seconds
     return lambda: clock() >= end
+
+
+class Pace(NamedTuple):
+    """How background work shares the loop: it runs for a slice, and then rests."""
+
+    slice_s: float
+    share: float
+    """The largest fraction of the loop's time that the work may take."""
+
+    def next_at(self, began: float, ended: float) -> float:
+        """Return when the next slice is due. A slice that has overrun is followed by a longer rest."""
+        return began + max(ended - began, self.slice_s) / self.share
 
 
 def until(over: Callable[[], bool], work: Iterable[T]) -> Iterator[T]:

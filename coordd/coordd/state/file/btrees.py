@@ -78,13 +78,14 @@ class TableTrees(NamedTuple):
 
 
 def read_trees(connection: sqlite3.Connection, table: str) -> TableTrees:
-    """Raises: ValueError if the table or its primary key is missing, SQLite's errors."""
     listed = connection.execute("SELECT name, origin FROM pragma_index_list(?) ORDER BY name", (table,)).fetchall()
     indexes = {name: _read_index(connection, table, name, origin) for name, origin in listed}
-    (primary,) = [indexes[name] for name, origin in listed if origin == "pk"]
+    rows = BTree(table, f"{table} NOT INDEXED", (Term("rowid"),))
+    primary = next((indexes[name] for name, origin in listed if origin == "pk"), None)
+    if primary is None:  # an INTEGER PRIMARY KEY is the rowid
+        return TableTrees(rows, rows, tuple(indexes.values()))
     if primary.terms[-1].value != "rowid":
         return TableTrees(primary, primary, tuple(index for index in indexes.values() if index is not primary))
-    rows = BTree(table, f"{table} NOT INDEXED", (Term("rowid"),))
     return TableTrees(rows, primary._replace(terms=primary.terms[:-1]), tuple(indexes.values()))
 
 

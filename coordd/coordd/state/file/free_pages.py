@@ -2,10 +2,15 @@
 
 A write from another connection would empty this one's page cache. The file itself shrinks at the
 next checkpoint.
+
+For each page at the end of the file, SQLite searches its list of free pages from the start. That
+takes a microsecond if the page was freed last, and up to a millisecond per GB of free pages
+otherwise. One page says nothing about the next, so the clock is read after each.
 """
 
 import os
 import sqlite3
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,13 +41,19 @@ def usage(connection: sqlite3.Connection) -> FileUsage:
     return FileUsage((pages - free) * page_bytes, free * page_bytes if mode == _INCREMENTAL else 0)
 
 
-def release(connection: sqlite3.Connection, size: int) -> None:
-    """Drop up to `size` bytes of free pages. No transaction may be open. This commits even without
-    free pages, which lets SQLite truncate a checkpointed WAL. Raises: DiskFullError, StorageError."""
+def release(connection: sqlite3.Connection, size: int, enough: Callable[[], bool]) -> None:
+    """Drop up to `size` bytes of free pages, until `enough()`, but at least one page. No transaction
+    may be open. This commits even without free pages, which lets SQLite truncate a checkpointed WAL.
+    Raises: DiskFullError, StorageError."""
     try:
-        pages, version = size // _pragma(connection, "page_size"), _pragma(connection, "user_version")
-        # Each freed page is a result row without columns, of which `execute` would fetch only one.
-        connection.executescript(f"PRAGMA user_version = {version}; PRAGMA incremental_vacuum({pages})")
+        pages = min(size, usage(connection).reclaimable) // _pragma(connection, "page_size")
+        connection.execute("BEGIN IMMEDIATE")
+        with connection:
+            connection.execute(f"PRAGMA user_version = {_pragma(connection, 'user_version')}")
+            for _ in range(pages):
+                connection.execute("PRAGMA incremental_vacuum(1)").fetchall()
+                if enough():
+                    break
     except FAILURES as error:
         raise storage_error(error) from error
 

@@ -5,6 +5,7 @@ missing entries are replayed.
 """
 
 import sqlite3
+from collections.abc import Callable
 from typing import Self
 
 from coordd.errors import DamagedError
@@ -106,10 +107,10 @@ class StateFile:
         """Truncate the write-ahead log to `size` bytes whenever it starts over."""
         self._connection.execute(f"PRAGMA journal_size_limit = {size}")
 
-    def release_pages(self, size: int) -> None:
-        """Return up to `size` bytes of free pages. No transaction may be open. Raises: DiskFullError,
-        StorageError."""
-        free_pages.release(self._connection, size)
+    def release_pages(self, size: int, enough: Callable[[], bool]) -> None:
+        """Return up to `size` bytes of free pages, until `enough()`. No transaction may be open.
+        Raises: DiskFullError, StorageError."""
+        free_pages.release(self._connection, size, enough)
 
     def close(self) -> None:
         self._connection.close()

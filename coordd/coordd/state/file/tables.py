@@ -490,10 +490,13 @@ class Table(Generic[Row]):
         return sum(self.hashes()) % MODULUS
 
     def hashes(self) -> Iterator[int]:
-        """Yield the hashes of the rows as stored in the file, and 0 for a corrupt row."""
-        for stored in self._connection.execute(self._select):
-            hashed = self._hash(stored[:-1])
-            yield hashed if hashed & _CHECKSUM == stored[-1] else 0
+        """Return the hashes of the rows as stored in the file, and 0 for a corrupt row."""
+        return map(self.stored_hash, self._connection.execute(self._select))
+
+    def stored_hash(self, stored: tuple[Any, ...]) -> int:
+        """Return the hash of a row that was read with its checksum, or 0 if it is corrupt."""
+        hashed = self._hash(stored[:-1])
+        return hashed if hashed & _CHECKSUM == stored[-1] else 0
 
     def _read(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
         try:

@@ -11,10 +11,12 @@ A function names the part that it needs:
 - `StateFile` (`file/state_file.py`) opens, verifies and checkpoints the file, and returns free pages.
 """
 
+from collections.abc import Callable
 from typing import Self
 
 from coordd.state.file.connections import closed_on_error
 from coordd.state.file.state_file import PAGE_CACHE_MIB, StateFile, examine
+from coordd.state.file.tables import OnCommit
 from coordd.state.limits import Limits
 from coordd.state.machine.applier import Applied, Applier
 from coordd.state.machine.view import QueryAnswer, StateView
@@ -62,10 +64,14 @@ class Machine(Applier):
         self.commit()
         return self.file.checkpoint()
 
-    def release_pages(self, size: int) -> None:
+    def release_pages(self, size: int, enough: Callable[[], bool]) -> None:
         """Commit, and then call `StateFile.release_pages`."""
         self.commit()
-        self.file.release_pages(size)
+        self.file.release_pages(size, enough)
+
+    def observe(self, table: str, on_commit: OnCommit | None) -> None:
+        """Call `Table.observe` on the table with this name."""
+        next(each for each in self._rows.tables if each.name == table).observe(on_commit)
 
     def close(self) -> None:
         self._commands.close()

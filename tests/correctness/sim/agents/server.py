@@ -218,7 +218,7 @@ class SocketServer(VirtualServer):
             clients.publish(self.now)
         if self.snapshots.active:
             self._peers.advance_snapshots(now)
-        if now >= self.maintenance.scrubbing.next_at:
+        if now >= self.maintenance.next_at:
             self.maintenance.run_once(now)
         if now >= self._next_tick_at:
             self._tick(now)

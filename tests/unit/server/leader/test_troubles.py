@@ -76,7 +76,7 @@ def test_slow_disk_is_reported() -> None:
     [
         ("snapshot failed", "warning"),
         ("damaged state deleted", "warning"),
-        ("scrub aborted", "warning"),
+        ("scrub failed", "warning"),
         ("disk is slow", "warning"),
         ("time of the cluster is wrong", "warning"),
         ("disk full", "error"),
