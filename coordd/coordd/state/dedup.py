@@ -47,9 +47,14 @@ class _Client:
         self.replies = {number: reply for number, reply in self.replies.items() if number >= self.lowest}
 
 
+_Saved: TypeAlias = tuple[int, _Client, bool, int, int, dict[int, _Stored], int]
+"""A client's id and object, whether it was dirty, its fields, and the number of its results."""
+
+
 class Clients:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
+        self._undo = rows.undo
         self._open: dict[int, _Client] = {}
         self._dirty: set[int] = set()
 
@@ -67,6 +72,8 @@ class Clients:
         client = self._open.get(header.client) or self._client(header.client)
         if client is None:
             return Refused(UnknownClient.CLIENT_EXPIRED)
+        if self._undo.marks:
+            self._save(header.client, client)
         if not 1 <= header.lowest <= number <= MAX_TIME:
             return Refused(Invalid.SEQUENCE_RANGE)
         self._dirty.add(header.client)
@@ -122,7 +129,8 @@ class Clients:
             raise Refused(Invalid.TOO_MANY_IN_COMMAND, "clients")
         for client in command.clients:
             if 0 < client <= MAX_TIME:
-                self._open.pop(client, None)
+                if (known := self._open.pop(client, None)) is not None and self._undo.marks:
+                    self._save(client, known)
                 self._dirty.discard(client)
                 rows.clients.delete(client)
         return Done(rows.index)
@@ -145,6 +153,23 @@ class Clients:
         """Discard what is in memory, after the transaction was rolled back."""
         self._open.clear()
         self._dirty.clear()
+
+    def _save(self, number: int, client: _Client) -> None:
+        """Add a client to the undo log. Its results are only appended to, or replaced as a whole."""
+        replies = client.replies
+        saved = number, client, number in self._dirty, client.last_seen, client.lowest, replies, len(replies)
+        self._undo.records.append((self._restore, saved))
+
+    def _restore(self, saved: _Saved) -> None:
+        number, client, was_dirty, client.last_seen, client.lowest, client.replies, count = saved
+        while len(client.replies) > count:
+            client.replies.popitem()
+        if was_dirty:
+            self._open[number] = client
+            self._dirty.add(number)
+        else:  # its registration may be undone too
+            self._open.pop(number, None)
+            self._dirty.discard(number)
 
     def _client(self, number: int) -> _Client | None:
         client = self._open.get(number)

@@ -7,6 +7,7 @@ watchers with calls such as `rows.touch("nodes")`.
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -20,6 +21,7 @@ from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES, OBSOLETE_INDEXES
 from coordd.state.file.meter import CachedAttribute, Meter
 from coordd.state.file.tables import SqlValue, Table, fetch_all
+from coordd.state.file.undo import UndoLog
 from coordd.state.keys.range_counts import RangeCounts
 from coordd.state.limits import MAX_TIME, Limits
 from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRow, Tables, TopicRow
@@ -34,6 +36,15 @@ _decode_footprint = msgspec.msgpack.Decoder(Footprint).decode
 NEVER = MAX_TIME
 _MAX_BUFFERED_ROWS, _MAX_BUFFERED_BYTES = 512, 512 << 10
 """Limits for the changes to keys that stay buffered after a batch. Writing them takes a few ms."""
+MAX_BUFFER_USAGE = 2
+"""From this `Rows.buffer_usage` on, a flush counts against the budget."""
+_RESTORED = (
+    *("index", "term", "now", "configuration", "feature_level", "acl_enabled", "topic_floor", "next_due"),
+    *("rewritten_at", "last_commit_index", "buffered_bytes", "changes"),
+)
+"""The fields of `Rows` that an undo restores. `released`, `granted` and `happened` keep counting after a
+transaction has failed, and the digests depend on that."""
+_get_restored = attrgetter(*_RESTORED)
 
 
 def to_json(value: object) -> str:
@@ -58,10 +69,11 @@ class Rows(Tables):
         self.connection = connection
         self.limits = limits
         self.meter = Meter()
+        self.undo = UndoLog(connection, self.meter)
         self._touched = touched = dict[Table[Any], None]()
         """Tables that differ from the file, or have differed since the last `store_digests`."""
         for name, (row, facts) in TABLES.items():
-            setattr(self, name, Table(connection, self.meter, touched, name, row, facts.key))
+            setattr(self, name, Table(connection, self.meter, touched, name, row, facts.key, undo=self.undo))
         self.tables: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TABLES)
         self.staged = {
             table.name: table.twin(f"restored_{table.name}") for table in self.tables if table.name in ARCHIVED
@@ -161,13 +173,13 @@ class Rows(Tables):
     def load(self, counts: Mapping[str, int]) -> None:
         """Discard what is in memory, after the file was opened or a transaction was rolled back.
         `counts` has the known numbers of rows in the file, by table."""
+        self.undo.forget()
         stored = dict(self.connection.execute("SELECT name, digest FROM digests"))
         for table in self.tables:
             table.forget(counts.get(table.name))
             table.digest = table.stored_digest = int(stored[table.name], 16)
         self._touched.clear()
         self.buffered_bytes = 0
-        self.key_log.discard_pending()
         self.invalidate_prefix_caches()
 
     def flush(self) -> None:
@@ -182,18 +194,20 @@ class Rows(Tables):
         count = max(len(self.kv.changed) + len(self.key_events.changed), of_locks)
         return max(count / _MAX_BUFFERED_ROWS, self.buffered_bytes / _MAX_BUFFERED_BYTES)
 
-    def flush_except_keys(self, context: Callable[[], AbstractContextManager[None]]) -> None:
+    def flush_except_keys(self, context: Callable[[], AbstractContextManager[None]]) -> bool:
         """Flush, but leave a limited number of changes to keys, locks and topics buffered, because
-        larger flushes cost less per row. `context` will enclose their flush."""
-        if self.buffer_usage() >= 1:
+        larger flushes cost less per row. `context` will enclose their flush. Return whether that
+        flush is due."""
+        if (usage := self.buffer_usage()) >= MAX_BUFFER_USAGE:
             self.flush()
-            return
+            return False
         for table in self._touched:
             if table.changed:
                 if table in self._key_tables:
                     table.flush_context = context
                 else:
                     table.flush()
+        return usage >= 1
 
     def look(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
         """Run a SELECT over any tables. It sees the changes of the current batch too."""
@@ -285,32 +299,34 @@ class Rows(Tables):
         """Make sure that the first command at or after the state time `time` looks for what is due."""
         self.next_due = min(self.next_due, time)
 
+    def mark(self) -> int:
+        """Set a mark in the undo log that covers the tables and the fields. Return its depth."""
+        depth = self.undo.mark()
+        saved = _get_restored(self), self.unsettled.copy(), len(self.touches), len(self.key_log.pending)
+        self.undo.records.append((self._restore, saved))
+        return depth
+
+    def _restore(self, saved: tuple[tuple[Any, ...], set[str], int, int]) -> None:
+        fields, self.unsettled, touches, key_writes = saved
+        for name, value in zip(_RESTORED, fields, strict=True):
+            setattr(self, name, value)
+        del self.touches[touches:], self.key_log.pending[key_writes:]
+        self.invalidate_prefix_caches()
+
     @contextmanager
     def all_or_nothing(self) -> Iterator[None]:
-        """Roll back the block's changes if it raises `Refused` or hits a bug. Storage errors are
-        not handled here, because they abort the whole batch. Blocks may be nested only if the outer
-        one changes nothing else."""
-        before = self.changes, self.unsettled, self.next_due, self.topic_floor, self.acl_enabled, self.feature_level
-        key_writes = len(self.key_log.pending)
-        for table in self.tables:
-            table.mark()
-        self.changes, self.unsettled = set(), set(self.unsettled)
-        self.connection.execute("SAVEPOINT attempt")
+        """Undo the block's changes if it raises `Refused` or hits a bug. Storage errors and the
+        meter's aborts are not handled here, because they undo the whole batch."""
+        depth = self.mark()
+        earlier, self.changes = self.changes, set()
         try:
             yield
-        except Exception as error:
-            if isinstance(error, LASTING):
-                raise
-            self.connection.execute("ROLLBACK TO attempt")
-            self.connection.execute("RELEASE attempt")
-            for table in self.tables:
-                table.undo()
-            del self.key_log.pending[key_writes:]
-            self.invalidate_prefix_caches()
-            self.changes, self.unsettled, self.next_due, self.topic_floor, self.acl_enabled, self.feature_level = before
+        except LASTING:
             raise
-        self.connection.execute("RELEASE attempt")
-        for table in self.tables:
-            table.keep()
-        before[0].update(self.changes)  # the earlier changes of the batch may be many more
-        self.changes = before[0]
+        except Exception:
+            if self.undo.undo(depth):
+                self.flush()  # or each failing command would write the same earlier changes again
+            raise
+        self.undo.keep()
+        earlier.update(self.changes)  # the earlier changes of the batch may be many more
+        self.changes = earlier

@@ -108,6 +108,7 @@ def add(rows: Rows, command: RestoreRows) -> Done:
 
 def finish(rows: Rows, command: FinishRestore) -> Done:
     under_way = _under_way(rows, command.id, command.portions)
+    rows.flush()  # `_check_references` reads the file
     with rows.all_or_nothing():
         if rows.feature_level >= levels.RESTORE_INVALIDATES_SESSIONS:
             sessions.end_all(rows)

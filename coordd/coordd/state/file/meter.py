@@ -59,6 +59,8 @@ class Meter:
     def __init__(self) -> None:
         self.used = 0
         """Units of work so far."""
+        self.is_writing = False
+        """Whether the running statement writes. Interrupting it would roll back the whole transaction."""
         self._end: float = math.inf
         self._budget = self._began = self._granted = 0
         self._pause: Callable[[], bool] | None = None
@@ -116,7 +118,12 @@ class Meter:
     def _on_steps(self) -> bool:
         """Return whether SQLite must interrupt the statement."""
         self.used += _STEPS_COST
-        return (self.used > self._end or self._is_late()) and not self._may_continue()
+        if self.used <= self._end and not self._is_late():
+            return False
+        if self.is_writing and self._pause is None:
+            self._end = self.used - 1  # the next `spend` aborts
+            return False
+        return not self._may_continue()
 
     def _is_late(self) -> bool:
         if self._cpu_clock is None or self._end == math.inf:

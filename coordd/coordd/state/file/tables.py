@@ -10,8 +10,8 @@ A batch's changes are buffered in memory and written together:
 - After a commit the owner calls `note_commit`. After a rollback it calls `forget`, and the rows that
   the transaction had written are reread from the file.
 
-To undo part of a batch, the owner calls `mark` and sets a savepoint. Later it calls `keep`, or
-rolls back to the savepoint and calls `undo`.
+Before its first change after a mark, a table adds a record to the `UndoLog`. That takes no flush and
+no copy: new keys are at the end of `changed`, and only overwritten changes have to be remembered.
 
 Each row is stored with a checksum. A row that fails it is corrupt and is never returned.
 
@@ -31,12 +31,16 @@ import msgspec
 from coordd.errors import DamagedError, InvariantError
 from coordd.state.file.connections import FAILURES, storage_error
 from coordd.state.file.meter import BYTES_PER_UNIT, ROW_CACHED, ROW_CHANGED, ROW_HASHED, ROW_READ, STATEMENT, Meter
+from coordd.state.file.undo import UndoLog
 
 SqlValue: TypeAlias = str | int | bytes
 Key: TypeAlias = tuple[SqlValue, ...]
 Delta: TypeAlias = tuple[Key, int]
 """The key of a changed row, and what the change has added to the table's digest."""
 OnCommit: TypeAlias = Callable[[Sequence[Delta] | None], None]
+_Changes: TypeAlias = dict[Key, tuple[Any, int]]
+_Saved: TypeAlias = tuple[_Changes, int, _Changes, list[Key] | None, int, int, int, int, bool, Any]
+"""The state of a table at a mark (`Table._save`). A named tuple would take three times as long to build."""
 Row = TypeVar("Row", bound=tuple[SqlValue, ...])
 
 MODULUS = 1 << 128
@@ -53,6 +57,8 @@ CACHED_WIDE_BYTES, _WIDE_BYTES = 8 << 20, 1_024
 READ_AT_ONCE = 32
 _WORTH_ONE_STATEMENT = 4
 _FETCHED_AT_ONCE = 256
+_ROW_TAKEN = 20
+"""The work of deleting or copying a row in `take`, with the triggers of `access/lookups.py`."""
 _NO_ROW = None, 0
 new_row = tuple.__new__
 """`new_row(KvRow, values)` takes half as long as `KvRow(*values)`, but does not check the values."""
@@ -73,6 +79,7 @@ class Table(Generic[Row]):
         row: type[Row],
         key: int,
         stands_for: str = "",
+        undo: UndoLog | None = None,
     ) -> None:
         """The table adds itself to `touched` when it changes. For a staging table, `stands_for`
         names the live table."""
@@ -126,15 +133,16 @@ class Table(Generic[Row]):
         """Encloses the next flush, which has changes of earlier batches and may be caused by a query."""
         self._uncommitted: list[Key] | None = []
         """Keys that were flushed since the last commit. None means that any row may have changed."""
-        self._marked = False
-        self._at_mark = (0, 0, 0)
-        self._written: set[Key] = set()
-        """Keys that were flushed since the mark."""
+        self._undo = undo or UndoLog(connection, meter)
+        self._epoch = -1
+        """The epoch of the undo log in which `_save` was last called."""
+        self._overwritten: _Changes = {}
+        """The former values in `changed` of the keys that were changed again since `_save` or a flush."""
         self._replaced = False
-        """Whether all rows were replaced since the mark."""
+        """Whether all rows were replaced since the last commit."""
         self._on_commit: OnCommit | None = None
         self._deltas: list[Delta] | None = None
-        """The flushed changes since the last commit, if `_on_commit` is set and they are all known."""
+        """The flushed changes since the last commit, if `_on_commit` was set before the first one."""
 
     def get(self, *key: SqlValue) -> Row | None:
         self._meter.spend(ROW_CACHED)
@@ -184,6 +192,7 @@ class Table(Generic[Row]):
             matches = self._read(self._get_small, _padded(wanted))
             small = {stored[0]: stored for stored in matches if stored[:1] not in self.changed}
             self._meter.spend(ROW_CHANGED * len(small))
+            self._prepare_change()
             for key in wanted:
                 if key in small:
                     row, hashed = self._verified(small[key])
@@ -207,6 +216,7 @@ class Table(Generic[Row]):
             parameters = [*batch[0][: width - 1], *_padded([row[width - 1] for row in batch])]
             hashes = {stored[:width]: self._verified(stored)[1] for stored in self._read(self._get_many, parameters)}
             self._meter.spend(ROW_CHANGED * len(batch))
+            self._prepare_change()
             self.changed = {row[:width]: (row, hashes.get(row[:width], 0)) for row in batch}
             self._absent = ()
             self._touched[self] = None
@@ -215,8 +225,12 @@ class Table(Generic[Row]):
 
     def put(self, row: Row) -> None:
         self._meter.spend(ROW_CHANGED)
+        if self._epoch != self._undo.epoch:  # `_prepare_change`, without the call
+            self._save()
         key = row[: self._width]
-        old, before = self.changed.get(key) or self._cache.get(key) or self._fetch(key) or _NO_ROW
+        if buffered := self.changed.get(key):
+            self._overwritten.setdefault(key, buffered)
+        old, before = buffered or self._cache.get(key) or self._fetch(key) or _NO_ROW
         self.changed[key] = row, before
         self._absent = ()
         self._touched[self] = None
@@ -226,13 +240,20 @@ class Table(Generic[Row]):
     def add(self, row: Row) -> None:
         """Insert a row whose key is known to be new, without a lookup."""
         self._meter.spend(ROW_CHANGED)
-        self.changed[row[: self._width]] = row, 0
+        if self._epoch != self._undo.epoch:
+            self._save()
+        key = row[: self._width]
+        if deleted := self.changed.get(key):
+            self._overwritten.setdefault(key, deleted)
+        self.changed[key] = row, 0
         self._absent = ()
         self._touched[self] = None
         self.count += 1
 
     def add_all(self, rows: Sequence[Row]) -> None:
+        """Insert rows whose keys were never used."""
         self._meter.spend(ROW_CHANGED * len(rows))
+        self._prepare_change()
         self.changed.update([(row[: self._width], (row, 0)) for row in rows])
         self._absent = ()
         self._touched[self] = None
@@ -240,9 +261,13 @@ class Table(Generic[Row]):
 
     def delete(self, *key: SqlValue) -> bool:
         self._meter.spend(ROW_CHANGED)
-        old, before = self.changed.get(key) or self._cache.get(key) or self._fetch(key) or _NO_ROW
+        buffered = self.changed.get(key)
+        old, before = buffered or self._cache.get(key) or self._fetch(key) or _NO_ROW
         if old is None:
             return False
+        self._prepare_change()
+        if buffered:
+            self._overwritten.setdefault(key, buffered)
         self.changed[key] = None, before
         self._touched[self] = None
         self.count -= 1
@@ -253,6 +278,7 @@ class Table(Generic[Row]):
         self.flush()
         selected = [self._verified(stored) for stored in self._read(f"{self._select} {tail}", parameters)]
         self._meter.spend(ROW_CHANGED * len(selected))
+        self._prepare_change()
         self.changed = {row[: self._width]: (None, hashed) for row, hashed in selected}
         self._touched[self] = None
         self.count -= len(selected)
@@ -303,7 +329,7 @@ class Table(Generic[Row]):
 
     def twin(self, name: str) -> "Table[Row]":
         """Return a staging table with the same row type, which can replace this one."""
-        return Table(self._connection, self._meter, self._touched, name, self.row, self._width, stands_for=self.name)
+        return Table(self._connection, self._meter, self._touched, name, self.row, self._width, self.name, self._undo)
 
     def exchange(self, twin: "Table[Row]") -> None:
         """Exchange all rows with the twin, however many there are. Both must have the same indexes."""
@@ -311,34 +337,37 @@ class Table(Generic[Row]):
         twin.flush()
         temporary = f"{self.name}_aside"
         for table, name in ((self.name, temporary), (twin.name, self.name), (temporary, twin.name)):
-            self._connection.execute(f"ALTER TABLE {table} RENAME TO {name}")
-        (self.count, self.digest), (twin.count, twin.digest) = (twin.count, twin.digest), (self.count, self.digest)
-        for swapped in (self, twin):
-            self._touched[swapped] = None
-            swapped._cache, swapped._absent, swapped._uncommitted = {}, (), None
-            swapped._replaced, swapped._deltas = swapped._marked, None
+            self._undo.write(f"ALTER TABLE {table} RENAME TO {name}")
+        own = self.count, self.digest
+        self._note_replaced(twin.count, twin.digest)
+        twin._note_replaced(*own)
 
     def clear(self) -> None:
         """Delete all rows. SQLite does that in one step, which can't be paused."""
         self._meter.spend(ROW_CHANGED * self.count)
-        self._connection.execute(f"DELETE FROM {self.name}")  # noqa: S608
+        self._undo.write(f"DELETE FROM {self.name}")  # noqa: S608
+        self._note_replaced(0, 0)
+
+    def _note_replaced(self, count: int, digest: int) -> None:
+        self._prepare_change()
         self._touched[self] = None
-        self.changed, self.flush_context = {}, None
+        self.changed, self._overwritten, self.flush_context = {}, {}, None
         self._cache, self._absent, self._uncommitted = {}, (), None
-        self.count = self.digest = 0
-        self._replaced, self._deltas = self._marked, None
+        self.count, self.digest, self._replaced = count, digest, True
 
     def take(self, twin: "Table[Row]") -> None:
         """Take over the twin's rows, and leave it empty. Only for tables that are never large."""
         twin.flush()
+        self._meter.spend(_ROW_TAKEN * (self.count + twin.count))
         self.clear()
-        self._connection.execute(f"INSERT INTO {self.name} SELECT * FROM {twin.name}")  # noqa: S608
+        self._undo.write(f"INSERT INTO {self.name} SELECT * FROM {twin.name}")  # noqa: S608
         self.count, self.digest = twin.count, twin.digest
         twin.clear()
 
     def remove_first(self, goes: Callable[[Row], bool], maximum: int) -> None:
         """Delete rows in the order of their keys, until `maximum` are gone or `goes` is false of one."""
         self.flush()
+        self._prepare_change()
         order = ", ".join(list(self.columns)[: self._width])
         for stored in self._connection.execute(f"{self._select} ORDER BY {order} LIMIT ?", (maximum,)):
             row, hashed = self._verified(stored)
@@ -358,6 +387,7 @@ class Table(Generic[Row]):
         bulk operation displaces no other rows."""
         if not self.changed:
             return
+        self._prepare_change()
         context, self.flush_context = self.flush_context, None
         if context is None:
             self._write_changes(evict)
@@ -366,14 +396,15 @@ class Table(Generic[Row]):
             self._write_changes(evict)
 
     def _write_changes(self, evict: bool) -> None:
+        changed, self.changed, self._overwritten = self.changed, {}, {}
         if self._uncommitted is not None:  # before rows are cached, because the loop may be aborted
-            self._uncommitted += self.changed
+            self._uncommitted += changed
             if len(self._uncommitted) > CACHED_ROWS:
                 self._uncommitted = None
         puts: list[Key] = []
         deletes: list[Key] = []
         digest, hash_of, deltas = self.digest, self._hash, self._deltas
-        for key, (row, before) in self.changed.items():
+        for key, (row, before) in changed.items():
             digest -= before
             hashed = 0
             if row is not None:
@@ -390,15 +421,12 @@ class Table(Generic[Row]):
                 deltas.append((key, hashed - before))
         self.digest = digest % MODULUS
         if evict:
-            for key in self._cache.keys() & self.changed.keys():
+            for key in self._cache.keys() & changed.keys():
                 del self._cache[key]
-        if self._marked:
-            self._written.update(self.changed)
-        self.changed = {}
         if deletes:
-            self._connection.executemany(self._delete, deletes)
+            self._undo.write_each(self._delete, deletes)
         if puts:
-            self._connection.executemany(self._put, puts)
+            self._undo.write_each(self._put, puts)
 
     def _flush_for(self, among: Callable[[Row], bool] | None, parameters: Sequence[SqlValue]) -> None:
         if among is None or self._has_changed(parameters[0], among):
@@ -432,26 +460,52 @@ class Table(Generic[Row]):
         """Return what the next flush will add to `digest`. Nothing is written."""
         return sum((0 if row is None else self._hash(row)) - before for row, before in self.changed.values())
 
-    def mark(self) -> None:
-        """Set the point to which `undo` returns. There is one mark at a time."""
-        self.flush()
-        self._marked = True
-        self._at_mark = self.count, self.digest, len(self._deltas or ())
+    def _prepare_change(self) -> None:
+        if self._epoch != self._undo.epoch:
+            self._save()
 
-    def keep(self) -> None:
-        self._marked = False
-        self._replaced = False
-        self._written.clear()
+    def _save(self) -> None:
+        """Add the table's state to the undo log, if there is a mark."""
+        undo = self._undo
+        self._epoch = undo.epoch
+        if undo.marks:
+            self._overwritten = {}
+            saved: _Saved = (
+                self.changed,
+                len(self.changed),
+                self._overwritten,
+                self._uncommitted,
+                len(self._uncommitted or ()),
+                len(self._deltas or ()),
+                self.count,
+                self.digest,
+                self._replaced,
+                self.flush_context,
+            )
+            undo.records.append((self._restore, saved))
 
-    def undo(self) -> None:
-        """Go back to the mark. SQLite must be back at its savepoint."""
-        for key in list(self._cache) if self._replaced else self._written:
-            self._cache.pop(key, None)
-        self.changed, self._absent = {}, ()
-        self.count, self.digest, deltas = self._at_mark
+    def _restore(self, saved: _Saved) -> None:
+        """Return to a saved state. SQLite must be back at its savepoint."""
+        changed, length, overwritten, uncommitted, flushed, deltas = saved[:6]
+        self.count, self.digest, self._replaced, self.flush_context = saved[6:]
+        if self.changed is not changed:
+            self._uncache_flushed(flushed)
+        while len(changed) > length:
+            changed.popitem()
+        changed.update([(key, former) for key, former in overwritten.items() if key in changed])
+        self.changed, self._uncommitted, self._filed, self._absent = changed, uncommitted, {}, ()
+        if uncommitted is not None:
+            del uncommitted[flushed:]
         if self._deltas is not None:
             del self._deltas[deltas:]
-        self.keep()
+
+    def _uncache_flushed(self, start: int) -> None:
+        """Drop the rows from the cache whose keys are in `_uncommitted` from this position on."""
+        if self._uncommitted is None:
+            self._cache = {}
+        else:
+            for key in self._uncommitted[start:]:
+                self._cache.pop(key, None)
 
     def observe(self, on_commit: OnCommit | None) -> None:
         """Call `on_commit` after each commit with the rows that it has changed, or with None if they
@@ -461,24 +515,20 @@ class Table(Generic[Row]):
         self._deltas = [] if on_commit is not None and self._uncommitted == [] else None
 
     def note_commit(self) -> None:
-        self._uncommitted = []
+        was_replaced, self._replaced, self._uncommitted = self._replaced, False, []
         if self._on_commit is not None:
             deltas, self._deltas = self._deltas, []
-            self._on_commit(deltas)
+            self._on_commit(None if was_replaced else deltas)
 
     def forget(self, count: int | None = None) -> None:
         """Drop the uncommitted rows after a rollback. Without `count`, the number of committed rows,
         the whole cache is dropped and the rows are counted, which reads a whole index."""
-        if count is None or self._uncommitted is None:
-            self._cache = {}
-        else:
-            for key in self._uncommitted:
-                self._cache.pop(key, None)
-        self.changed, self.flush_context = {}, None
-        self._absent, self._uncommitted = (), []
+        self._uncache_flushed(0)
+        self.changed, self._overwritten, self.flush_context = {}, {}, None
+        self._absent, self._uncommitted, self._replaced = (), [], False
         self._deltas = None if self._on_commit is None else []
-        self.keep()
         if count is None:
+            self._cache = {}
             (count,) = self._connection.execute(f"SELECT count(*) FROM {self.name}").fetchone()  # noqa: S608
         self.count = count
 

@@ -12,16 +12,18 @@ A batch is atomic. It can fail with:
 - UnsupportedError: an entry raises the feature level beyond what this version supports.
 
 A command that hits a bug returns a `Failure` and has no effect. Otherwise it would crash every
-server on every start. To undo only that command, the batch is rolled back and reapplied with a
-savepoint per command. If other servers don't hit the bug, the digest comparison detects the
-divergence.
+server on every start. To undo only that command, the batch is undone and applied again with a mark
+for each command. If other servers don't hit the bug, the digest comparison detects the divergence.
 
 A caller can limit the work of an entry (`file/meter.py`). An entry that exceeds its budget is applied
 again with pauses.
 
 Other connections can read the file concurrently. Several batches may share one transaction (`held`)
-and become visible when it commits. After a rollback the held entries are reapplied. Their changes to
-keys may stay buffered in memory until a statement needs them (`Rows.flush_except_keys`).
+and become visible when it commits. Their changes to keys may stay buffered in memory until a
+statement needs them (`Rows.flush_except_keys`).
+
+A batch that fails undoes only itself (`file/undo.py`). The held entries are reapplied only if their
+commit fails, or if SQLite has rolled back the whole transaction, as it may without disk space or memory.
 """
 
 import struct
@@ -29,18 +31,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 
 import msgspec
 
 from coordd.errors import DiskFullError, InvariantError, StorageError, invariant
 from coordd.messages import levels
-from coordd.messages.archive import FinishRestore
 from coordd.messages.command import (
     Command,
-    DecideTransaction,
     ExpireClients,
-    PrepareTransaction,
-    Transaction,
     command_decoder,
 )
 from coordd.messages.entry import (
@@ -69,7 +68,7 @@ from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
 from coordd.state.locks import locks, sessions
 from coordd.state.machine.view import StateView
-from coordd.state.rows import Rows
+from coordd.state.rows import MAX_BUFFER_USAGE, Rows
 from coordd.state.schema import MetaRow
 from coordd.state.services import server_statuses
 from coordd.state.topics import KV, Topic
@@ -84,7 +83,9 @@ _MANY_CHANGES, _MANY_STEPS = 4_096, 131_072
 """After more changed topics or steps, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
-_UNDO_THEMSELVES = (Transaction, PrepareTransaction, DecideTransaction, FinishRestore)
+_RESTORED = "applied", "applied_term", "state_time", "configuration_index", "_configuration_text", "_held_bytes"
+"""The fields of `Applier` that an undo restores."""
+_get_restored = attrgetter(*_RESTORED)
 
 
 class _CommandBugError(Exception):
@@ -112,8 +113,6 @@ class Applier(StateView):
         self._held_bytes = self._held_work = 0
         self.max_held_bytes = _HELD_BYTES
         """Less on a small disk, where a large transaction would not fit."""
-        self._undoable = False
-        """Whether each command runs in a savepoint of its own: from a bug until the next commit."""
         self.fault: Exception | None = None
         """The last unexpected exception raised by a command."""
         self.aborted_at: Index = 0
@@ -160,13 +159,13 @@ class Applier(StateView):
         """Update the caches and the change logs after the batch that began at `first`."""
         rows = self._rows
         self.changes = rows.changes
-        rows.key_log.commit(first, self.applied)
+        rows.key_log.commit(self.applied)
         by_entry, self._changes_by_entry = self._changes_by_entry, None
         if by_entry is not None and rows.changelog.topics:
             for index in range(first, self.applied + 1):
                 rows.changelog.topics.record(index, by_entry[index])
         if rows.touches:
-            rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
+            rows.changelog.record(rows.touches)
             rows.touches.clear()
         if len(self.changes) > _MANY_CHANGES or len(self.changes) * rows.prefix_indexes.steps_per_key > _MANY_STEPS:
             rows.prefix_indexes.forget()
@@ -197,15 +196,13 @@ class Applier(StateView):
             except _CommandBugError:
                 taken = self.held[before:]
                 self._roll_back(before)
-                self._rows.changes = set()
-                self._undoable = True
-                applied = self._take(first, chain(taken, entries), held)
+                applied = self._take(first, chain(taken, entries), held, guarded=True)
             enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.max_held_bytes
             self.meter.lift()
             if enough or self._held_work >= _HELD_WORK or not (held and self.held):
                 self._finish()
                 self._connection.execute("COMMIT")
-                self.held, self._held_bytes, self._held_work, self._undoable = [], 0, 0, False
+                self.held, self._held_bytes, self._held_work = [], 0, 0
                 self._note_digests()
                 for table in self._rows.tables:
                     table.note_commit()
@@ -220,7 +217,11 @@ class Applier(StateView):
             self._is_applying = False
         return applied
 
-    def _take(self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool) -> list[Applied]:
+    def _take(
+        self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool, guarded: bool = False
+    ) -> list[Applied]:
+        """Apply entries within the transaction. With `guarded`, a command that hits a bug is undone.
+        Otherwise it raises _CommandBugError."""
         self._allow_spill(not held)
         if not self._connection.in_transaction:
             if self.held:
@@ -228,32 +229,47 @@ class Applier(StateView):
             self._connection.execute("BEGIN IMMEDIATE")
         applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
         by_entry = self._changes_by_entry
+        if is_marked := bool(self.held):  # otherwise a rollback undoes only this batch, and needs no memory
+            self._mark()
         for index, item in enumerate(entries, first):
             meter.next_item()
             term, entry = item
             self.held.append(item)
             self._held_bytes += len(entry)
             if by_entry is None:
-                applied.append(self._entry(index, term, entry))
+                applied.append(self._entry(index, term, entry, guarded))
                 continue
             changes, rows.changes = rows.changes, set()
-            applied.append(self._entry(index, term, entry))
+            applied.append(self._entry(index, term, entry, guarded))
             by_entry[index] = rows.changes
             changes |= rows.changes
             rows.changes = changes
-        if held:
-            rows.flush_except_keys(self._deferred_flush)
-        else:
+        if not held:
+            rows.flush()
+        is_flush_due = held and rows.flush_except_keys(self._deferred_flush)
+        if is_marked:
+            rows.undo.keep()
+        if is_flush_due:  # it can't be aborted, and under a savepoint SQLite would copy each page
             rows.flush()
         self._held_work += meter.used - used
         return applied
+
+    def _mark(self) -> None:
+        self._rows.mark()
+        self._rows.undo.records.append((self._restore, (_get_restored(self), len(self.held))))
+
+    def _restore(self, saved: tuple[tuple[object, ...], int]) -> None:
+        fields, held = saved
+        for name, value in zip(_RESTORED, fields, strict=True):
+            setattr(self, name, value)
+        del self.held[held:]
 
     @contextmanager
     def _deferred_flush(self) -> Iterator[None]:
         """Enclose the flush of changes that earlier batches have left buffered. It needs no disk space
         (`_allow_spill`). It is outside the budget, unless the current batch has added many changes."""
         if self._is_applying:
-            with self.meter.unlimited() if self._rows.buffer_usage() < 2 else nullcontext():
+            with self.meter.unlimited() if self._rows.buffer_usage() < MAX_BUFFER_USAGE else nullcontext():
                 yield
             return
         used = self.meter.used
@@ -278,7 +294,7 @@ class Applier(StateView):
                 self._connection.execute(f"PRAGMA cache_spill = {1 if allowed else _NEVER_SPILL}")
             self._may_spill = allowed
 
-    def _entry(self, index: Index, term: Term, entry: bytes) -> Applied:
+    def _entry(self, index: Index, term: Term, entry: bytes, guarded: bool) -> Applied:
         kind = entry[0] if entry else None
         self.applied = self._rows.index = index
         self._rows.happened = 0
@@ -291,7 +307,7 @@ class Applier(StateView):
                 command: Command = command_decoder.decode(body)
             except _UNREADABLE as error:
                 raise InvariantError(f"this version can't read the command at index {index}: {error}") from error
-            return Applied(index, header.client, header.number, self._command(header, command))
+            return Applied(index, header.client, header.number, self._command(header, command, guarded))
         if kind == CONFIGURATION:
             before = self._rows.configuration
             try:
@@ -307,7 +323,7 @@ class Applier(StateView):
             invariant(kind == NOOP, "unknown kind of log entry", index=index, kind=kind)
         return Applied(index, 0, 0, None)
 
-    def _command(self, header: CommandHeader, command: Command) -> Result:
+    def _command(self, header: CommandHeader, command: Command, guarded: bool) -> Result:
         """Apply a command, and the deferred work that may share its revision.
 
         From feature level 13 on, that work waits for the leader's `ExpireClients`, unless it is
@@ -324,7 +340,7 @@ class Applier(StateView):
         if rows.now >= rows.next_due:
             locks.note_due(rows, only_key_delays=is_isolated)
         known = self.clients.known_result(header) if header.client else None
-        result = self._run(command) if known is None else known
+        result = self._run(command, guarded) if known is None else known
         if is_tick := type(command) is ExpireClients:
             retention.clean_up(rows)
         if (
@@ -341,21 +357,21 @@ class Applier(StateView):
             self.clients.record(header, result)
         return refusals.failure(result, self.applied, self.feature_level) if type(result) is Refused else result
 
-    def _run(self, command: Command) -> Result | Refused:
+    def _run(self, command: Command, guarded: bool) -> Result | Refused:
         try:
-            if not self._undoable or isinstance(command, _UNDO_THEMSELVES):
+            if not guarded:
                 return self._commands.run(command)
             with self._rows.all_or_nothing():
                 try:
                     return self._commands.run(command)
-                except Refused as refusal:  # what it has noted about locks stays, as without a savepoint
+                except Refused as refusal:  # what it has noted about locks stays, as without a mark
                     return refusal.with_traceback(None)
         except Refused as refusal:
             return refusal.with_traceback(None)
         except LASTING:
             raise
         except Exception as error:
-            if not self._undoable:
+            if not guarded:
                 raise _CommandBugError from error
             self.fault = error
             return Refused(Internal.BUG)
@@ -369,19 +385,29 @@ class Applier(StateView):
 
     def _roll_back(self, before: int) -> None:
         """Return to the state after the first `before` held entries."""
-        held, self.held, self._held_bytes, self._held_work = self.held[:before], [], 0, 0
-        self.aborted_at = self.applied
+        rows, self.aborted_at = self._rows, self.applied
         try:
             with self.meter.unlimited():
-                if self._connection.in_transaction:
-                    self._connection.execute("ROLLBACK")
-                self._load()
-                self._rows.touches.clear()
-                if held:
-                    self._rows.changes = set()
-                    self._take(self.applied + 1, held, held=True)
+                if before and rows.undo.marks and self._connection.in_transaction:
+                    rows.undo.undo(0)
+                else:
+                    self._reapply(self.held[:before])
         except (DiskFullError, *GARBLED) as error:
             raise _fatal(error if isinstance(error, DiskFullError) else storage_error(error, done="read")) from error
+        rows.changes = set()
+        rows.touches.clear()
+        rows.key_log.discard_pending()
+        rows.changelog.forget_terms(self.applied)
+
+    def _reapply(self, entries: list[tuple[Term, bytes]]) -> None:
+        """Roll back the transaction, and apply these entries in a new one."""
+        self.held, self._held_bytes, self._held_work = [], 0, 0
+        if self._connection.in_transaction:
+            self._connection.execute("ROLLBACK")
+        self._load()
+        if entries:
+            self._rows.changes = set()
+            self._take(self.applied + 1, entries, held=True, guarded=True)
 
     @property
     def digest(self) -> int:

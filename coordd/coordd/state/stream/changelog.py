@@ -119,6 +119,10 @@ class Changelog:
         if term > self._terms[-1][1]:
             self._terms = [*self._terms[1 - MAX_TERMS :], (index, term)]
 
+    def forget_terms(self, applied: Index) -> None:
+        """Forget the terms that began after this index, because their entries were undone."""
+        self._terms = self._terms[:1] + [term for term in self._terms[1:] if term[0] <= applied]
+
     def term_at(self, index: Index) -> Term | None:
         """Return the term of an applied entry, or None if it is too old."""
         later = bisect_right(self._terms, index, key=lambda first: first[0])

@@ -51,8 +51,8 @@ class KeyLog:
     def __init__(self) -> None:
         self.pending: list[KeyWrite] = []
         self._pending_bytes = 0
-        self._skipped: dict[str, Index] = {}
-        """The keys of the batch's writes that are not pending, each with the index of its last write."""
+        self._skipped: set[str] = set()
+        """The keys of the batch's writes that are not pending."""
         self._is_invalid = False
         self._applied: Index = 0
         self._clear()
@@ -81,7 +81,7 @@ class KeyLog:
         """Record a write. `old` is None for a new key, and `new` for a deletion."""
         # Even without ranges the key is kept: one may be opened before a long command ends.
         if not self._logs or len(self.pending) >= MAX_PENDING or self._pending_bytes > MAX_BYTES:
-            self._skipped[key] = index
+            self._skipped.add(key)
             return
         size = _WRITE_BYTES + 2 * len(key) + (len(old.value) if old else 0) + (len(new.value) if new else 0)
         self._pending_bytes += size
@@ -94,21 +94,20 @@ class KeyLog:
     def discard_pending(self) -> None:
         self.pending.clear()
         self._skipped.clear()
-        self._pending_bytes = 0
+        self._pending_bytes, self._is_invalid = 0, False
 
-    def commit(self, first: Index, applied: Index) -> None:
-        """Log the pending writes from the index `first` on. Earlier ones were reapplied after a rollback."""
+    def commit(self, applied: Index) -> None:
+        """Log the pending writes."""
         if self._is_invalid:
             self._clear()
         if self._skipped and self._logs:
-            self._mark_gaps(sorted(key for key, index in self._skipped.items() if index >= first), applied)
+            self._mark_gaps(sorted(self._skipped), applied)
         for write in self.pending:
-            if write.revision >= first:
-                for log in self._index.find(write.key):
-                    if log.floor < write.revision:
-                        self._append(log, write)
+            for log in self._index.find(write.key):
+                if log.floor < write.revision:
+                    self._append(log, write)
         self.discard_pending()
-        self._is_invalid, self._applied = False, applied
+        self._applied = applied
 
     def _mark_gaps(self, keys: list[str], applied: Index) -> None:
         """Start the logs again that have one of these sorted keys."""

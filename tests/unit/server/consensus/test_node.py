@@ -217,9 +217,9 @@ def test_entries_are_applied_in_batches(harness: NodeHarness) -> None:
 def test_rule_101_apply_batch_is_bounded_in_time(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     run = harness.node.machine._run
 
-    def slow(command: Command) -> CommandResult:
+    def slow(command: Command, guarded: bool) -> CommandResult:
         harness.now += 0.004
-        return run(command)
+        return run(command, guarded)
 
     monkeypatch.setattr(harness.node.machine, "_run", slow)
     entries = [put(f"k{n}", bytes(n)) for n in range(5)]

@@ -136,7 +136,7 @@ def test_aborted_entry_keeps_the_buffered_rows(machine: Machine) -> None:
 
 
 def test_flushes_for_queries_count_as_held_work(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rollback has to repeat them."""
+    """A failed commit has to repeat them."""
     used = machine.meter.used
     hold(machine, *PUTS)
     monkeypatch.setattr("coordd.state.machine.applier._HELD_WORK", machine.meter.used - used + 100)
@@ -199,7 +199,7 @@ def test_lack_of_memory_in_a_flush_for_a_query_is_fatal(machine: Machine, monkey
     """A server answers any other exception of a query with an internal error, and continues."""
     hold(machine, *PUTS)
     with monkeypatch.context() as patch:
-        patch.setattr(machine._rows.kv, "_connection", Mock(executemany=Mock(side_effect=MemoryError)))
+        patch.setattr(machine._rows.undo, "_connection", Mock(executemany=Mock(side_effect=MemoryError)))
         with pytest.raises(StorageError, match="out of memory"):
             key_count(machine)
     with pytest.raises(StorageError):

@@ -117,6 +117,7 @@ def test_full_disk_while_reapplying_held_entries_is_fatal(
     full.sqlite_errorname = "SQLITE_FULL"
 
     def fails(*_: object) -> None:
+        machine._connection.execute("ROLLBACK")  # as SQLite may do without space
         raise storage_error(full, done="read") if is_translated else full
 
     monkeypatch.setitem(machine._commands._apply, KvPut, fails)

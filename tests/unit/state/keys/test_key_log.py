@@ -199,7 +199,7 @@ def test_range_opened_during_a_command_detects_a_gap() -> None:
     log, selector = KeyLog(), Selector("a", False)
     log.record(5, "a", None, KvRow("a", 0, 5, 5, 0, 1, "", b""))
     log.open(selector, 4)
-    log.commit(5, 5)
+    log.commit(5)
     assert log.open(selector, 4).floor == 5
 
 
