@@ -202,7 +202,7 @@ def test_wal_is_truncated_if_a_vacuum_does_not_fit(tmp_path: Path, monkeypatch: 
         connection.commit()
         wal = Path(f"{path}-wal")
         assert wal.stat().st_size > 100_000
-        vacuum.shrink(path)
+        vacuum.shrink(path, vacuum.endless_slice)
         assert wal.stat().st_size == 0
 
 
@@ -218,16 +218,16 @@ def test_free_pages_at_the_end_are_dropped_within_the_wal(tmp_path: Path, first:
         connection.execute("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)")
         for number in range(20):
             connection.execute("INSERT INTO t VALUES (?, zeroblob(100000))", (number,))
-        assert vacuum.drop_end(path, 0) > 0, "nothing is unused"
+        assert vacuum.drop_end(path, 0, vacuum.endless_slice) > 0, "nothing is unused"
         connection.execute("DELETE FROM t WHERE n < 10" if first else "DELETE FROM t WHERE n >= 10")
         (before,), size = connection.execute("PRAGMA page_count").fetchone(), path.stat().st_size
-        minimum = vacuum.drop_end(path, 0)
+        minimum = vacuum.drop_end(path, 0, vacuum.endless_slice)
         (after,) = connection.execute("PRAGMA page_count").fetchone()
         assert after < before
         assert path.stat().st_size == size
         assert (minimum > 0) == first
         written = wal.stat().st_size
-        vacuum.drop_end(path, minimum)
+        vacuum.drop_end(path, minimum, vacuum.endless_slice)
         assert (wal.stat().st_size == written) == first
         assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 

@@ -27,7 +27,7 @@ def test_only_a_small_log_is_copied_in_memory(
     store = filled(tmp_path / "data", 20)
     statements: list[str] = []
     store._connection.set_trace_callback(statements.append)
-    vacuum.run(store._connection)
+    vacuum.run(store._connection, 0, vacuum.endless_slice)
     store._connection.set_trace_callback(None)
     assert statements.index(f"PRAGMA temp_store = {kind}") < statements.index("VACUUM")
     assert statements[-1] == "PRAGMA temp_store = MEMORY"
@@ -56,14 +56,14 @@ def test_vacuum_is_incremental_after_one_full_pass(tmp_path: Path) -> None:
     connection.execute("CREATE TABLE t AS SELECT randomblob(2000000) AS b")
     connection.execute("INSERT INTO t SELECT randomblob(100000)")
     connection.execute("DELETE FROM t WHERE length(b) > 100000")
-    vacuum.run(connection)
+    vacuum.run(connection, 0, vacuum.endless_slice)
     before = vacuum._sizes(connection)
     assert before[1] == 0, "the first vacuum rewrites the whole file"
     connection.execute("INSERT INTO t SELECT randomblob(2000000)")
     connection.execute("DELETE FROM t WHERE length(b) > 100000")
     unused = [vacuum._sizes(connection)[1]]
     while unused[-1]:
-        vacuum.run(connection, 4 * 500_000)
+        vacuum.run(connection, 4 * 500_000, vacuum.endless_slice)
         unused.append(vacuum._sizes(connection)[1])
         assert len(unused) < 9
     assert 400_000 < unused[0] - unused[1] <= 500_000

@@ -4,6 +4,7 @@ A table has one b-tree that stores its rows, by rowid or by primary key, and one
 entry of an index ends with the key under which its row is stored.
 """
 
+import math
 import re
 import sqlite3
 from collections.abc import Generator, Iterator, Sequence
@@ -63,8 +64,8 @@ class BTree(NamedTuple):
             yield [], (), 0
         for fixed in reversed(range(len(key))):
             equal, term = [f"{term} IS ?" for term in self.terms[:fixed]], self.terms[fixed]
-            if key[fixed] is None:
-                yield [*equal, f"{term} IS NOT NULL"], key[:fixed], fixed
+            if key[fixed] is None:  # SQLite would not seek for IS NOT NULL
+                yield [*equal, f"{term} >= ?"], (*key[:fixed], -math.inf), fixed
             else:
                 yield [*equal, f"{term} > ?"], key[: fixed + 1], fixed
 

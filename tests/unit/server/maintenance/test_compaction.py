@@ -1,5 +1,6 @@
 """Tests state checkpoints and log compaction, which must drop only entries that are durable in the state file."""
 
+import random
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from coordd.errors import BusyError, CoorddError, DamagedError, DiskFullError, S
 from coordd.messages.peer import Heartbeat, InstallSnapshot, PeerMessage, RaftMessage, SnapshotCredit
 from coordd.raft.output import SendSnapshot
 from coordd.server.maintenance import compaction
+from coordd.server.maintenance.vacuum_schedule import PACE
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import RaftSettings
 from coordd.server.snapshots.transfer import Snapshots
@@ -131,6 +133,33 @@ def test_free_space_is_returned_in_steps_while_writes_continue(fixture: Compacti
     assert fixture.file_bytes() < MIB + MIB // 2
     assert max(before - after for before, after in pairwise(pages)) * 4096 < 5 * MIB, "a round has two steps"
     assert fixture.node.machine.verify()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page_s", [0.001, 0.03])
+def test_vacuum_is_sized_by_time_and_takes_a_bounded_share_of_the_loop(
+    fixture: CompactionFixture, page_s: float
+) -> None:
+    harness, machine = fixture.harness, fixture.node.writable
+    harness.commit(*(put(f"k{number}", bytes(MIB // 4)) for number in random.Random(1).sample(range(12), 12)))
+    fixture.delete_all()
+    fixture.idle(9)
+
+    def spend(statement: str) -> None:
+        harness.now += page_s * ("incremental_vacuum" in statement)
+
+    machine.file.rows.connection.set_trace_callback(spend)
+    pages, steps, began = machine.file_usage().reclaimable // 4096, [], harness.now
+    while machine.file_usage().reclaimable:
+        harness.now = min(harness.now + 0.1, fixture.compaction.next_at)
+        before = harness.now
+        fixture.run_once()
+        steps.append(harness.now - before)
+        fixture.worker.run_jobs()
+        fixture.flusher.run_jobs()
+    assert sum(steps) == pytest.approx(pages * page_s)
+    assert max(steps) <= PACE.slice_s + page_s + 1e-6
+    assert PACE.share / 2 < sum(steps) / (harness.now - began) <= PACE.share
 
 
 @pytest.mark.slow
@@ -315,7 +344,7 @@ def test_full_disk_compacts_the_trailing_entries(fixture: CompactionFixture) -> 
 
 def test_full_disk_shrinks_the_state_periodically(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     node, shrunk = fixture.node, []
-    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append((path.name, node.holding)))
+    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path, new_slice: shrunk.append((path.name, node.holding)))
     fixture.write(10)
     for _ in range(5):
         fixture.round()
@@ -336,9 +365,9 @@ def test_state_file_without_space_to_grow_is_shrunk_until_it_fits(
 ) -> None:
     """Otherwise a full disk would stay full after everything was deleted."""
     node, calls, results = fixture.node, [], [0, 0, 5000, 0]
-    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: calls.append("shrink"))
+    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path, new_slice: calls.append("shrink"))
 
-    def drop_end(path: object, minimum: int) -> int:
+    def drop_end(path: object, minimum: int, new_slice: object) -> int:
         assert node.holding
         calls.append(minimum)
         return results.pop(0)
@@ -366,7 +395,7 @@ def test_state_is_also_shrunk_while_compaction_waits_for_space(
     fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shrunk: list[str] = []
-    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append(path.name))
+    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path, new_slice: shrunk.append(path.name))
     fixture.write(10)
     fixture.node.reserve.whole = False
     for _ in range(5):
@@ -381,7 +410,7 @@ def test_state_with_an_open_transaction_is_not_shrunk(
 ) -> None:
     """Its file is locked, so the attempt would crash the server."""
     shrunk: list[str] = []
-    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append(path.name))
+    monkeypatch.setattr(compaction.vacuum, "shrink", lambda path, new_slice: shrunk.append(path.name))
     fixture.write(10)
     node = fixture.node
     node.propose([put(f"k{number}", b"v") for number in range(10)], fixture.harness.now)

@@ -1,9 +1,10 @@
 """Tests that scrubbing and digest comparison discard a damaged state, and never a healthy one."""
 
+import math
 import sqlite3
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from pathlib import Path
+from itertools import count
 from typing import Any, cast
 from unittest.mock import Mock
 
@@ -16,10 +17,10 @@ from coordd.server.maintenance.scrubbing import Scrubbing
 from coordd.server.maintenance.state_maintenance import StateMaintenance
 from coordd.server.settings import StorageSettings
 from coordd.state.file import scrub
-from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 from coordd.types import ServerId
 from tests.support.server.builders import put
 from tests.support.server.harness import MakeNode, ManualWorker, NodeHarness, partial_deps
+from tests.support.state.harness import execute_sql
 from tests.unit.server.follower import append, following
 
 INTERVAL = 60.0
@@ -51,6 +52,13 @@ class ScrubFixture:
         self.harness.now += seconds
         self.scrubbing.run_once(self.clock())
         self.worker.run_jobs()
+
+    def run_until(self, condition: Callable[[], bool], seconds: float = 1.0) -> None:
+        for _ in range(1000):
+            self.run_once(seconds)
+            if condition():
+                return
+        raise AssertionError("the condition never holds")
 
     def run_scrub(self) -> int:
         """Run a whole scrub, and return the number of iterations."""
@@ -91,6 +99,43 @@ def test_scrub_runs_in_slices_and_is_rescheduled(fixture: ScrubFixture) -> None:
     assert fixture.scrubbing.next_at == pytest.approx(fixture.clock() + INTERVAL, abs=1.0)
 
 
+@pytest.mark.parametrize(
+    ("work_s", "interval_s", "delay_s"), [(0.02, 60, 60), (3, 60, 600), (3, 1, 10), (500, 60, 21_600), (9, 86_400, 86_400)]
+)
+def test_costly_scrub_delays_the_next_one(work_s: float, interval_s: float, delay_s: float) -> None:
+    assert module.delay_after(work_s, interval_s) == pytest.approx(delay_s)
+
+
+def test_sqlite_checks_only_what_is_small() -> None:
+    assert module.inspected_tables({"kv": 50_000, "nodes": 10}) is None
+    assert module.inspected_tables({"kv": 500_000, "nodes": 10, "checks": 0}) == ["nodes", "checks"]
+
+
+def test_age_counts_from_the_start_the_last_scrub_or_a_new_state(fixture: ScrubFixture) -> None:
+    scrubbing, harness = fixture.scrubbing, fixture.harness
+    assert scrubbing.age(harness.now + 50) == pytest.approx(50, abs=1)
+    harness.now += 1000
+    fixture.run_scrub()
+    assert scrubbing.age(fixture.clock() + 5) == pytest.approx(5, abs=1)
+    fixture.node.state_file = "state-1-00000000000000000000000000000000.db"
+    assert scrubbing.age(harness.now + 100) == 0
+
+
+@pytest.mark.slow
+def test_scrub_outruns_keys_that_are_inserted_ahead_of_it(harness: NodeHarness) -> None:
+    """Each loop iteration inserts more rows than a step at the usual pace verifies."""
+    harness.commit(put("z"))
+    fixture, numbers = ScrubFixture(harness), count()
+    fixture.run_once(INTERVAL + 1)
+    for _ in range(400):
+        harness.commit(*(put(f"k{next(numbers):09}") for _ in range(25)))
+        assert fixture.node.writable.checkpoint(), "the scrub blocks no checkpoint"
+        fixture.run_once()
+        if fixture.scrubbing.done:
+            break
+    assert (fixture.scrubbing.done, fixture.reports) == (1, [])
+
+
 def test_scrub_detects_a_bit_flip(fixture: ScrubFixture) -> None:
     flip(fixture.harness)
     fixture.run_scrub()
@@ -98,8 +143,8 @@ def test_scrub_detects_a_bit_flip(fixture: ScrubFixture) -> None:
     fixture.run_scrub()  # no state is left to scrub
 
 
-def test_scrub_detects_a_damaged_index(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrub, "integrity_error", lambda connection: "row 3 missing from index")
+def test_scrub_detects_a_damaged_structure(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrub, "integrity_error", lambda connection, table: "Page 3 is never used")
     fixture.run_scrub()
     assert not fixture.node.has_state
 
@@ -113,10 +158,10 @@ def test_damage_on_a_single_server_is_fatal(harness: NodeHarness) -> None:
 
 
 def test_replaced_state_is_not_checked_against_the_old_file(fixture: ScrubFixture) -> None:
-    flip(fixture.harness)
     fixture.scrubbing.now()
     fixture.run_once()
     fixture.scrubbing.now()  # a scrub is already running
+    fixture.harness.files.path(fixture.node.state_file).write_bytes(b"no database" * 1000)
     fixture.node.state_file = "state-1-00000000000000000000000000000000.db"
     for _ in range(3):
         fixture.run_once()
@@ -126,7 +171,6 @@ def test_replaced_state_is_not_checked_against_the_old_file(fixture: ScrubFixtur
 
 def test_scrub_stops_if_the_state_is_lost(fixture: ScrubFixture) -> None:
     fixture.scrubbing.now()
-    fixture.run_once()
     fixture.run_once()
     assert fixture.scrubbing._scrub is not None
     fixture.node.resync.lost = True
@@ -141,20 +185,24 @@ def test_failed_scrub_is_retried(fixture: ScrubFixture, monkeypatch: pytest.Monk
     assert fixture.reports == ["scrub failed: too many open files"]
     assert fixture.node.has_state
 
-    class Failing:
-        def __init__(self, path: Path, digests: Callable[[], object]) -> None: ...
-
-        def step(self, enough: Callable[[], bool]) -> str:
-            raise StorageError("no memory")
-
-        def close(self) -> None: ...
-
+    assert fixture.scrubbing.done == 0
+    fixture.scrubbing.now()
+    fixture.run_once()
+    running = fixture.scrubbing._scrub
     with monkeypatch.context() as patch:
-        patch.setattr(module, "Scrub", Failing)
-        fixture.run_scrub()
+        patch.setattr(running, "step", Mock(side_effect=StorageError("no memory")))
+        for _ in range(3):
+            fixture.run_once(2.0)
     assert fixture.reports[1:] == ["scrub failed: no memory"]
+    assert fixture.scrubbing._scrub is running, "it continues where it stopped"
+    fixture.run_until(lambda: fixture.scrubbing.done == 1)
+
+
+def test_scrub_with_an_unchecked_index_is_not_complete(fixture: ScrubFixture) -> None:
+    execute_sql(fixture.harness.files.path(fixture.node.state_file), "CREATE INDEX handmade ON kv (length(key) DESC)")
     fixture.run_scrub()
-    assert fixture.scrubbing.done == 1
+    assert (fixture.scrubbing.done, fixture.node.has_state) == (0, True)
+    assert fixture.reports[0].startswith("scrub failed: an index can't be checked")
 
 
 def test_scrub_does_not_commit_the_state(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,104 +217,84 @@ def test_unexpected_exception_is_not_swallowed(fixture: ScrubFixture) -> None:
         fixture.scrubbing._failed(ZeroDivisionError())
 
 
-def test_slow_scrub_is_abandoned_and_followed_by_a_long_delay(fixture: ScrubFixture) -> None:
-    """A scrub blocks checkpoints, which must be possible most of the time."""
-    fixture.run_once(INTERVAL)
-    fixture.run_once()
-    fixture.run_once(1000.0)
-    assert fixture.reports[0].startswith("scrub aborted")
-    assert fixture.node.machine.checkpoint()
-    assert fixture.scrubbing.next_at == pytest.approx(fixture.harness.now + 9000.0, abs=10)
-    fixture.run_scrub()
-    assert fixture.scrubbing.next_at == pytest.approx(fixture.harness.now + INTERVAL, abs=10)
-
-
-def test_damage_seen_in_a_copy_is_searched_for_without_a_time_limit(fixture: ScrubFixture) -> None:
-    """A scrub with a time limit might never reach the damaged page, and the server would keep serving the damaged
-    value."""
-    flip(fixture.harness)
-    fixture.scrubbing.now()
-    for _ in range(1000):
-        fixture.run_once(10.0)
-        if not fixture.node.has_state:
-            break
-    assert not fixture.node.has_state
+def test_slow_scrub_is_not_abandoned(fixture: ScrubFixture) -> None:
+    fixture.run_until(lambda: fixture.scrubbing.done == 1, seconds=1000.0)
     assert fixture.reports == []
 
 
-def test_state_counts_as_damaged_if_too_many_writes_prevent_the_search(
-    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_damaged_copy_makes_sqlite_check_a_large_file_too(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The running scrub may have passed the damage, so another one follows at once."""
+    monkeypatch.setattr(module, "_SMALL_WORK", 0)
+    monkeypatch.setattr(scrub, "integrity_error", lambda connection, table: "" if table else "Page 3 is never used")
+    fixture.run_once(INTERVAL + 1)
     fixture.scrubbing.now()
-    fixture.run_once()
-    monkeypatch.setattr(module, "wal_bytes", lambda path: 2 * SOURCE_WAL_LIMIT_BYTES)
-    fixture.run_once()
-    assert not fixture.node.has_state
-
-
-def test_time_limit_applies_again_after_a_clean_scrub(fixture: ScrubFixture) -> None:
-    fixture.run_scrub()
-    fixture.run_once(INTERVAL)
-    fixture.run_once()
-    fixture.run_once(1000.0)
-    assert fixture.reports[0].startswith("scrub aborted")
-    assert fixture.node.has_state
+    fixture.run_until(lambda: not fixture.node.has_state, seconds=0.02)
+    assert fixture.scrubbing.done == 1
 
 
 class SlowDisk:
-    """Makes each SQLite instruction take a second, during which the loop keeps running."""
+    """Makes each instruction of SQLite's check take 0.1 s, during which the loop keeps running."""
 
     def __init__(self, fixture: ScrubFixture, patch: pytest.MonkeyPatch) -> None:
         self._fixture = fixture
-        self.seconds = 0
+        self.steps = 0
         self.meanwhile: Callable[[], None] = lambda: fixture.scrubbing.run_once(fixture.clock())
-        connect = sqlite3.connect
+        check = scrub.integrity_error
 
-        def connecting(*where: Any, **options: Any) -> sqlite3.Connection:
-            connection: sqlite3.Connection = connect(*where, **options)
+        def checking(connection: sqlite3.Connection, table: str) -> str:
+            connection.execute("SELECT 1 FROM sqlite_schema").fetchall()
             connection.set_progress_handler(self._step, 1)
-            return connection
+            return check(connection, table)
 
-        patch.setattr(sqlite3, "connect", connecting)
+        patch.setattr(scrub, "integrity_error", checking)
 
     def _step(self) -> bool:
-        self.seconds += 1
-        self._fixture.harness.now += 1.0
+        self.steps += 1
+        self._fixture.harness.now += 0.1
         self.meanwhile()
         return False
 
 
-def test_sqlite_integrity_check_is_abandoned_too(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The check blocks the worker's checkpoints and snapshots, and so log compaction."""
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_integrity_check_yields_to_a_checkpoint(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch, is_waiting: bool
+) -> None:
     disk = SlowDisk(fixture, monkeypatch)
-    fixture.run_once(INTERVAL)
-    assert disk.seconds == pytest.approx(60, abs=3)
-    assert fixture.reports[0].startswith("scrub aborted")
-    assert fixture.node.has_state
+    fixture.node.checkpoint_began_at = fixture.harness.now if is_waiting else math.inf
+    fixture.run_until(lambda: fixture.scrubbing.done == 1)
+    assert (disk.steps < 150) == is_waiting
+    assert (fixture.reports, fixture.node.has_state) == ([], True)
 
 
-def test_integrity_check_stops_sooner_if_the_wal_grows(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_integrity_check_after_a_damaged_copy_yields_only_to_a_large_wal(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = SlowDisk(fixture, monkeypatch)
-    monkeypatch.setattr(module, "wal_bytes", lambda path: 10**9 + disk.seconds * SOURCE_WAL_LIMIT_BYTES // 10)
-    fixture.run_once(INTERVAL)
-    assert disk.seconds == pytest.approx(11, abs=3)
+    fixture.node.checkpoint_began_at = fixture.harness.now
+    monkeypatch.setattr(module, "log_bytes", lambda machine: 10**9 + disk.steps * module._SUSPECT_WAL_BYTES // 200)
+    fixture.run_scrub()
+    assert 200 < disk.steps < 300
+    assert fixture.node.has_state, "nothing was found"
 
 
 def test_integrity_check_stops_if_the_state_is_lost(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SlowDisk(fixture, monkeypatch)
-    fixture.harness.now += INTERVAL
-    fixture.scrubbing.run_once(fixture.clock())
-    fixture.node.resync.lost = True
-    fixture.worker.run_jobs()
-    assert disk.seconds < 30
-    assert fixture.reports == []
+
+    def lose() -> None:
+        fixture.node.resync.lost = True
+        fixture.scrubbing.run_once(fixture.clock())
+
+    disk.meanwhile = lose
+    fixture.run_scrub()
+    assert 0 < disk.steps < 150
+    assert (fixture.reports, fixture.scrubbing.done) == ([], 0)
 
 
 def test_integrity_check_stops_at_shutdown(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SlowDisk(fixture, monkeypatch)
     disk.meanwhile = fixture.scrubbing.close
-    fixture.run_once(INTERVAL)
-    assert disk.seconds < 30
+    fixture.run_scrub()
+    assert 0 < disk.steps < 150
 
 
 # --- digest comparison ---

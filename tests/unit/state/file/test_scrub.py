@@ -5,18 +5,21 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from coordd.errors import DamagedError, StorageError
-from coordd.messages.command import KvPut
+from coordd.messages.command import KvPut, Register
 from coordd.messages.query import KvGet, KvPairs
-from coordd.state.file.scrub import Inspection, Scrub
+from coordd.state.file.meter import BYTES_PER_UNIT
+from coordd.state.file.scrub import Inspection, LiveScrub, Scrub
 from coordd.state.machine import Machine
 from tests.support.state.harness import StateHarness, execute_sql
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.state.file.damage import after, sabotage, scrub_live
 
 KEYS = 300
 
@@ -59,16 +62,55 @@ def test_scrub_detects_bit_flip_in_wal_and_after_checkpoint(state: StateHarness,
     path = tmp_path / "state.db"
     state.done(KvPut("fresh", b"written lately"))
     flip(Path(f"{path}-wal"), b"written lately")
-    assert "table kv" in scrubbed(Scrub(path, lambda: state.machine.digests))[0]
+    assert "table kv" in scrub_live(path, state.machine)
     assert state.machine.checkpoint()
-    assert "table kv" in scrubbed(Scrub(path, lambda: state.machine.digests))[0]
+    assert "table kv" in scrub_live(path, state.machine)
 
 
 def test_scrub_detects_a_lost_write(state: StateHarness, tmp_path: Path) -> None:
     before = state.machine.digests
     state.done(KvPut("one", b"more"))
-    finding, _ = scrubbed(Scrub(tmp_path / "state.db", lambda: before))
-    assert "not the one that was written" in finding
+    state.machine.digests = before
+    assert "not the one that was written" in scrub_live(tmp_path / "state.db", state.machine)
+
+
+def test_scrub_detects_rows_out_of_order(state: StateHarness, tmp_path: Path) -> None:
+    """Their digest is right, but a lookup misses them."""
+    path = tmp_path / "state.db"
+    with closing(sqlite3.connect(path)) as connection:
+        (page,) = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'sessions'").fetchone()
+    with path.open("r+b", buffering=0) as file:
+        file.seek((page - 1) * 4096 + 8)  # the pointers to the first two cells
+        pointers = file.read(4)
+        file.seek(-4, 1)
+        file.write(pointers[2:] + pointers[:2])
+    assert "out of order" in scrub_live(path, state.machine)
+
+
+def test_scrub_detects_an_entry_that_differs_only_in_case(state: StateHarness, tmp_path: Path) -> None:
+    state.done(Register("web", address="10.0.0.1"))
+    with sabotage(tmp_path / "state.db", "nodes") as saboteur:
+        (row,) = saboteur.select("1")
+        saboteur.replace_entry("nodes_by_name", row, ("WEB", *row[1:]))
+    assert "nodes_by_name" in scrub_live(tmp_path / "state.db", state.machine)
+
+
+def test_index_that_cannot_be_checked_is_no_damage(state: StateHarness, tmp_path: Path) -> None:
+    execute_sql(tmp_path / "state.db", "CREATE INDEX handmade ON kv (length(key) DESC)")
+    with closing(LiveScrub(tmp_path / "state.db", state.machine)) as scrub:
+        assert scrub.step(lambda: False) == ""
+        assert any("handmade" in reason for reason in scrub.unchecked)
+
+
+def test_step_can_end_after_each_large_value(state: StateHarness, tmp_path: Path) -> None:
+    for number in range(4):
+        state.done(KvPut(f"{number}" * 500, bytes(512_000)))
+    work = [0]
+    with closing(LiveScrub(tmp_path / "state.db", state.machine)) as scrub:
+        while scrub.step(after(1)) is None:
+            work.append(scrub.work.get("kv", 0))
+    assert max(later - earlier for earlier, later in pairwise(work)) < 2 * 512_000 // BYTES_PER_UNIT
+    assert work[-1] > 4 * 512_000 // BYTES_PER_UNIT
 
 
 def test_cached_rows_survive_file_corruption_until_a_restart(state: StateHarness, tmp_path: Path) -> None:
@@ -87,7 +129,7 @@ def test_cached_rows_survive_file_corruption_until_a_restart(state: StateHarness
         Machine.open(str(path), examined=True)
 
 
-def test_integrity_check_detects_an_index_that_differs_from_its_table(state: StateHarness, tmp_path: Path) -> None:
+def test_index_that_differs_from_its_definition_is_detected(state: StateHarness, tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA writable_schema = ON")
@@ -96,7 +138,9 @@ def test_integrity_check_detects_an_index_that_differs_from_its_table(state: Sta
         )
         connection.commit()
     assert Inspection(path).run() != ""
-    assert scrubbed(Scrub(path, lambda: state.machine.digests))[0] == ""
+    assert Inspection(path, ["kv", "sessions"]).run() != ""
+    assert Inspection(path, ["kv", "locks"]).run() == ""
+    assert "sessions_by_node" in scrub_live(path, state.machine)
 
 
 def test_copy_is_checked_against_its_own_digests(state: StateHarness, tmp_path: Path) -> None:
@@ -122,6 +166,8 @@ def test_unreadable_file_is_damaged(tmp_path: Path, damage: Callable[[Path], Non
     Machine.open(str(path)).close()
     damage(path)
     assert "can't be read" in scrubbed(Scrub(path))[0]
+    with closing(Machine.open(":memory:")) as writer:
+        assert "can't be read" in scrub_live(path, writer)
 
 
 def test_unreadable_structure_is_damage(tmp_path: Path) -> None:
@@ -147,7 +193,9 @@ def test_integrity_check_can_be_stopped_by_another_thread(
 
     monkeypatch.setattr(sqlite3, "connect", connecting)
     inspection = Inspection(tmp_path / "state.db")
-    inspection.stop()  # nothing to stop yet
+    inspection.stop()
+    assert inspection.run() is None, "it was stopped before it began"
+    inspection = Inspection(tmp_path / "state.db")
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(inspection.run)
         assert begun.wait(TIMEOUT_S)
@@ -157,7 +205,9 @@ def test_integrity_check_can_be_stopped_by_another_thread(
     inspection.stop()
 
 
-def test_temporarily_unreadable_file_is_not_damage(tmp_path: Path) -> None:
+def test_temporarily_unreadable_file_is_not_damage(state: StateHarness, tmp_path: Path) -> None:
+    with pytest.raises(StorageError, match="now"):
+        scrub_live(tmp_path / "none.db", state.machine)
     with pytest.raises(StorageError, match="now"):
         Inspection(tmp_path / "none.db").run()
     scrub = Scrub(tmp_path / "none.db")

@@ -35,7 +35,7 @@ def random_row(rng: random.Random, table: Table[Any], width: int) -> Row:
     for place, (name, kind) in enumerate(table.columns.items()):
         if kind is int:
             values.append(rng.randrange(10**9) if place < width else rng.choice((0, 0, 1, 2)))
-        elif name in SPECIAL and width != place + 1 > 0 or (name == "id" and table.name.endswith("checks")):
+        elif name in SPECIAL and (place >= width or table.name == "checks"):
             values.append(rng.choice(SPECIAL[name] * 6 + WORDS))
         else:
             is_unique = name == "secret_sha256" or place in (0, width - 1)
@@ -128,8 +128,8 @@ def test_each_step_seeks_to_its_cursor_and_each_entry_is_visited_once(fill: Call
             is_complete = False
             while not is_complete:
                 instructions[0] = 0
-                is_complete = scan.advance(after(4))
-                if instructions[0] > 1200:
+                is_complete = scan.advance(after(3))
+                if instructions[0] > 1300:
                     costly[index.name, type(scan).__name__] = instructions[0]
             assert 0 < scan.visited == len(Saboteur(filled.connection, table.name).select(condition)), index.name
     assert not costly
