@@ -52,7 +52,8 @@ def test_drop_end_ends_with_its_slice_once_it_can_gain_space(tmp_path: Path) -> 
 def test_log_is_vacuumed_in_slices_until_it_has_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vacuum, "_free", lambda directory: 4 * MIB)
     with closing(filled(tmp_path, 16, size=100_000, per_write=16)) as store:
-        store.compact(Base(15))
+        vacuum.run(store._connection, 0, ten_pages)  # the first vacuum makes the file incremental
+        store.set_base(Base(15))
         unused = []
         while store.upkeep_due:
             store.upkeep(ten_pages)
@@ -64,9 +65,9 @@ def test_log_is_vacuumed_in_slices_until_it_has_space(tmp_path: Path, monkeypatc
 def test_large_entries_are_deleted_in_small_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_store, "_TRIM_BYTES", 250_000)
     with closing(filled(tmp_path, 9, size=100_000, per_write=9)) as store:
-        store.compact(Base(8))
+        store.set_base(Base(8))
         left = []
         while store.upkeep_due:
             store.upkeep()
             left.append(store._connection.execute("SELECT count(*) FROM entries").fetchone()[0])
-        assert left == [3, 1], "`compact` has deleted the first batch"
+        assert left == [6, 3, 1]

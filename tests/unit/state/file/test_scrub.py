@@ -76,6 +76,8 @@ def test_scrub_detects_a_lost_write(state: StateHarness, tmp_path: Path) -> None
 
 def test_scrub_detects_rows_out_of_order(state: StateHarness, tmp_path: Path) -> None:
     """Their digest is right, but a lookup misses them."""
+    state.session("s3")
+    assert state.machine.checkpoint()
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as connection:
         (page,) = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'sessions'").fetchone()
