@@ -196,7 +196,7 @@ class StorageSettings:
         maximum=65_536,
     )
     scrub_interval_s: int = setting(
-        "how often the state file is scrubbed to detect silent corruption",
+        "how often the state file is scrubbed to detect silent corruption; a large one is scrubbed less often",
         default=60,
         unit="s",
         minimum=1,

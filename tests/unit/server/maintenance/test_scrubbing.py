@@ -100,7 +100,8 @@ def test_scrub_runs_in_slices_and_is_rescheduled(fixture: ScrubFixture) -> None:
 
 
 @pytest.mark.parametrize(
-    ("work_s", "interval_s", "delay_s"), [(0.02, 60, 60), (3, 60, 600), (3, 1, 10), (500, 60, 21_600), (9, 86_400, 86_400)]
+    ("work_s", "interval_s", "delay_s"),
+    [(0.02, 60, 60), (3, 60, 600), (3, 1, 10), (500, 60, 21_600), (9, 86_400, 86_400)],
 )
 def test_costly_scrub_delays_the_next_one(work_s: float, interval_s: float, delay_s: float) -> None:
     assert module.delay_after(work_s, interval_s) == pytest.approx(delay_s)
@@ -222,7 +223,9 @@ def test_slow_scrub_is_not_abandoned(fixture: ScrubFixture) -> None:
     assert fixture.reports == []
 
 
-def test_damaged_copy_makes_sqlite_check_a_large_file_too(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damaged_copy_makes_sqlite_check_a_large_file_too(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The running scrub may have passed the damage, so another one follows at once."""
     monkeypatch.setattr(module, "_SMALL_WORK", 0)
     monkeypatch.setattr(scrub, "integrity_error", lambda connection, table: "" if table else "Page 3 is never used")

@@ -75,8 +75,7 @@ class Filled:
         except MismatchError:
             return True
         except sqlite3.DatabaseError as error:
-            assert error.sqlite_errorname.startswith("SQLITE_CORRUPT")
-            return True
+            return error.sqlite_errorname.startswith("SQLITE_CORRUPT")
         return False
 
     def pick(self, table: Table[Any], index: BTree, wanted: Callable[[Row], bool] = lambda row: True) -> Row | None:
@@ -150,7 +149,7 @@ def test_damaged_entry_is_found_in_each_index(fill: Callable[[int], Filled], dam
         other = filled.pick(
             table,
             index,
-            lambda new: (  # noqa: B023  # called at once
+            lambda new: (  # called at once
                 filled.entry(table, index, (*row[:kept], *new[kept:])) not in (None, filled.entry(table, index, row))  # noqa: B023
             ),
         )
@@ -170,7 +169,8 @@ def test_damaged_entry_is_found_in_each_index(fill: Callable[[int], Filled], dam
         if not filled.is_damaged(trees, index):
             unnoticed.append(index.name)
             if damage == "extra" and not table.has_rowid and is_hidden_from_queries(filled, table, trees, index):
-                assert integrity_error(filled.connection, table.name)
+                # Newer versions of SQLite don't count the entries of a partial index.
+                assert index.condition != "1" or integrity_error(filled.connection, table.name)
                 unnoticed.pop()
         filled.connection.execute("ROLLBACK")
     assert planted > 30
