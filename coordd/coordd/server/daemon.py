@@ -260,7 +260,7 @@ class Daemon:
         self._files.remove_all_but({recovered.base.state_file})
         path = self._files.state_path(recovered.base)
         machine = (
-            self._bounded(self._verified)
+            self._adopt(self._verified)
             if self._verified
             else self._reserve.spend_on(lambda: self._open_state(path), self._files.drop_evidence)
         )
@@ -320,10 +320,16 @@ class Daemon:
         return msgspec.structs.replace(recovered, base=self._store.set_base(named))
 
     def _open_state(self, path: str) -> Machine:
-        return self._bounded(Machine.open(path, examined=True, cache_mib=self._settings.storage.state_cache_mib))
+        return self._adopt(Machine.open(path, examined=True, cache_mib=self._settings.storage.state_cache_mib))
 
-    def _bounded(self, machine: Machine) -> Machine:
-        """Make the state machine commit before its changes exceed the write-ahead log limit."""
+    def _adopt(self, machine: Machine) -> Machine:
+        """Log a change of the file's layout, and make the state machine commit before its changes
+        exceed the write-ahead log limit."""
+        if machine.file.was_converted:
+            self._log.info("state file converted to the current layout")
+        elif reason := machine.file.conversion_obstacle:
+            advice = "it works, but needs more space and writes; the next start tries again"
+            self._log.warning("state file keeps its old layout", reason=reason, advice=advice)
         machine.max_held_bytes = min(machine.max_held_bytes, self._settings.storage.wal_limit_bytes)
         return machine
 

@@ -6,11 +6,12 @@ in the token's rules. Checks and instances are paginated only for tokens that ma
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from typing import Literal, TypeAlias, TypeVar
 
 from coordd.access.authorizer import Authorizer, Span
 from coordd.state.file.meter import spend_running
-from coordd.state.file.tables import SqlValue, Table
+from coordd.state.file.tables import Table
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, LockRow, ServiceRow
@@ -37,13 +38,13 @@ def pairs(
     page: list[KvRow] = []
     room = MAX_BYTES
     for where, bounds in readable(prefix, after, authorizer, part):
-        tail = f"{where} ORDER BY key LIMIT ?"
-        limited: tuple[SqlValue, ...] = (*bounds, MAX_ROWS - len(page))
-        sizes = [int(size) for size in rows.kv.column("length(value)", tail, limited)]
-        count = _fitting(sizes, room, at_least=not page)
-        page += rows.kv.select(tail, (*bounds, count))
-        room -= sum(sizes[:count])
-        if count < len(sizes) or len(page) == MAX_ROWS:
+        with closing(rows.kv.select_each(f"{where} ORDER BY key LIMIT ?", (*bounds, MAX_ROWS - len(page)))) as matches:
+            for row in matches:
+                room -= len(row.value)
+                if room < 0 and page:
+                    return page, page[-1].key
+                page.append(row)
+        if len(page) == MAX_ROWS:
             return page, page[-1].key
     return page, ""
 
@@ -62,11 +63,13 @@ def keys(
 
 def version(rows: Rows, prefix: str, authorizer: Authorizer) -> str:
     """Return a version string that changes exactly when a key that the token may read changes."""
-    parts = [
-        (rows.kv.scalar("count(*)", where, bounds), rows.kv.scalar("max(modify_index)", where, bounds))
-        for where, bounds in readable(prefix, "", authorizer)
-    ]
-    return f"{sum(count for count, _ in parts)} {max((index for _, index in parts), default=0)}"
+    count = index = 0
+    for low, high in readable_ranges(prefix, "", authorizer):
+        where, bounds = key_range("key", low, high)
+        count += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
+        tail = f"{rows.kv.access_path(where, bounds)} WHERE {where}"
+        index = max(index, rows.kv.scalar("max(modify_index)", tail, bounds))
+    return f"{count} {index}"
 
 
 def readable(
@@ -122,10 +125,10 @@ def _by_node(
     return shown, f"{shown[-1].node}{_BETWEEN}{shown[-1].id}"
 
 
-def _fitting(sizes: Sequence[int], room: int, *, at_least: int = 1) -> int:
+def _fitting(sizes: Sequence[int], room: int) -> int:
     total = 0
     for count, size in enumerate(sizes):
         total += size
         if total > room:
-            return max(at_least, count)
+            return max(1, count)
     return len(sizes)

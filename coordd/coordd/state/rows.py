@@ -262,7 +262,7 @@ class Rows(Tables):
             if (known := self.prefix_indexes.get(topic[1])) is not None:
                 return max(known, self.topic_floor)
             where, bounds = prefix_range("key", topic[1])
-            live = self.kv.scalar("max(modify_index)", f"WHERE {where}", bounds)
+            live = self.kv.scalar("max(modify_index)", f"{self.kv.access_path(where, bounds)} WHERE {where}", bounds)
             where, bounds = prefix_range("name", topic[1])
             gone = self.topics.scalar("max(modify_index)", f"WHERE kind = '{KV}' AND {where}", bounds)
             if len(topic[1]) <= self.limits.key_bytes:  # the cache counts entries, and no key is longer

@@ -4,18 +4,13 @@ A write from another connection would empty this one's page cache. The file itse
 next checkpoint.
 """
 
-import os
 import sqlite3
-from pathlib import Path
 from typing import NamedTuple
 
 from coordd.state.file.connections import FAILURES, storage_error
 
 _INCREMENTAL = 2
 """The value of `PRAGMA auto_vacuum` for a file that can release pages a few at a time."""
-_COPIES = 3
-"""A full VACUUM needs a temporary copy and one in the WAL. The third leaves space for other files."""
-_NO_TEMPORARY_FILE = ("SQLITE_FULL", "SQLITE_CANTOPEN", "SQLITE_IOERR_GETTEMPPATH")
 
 
 class FileUsage(NamedTuple):
@@ -45,23 +40,6 @@ def release(connection: sqlite3.Connection, size: int) -> None:
         connection.executescript(f"PRAGMA user_version = {version}; PRAGMA incremental_vacuum({pages})")
     except FAILURES as error:
         raise storage_error(error) from error
-
-
-def convert(connection: sqlite3.Connection, path: str) -> None:
-    """Rebuild a file from before feature level 7, so that `release` works on it. Every version
-    reads the result. Without enough disk space the file stays as it is."""
-    if path == ":memory:" or _pragma(connection, "auto_vacuum") == _INCREMENTAL:
-        return
-    disk = os.statvfs(Path(path).parent)
-    if disk.f_bavail * disk.f_frsize < _COPIES * usage(connection).used:
-        return
-    connection.executescript("PRAGMA auto_vacuum = INCREMENTAL; PRAGMA temp_store = FILE")
-    try:
-        connection.executescript("VACUUM; PRAGMA wal_checkpoint(TRUNCATE)")
-    except sqlite3.Error as error:
-        if error.sqlite_errorname not in _NO_TEMPORARY_FILE:
-            raise
-    connection.execute("PRAGMA temp_store = MEMORY")
 
 
 def _pragma(connection: sqlite3.Connection, name: str) -> int:

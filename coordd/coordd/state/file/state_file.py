@@ -10,7 +10,7 @@ from typing import Self
 from coordd.errors import DamagedError
 from coordd.messages.levels import FIRST
 from coordd.state.access import lookups
-from coordd.state.file import free_pages
+from coordd.state.file import free_pages, layout
 from coordd.state.file.connections import (
     FAILURES,
     closed_on_error,
@@ -23,7 +23,7 @@ from coordd.state.file.scrub import integrity_error
 from coordd.state.levels import require_format, require_supported
 from coordd.state.limits import Limits
 from coordd.state.rows import Rows
-from coordd.state.schema import MetaRow
+from coordd.state.schema import SCHEMA_VERSION, MetaRow
 
 META = "machine"
 """The key of the only row of the table `meta`."""
@@ -37,16 +37,25 @@ class StateFile:
         """Wrap an open connection. Use `open` instead."""
         self._connection = connection
         self.rows = Rows(connection, limits or Limits())
+        self.was_converted = False
+        self.conversion_obstacle = ""
+        """Why the file keeps an earlier layout (`layout.py`), or ""."""
 
     @classmethod
     def open(cls, path: str, limits: Limits | None, cache_mib: int) -> Self:
-        """Create the file, or add what this version needs, and then verify it. Verifying it over
-        the connection that will serve fills the cache. Raises: the errors of `Machine.open`."""
+        """Create the file, or convert it and add what this version needs, and then verify it.
+        Verifying it over the connection that will serve fills the cache. Raises: the errors of `Machine.open`."""
         file = cls(connect(path, cache_mib), limits)
+        with closed_on_error(path, file._connection):
+            is_due = file.rows.version() == SCHEMA_VERSION and file._is_conversion_due(path)
+        if is_due:
+            file.close()
+            obstacle = layout.convert(path, examine)
+            file = cls(connect(path, cache_mib), limits)
+            file.was_converted, file.conversion_obstacle = not obstacle, obstacle
         with closed_on_error(path, file._connection):
             file.rows.create_missing()
             file._load_verified(path)
-            free_pages.convert(file._connection, path)
             lookups.create(file.rows)
         return file
 
@@ -61,7 +70,7 @@ class StateFile:
             connection = connect(path, cache_mib) if mode == "wal" else reader
             with closed_on_error(path, connection):
                 file = cls(connection, limits)
-                if file._check(path) and connection is not reader:
+                if file._check(path) and connection is not reader and not file._is_conversion_due(path):
                     lookups.create(file.rows)
                     return file
             connection.close()
@@ -80,6 +89,12 @@ class StateFile:
         meta = self._load_verified(path)  # first: a damaged level must not look like that of a newer version
         require_supported(path, meta.feature_level)
         return complete
+
+    def _is_conversion_due(self, path: str) -> bool:
+        if not layout.is_outdated(self._connection):
+            return False
+        self.conversion_obstacle = layout.lack_of_space(self._connection, path)
+        return not self.conversion_obstacle
 
     def _load_verified(self, path: str) -> MetaRow:
         self.rows.load({})

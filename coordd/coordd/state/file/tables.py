@@ -53,6 +53,7 @@ CACHED_WIDE_BYTES, _WIDE_BYTES = 8 << 20, 1_024
 READ_AT_ONCE = 32
 _WORTH_ONE_STATEMENT = 4
 _FETCHED_AT_ONCE = 256
+_FEW_ROWS = 1_000
 _NO_ROW = None, 0
 new_row = tuple.__new__
 """`new_row(KvRow, values)` takes half as long as `KvRow(*values)`, but does not check the values."""
@@ -270,6 +271,25 @@ class Table(Generic[Row]):
             return []
         self._flush_for(among, parameters)
         return [self._verified(stored)[0] for stored in self._read(f"{self._select} {tail}", parameters)]
+
+    def select_each(self, tail: str, parameters: Sequence[SqlValue]) -> Generator[Row]:
+        """Yield the rows of `select` as SQLite finds them. Close the generator before the next write."""
+        self.flush()
+        self._meter.spend(STATEMENT)
+        try:
+            with closing(self._connection.execute(f"{self._select} {tail}", parameters)) as cursor:
+                for stored in cursor:
+                    yield self._verified(stored)[0]
+        except FAILURES as error:
+            raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
+
+    def access_path(self, where: str, parameters: Sequence[SqlValue]) -> str:
+        """Return the SQL to put after the table's name, in a statement that reads all rows of a range
+        in any order. Scanning the table takes a quarter as long as looking up each row of an index,
+        so it is scanned if the range has most of them."""
+        tail = f"WHERE {where} LIMIT 1 OFFSET ?"
+        is_most = self.count > _FEW_ROWS and self.column("1", tail, (*parameters, self.count // 2))
+        return "NOT INDEXED" if is_most else ""
 
     def column(
         self, name: str, tail: str, parameters: Sequence[SqlValue] = (), among: Callable[[Row], bool] | None = None
@@ -514,7 +534,7 @@ class Table(Generic[Row]):
 
     def _verified(self, stored: tuple[Any, ...]) -> tuple[Row, int]:
         """Return the row and its hash. Raises: DamagedError."""
-        row: Row = self.row._make(stored[:-1])  # type: ignore[attr-defined]
+        row = new_row(self.row, stored[:-1])
         hashed = self._hash(row)
         if hashed & _CHECKSUM != stored[-1]:
             raise DamagedError(

@@ -14,7 +14,7 @@ from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Ra
 from coordd.messages.refusals import Compacted, Future, Refused
 from coordd.state import views
 from coordd.state.file.indexes import HAS_BYTES
-from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
+from coordd.state.file.tables import READ_AT_ONCE, SqlValue, new_row
 from coordd.state.keys import deleted_ranges, retention
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.ranges import Keys, events_by_index, events_of_key, keys_by_index, keys_within
@@ -27,9 +27,9 @@ _RESPONSE_BYTES = 1 << 20
 PAIR_BYTES = 256
 """Size of a key in an answer, without its value."""
 _UNSENT_VALUE_DIVISOR = 16
-"""A value that `keys_only` leaves out counts with this fraction of its size: SQLite reads large rows
-whole to find a key."""
-_WITHOUT_VALUE = f"{', '.join(KvRow._fields[:-1])}, length(value)"
+"""A value that a command's `keys_only` leaves out counts with this fraction of its size, because it is
+read to verify its row."""
+_WITHOUT_VALUE = f"{', '.join(KvRow._fields[:-1])}, x''"
 _SEARCHED_AT_ONCE = 10_000
 """Events scanned per page."""
 _MAX_CACHED_BOUNDS, _UNCACHED_KEYS = 4_098, 32
@@ -96,9 +96,10 @@ def read_range(rows: Rows, read: ReadRange, room: ResponseBudget) -> Range:
     if read.count_only:
         return Range(count=count)
     maximum = max(0, room.left) // PAIR_BYTES + 1
-    with closing(_listed(rows, read, _sources(rows, read, is_past), min(maximum, read.limit or maximum) + 1)) as listed:
+    skips_values, sources = read.keys_only and room.for_query, _sources(rows, read, is_past)
+    with closing(_listed(rows, read, sources, min(maximum, read.limit or maximum) + 1, skips_values)) as listed:
         wanted = islice(listed, read.limit or None)
-        shown, cut = _page(rows, read, wanted, room)
+        shown, cut = _page(rows, read, _without_values(wanted) if skips_values else _with_values(rows, wanted), room)
         if (
             cut and read.skip and rows.feature_level >= levels.ETCD_LIMITS
         ):  # finding `more` would pass the rest for every page
@@ -108,13 +109,11 @@ def read_range(rows: Rows, read: ReadRange, room: ResponseBudget) -> Range:
 
 
 def _page(
-    rows: Rows, read: ReadRange, listed: Iterator[tuple[Any, ...]], room: ResponseBudget
+    rows: Rows, read: ReadRange, fetched: Iterator[tuple[KvRow, int]], room: ResponseBudget
 ) -> tuple[list[KvRow], bool]:
-    """Read the rows of the listed keys until the response is full. Return the rows, and whether a
-    key did not fit."""
+    """Take rows until the response is full. Return them, and whether one did not fit."""
     shown = list[KvRow]()
-    fetch = _without_values if read.keys_only and room.for_query else _with_values
-    for row, length in fetch(rows, listed):
+    for row, length in fetched:
         size = 0 if read.keys_only else length
         if rows.feature_level >= levels.ETCD_LIMITS:
             size = len(row.key.encode()) + (size or length // _UNSENT_VALUE_DIVISOR)
@@ -126,32 +125,21 @@ def _page(
 
 def _with_values(rows: Rows, listed: Iterator[tuple[Any, ...]]) -> Iterator[tuple[KvRow, int]]:
     """Yield the row of each listed key, and the length of its value."""
-    batch_size = 1
-    while batch := list(islice(listed, batch_size)):
-        rows.kv.read_ahead(key for key, *event in batch if not any(event[:1]))
-        batch_size = READ_AT_ONCE
-        for key, *event in batch:
-            revision, place = event[:2] or (0, 0)
-            row = KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:]) if revision else rows.kv.need(key)
-            if len(row.value) > CACHED_VALUE_BYTES:  # SQLite reads large rows whole to find a key
-                batch_size = 1
+    while batch := list(islice(listed, READ_AT_ONCE)):
+        rows.kv.read_ahead([item[0] for item in batch if len(item) == 1 or not item[1]])
+        for item in batch:
+            if len(item) > 1 and item[1]:
+                row = new_row(KvRow, rows.key_events.need(item[1], item[2])[_FIRST_OF_KEY:])
+            else:
+                row = rows.kv.need(item[0])
             yield row, len(row.value)
 
 
-def _without_values(rows: Rows, listed: Iterator[tuple[Any, ...]]) -> Iterator[tuple[KvRow, int]]:
-    """Yield the same as `_with_values`, with empty values. A row's checksum covers its value, so it
-    is not verified here; the scrubber does that."""
-    while batch := list(islice(listed, READ_AT_ONCE)):
-        # The keys are usually adjacent. A scan reads no values, unlike a search for each key.
-        sql = f"SELECT {_WITHOUT_VALUE} FROM kv WHERE key >= ? ORDER BY key LIMIT ?"  # noqa: S608  no input
-        adjacent = {stored[0]: stored for stored in rows.look(sql, (min(key for key, *_ in batch), len(batch)))}
-        for key, *event in batch:
-            if any(event[:1]):
-                of_event = f"SELECT {_WITHOUT_VALUE} FROM key_events WHERE revision = ? AND place = ?"  # noqa: S608
-                (stored,) = rows.look(of_event, event[:2])
-            else:
-                stored = adjacent.get(key) or rows.look(sql, (key, 1))[0]
-            yield KvRow._make((*stored[:-1], b"")), stored[-1]
+def _without_values(listed: Iterator[tuple[Any, ...]]) -> Iterator[tuple[KvRow, int]]:
+    """Yield the listed rows with empty values. A row's checksum covers its value, so it is not
+    verified here; the scrubber does that."""
+    for item in listed:
+        yield new_row(KvRow, item[: len(KvRow._fields)]), 0
 
 
 def _cached_count(rows: Rows, read: ReadRange, last: Index) -> int:
@@ -183,7 +171,7 @@ def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
     if read.lease:
         sql = "SELECT count(*) FROM {0.table} WHERE {0.where}"
         return sum(rows.look(sql.format(source), source.values)[0][0] for source in _sources(rows, read, is_past))
-    where, values, _ = keys_by_index(rows, read.key, read.end)
+    where, values, _ = keys_within(rows, read.key, read.end, rows.kv)
     count = rows.kv.scalar("count(*)", f"WHERE {where}", values)
     if is_past:
         where, values, _ = _later_events(rows, read)
@@ -191,23 +179,29 @@ def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
     return count
 
 
-def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], maximum: int) -> Generator[tuple[Any, ...]]:
-    """Yield each key in the requested order; with two sources, also its event or 0. When ordering
-    by key, SQLite merges the sources lazily."""
+def _listed(
+    rows: Rows, read: ReadRange, sources: tuple[_Source, ...], maximum: int, skips_values: bool
+) -> Generator[tuple[Any, ...]]:
+    """Yield each key in the requested order; with two sources, also its event or 0. With
+    `skips_values`, yield its row with an empty value instead. When ordering by key, SQLite merges
+    the sources lazily."""
     bounds = [(sql, bound) for name, sql in _BOUNDS if (bound := getattr(read, name))]
     more = "".join(f" AND {sql}" for sql, _ in bounds)
     parts, parameters = list[str](), list[SqlValue]()
     first, down = _COLUMNS.get(read.by), "DESC" if read.descending else ""
     for table, where, values, in_order in sources:
-        shown = "key"
+        shown = _WITHOUT_VALUE if skips_values else "key"
         if len(sources) > 1:
             event = "0 AS revision, 0 AS place" if table == "kv" else "revision, place"
-            shown = f"key, {event}, {in_order} AS in_order" + (f", {first} AS first" if first else "")
+            shown += f", {event}, {in_order} AS in_order" + (f", {first} AS first" if first else "")
+        elif first or (bounds and not (read.revision or read.skip)):  # a first page passes the whole range anyway
+            table += f" {rows.kv.access_path(where, values)}"
         parts.append(f"SELECT {shown} FROM {table} WHERE {where}{more}")  # noqa: S608
         parameters += [*values, *(bound for _, bound in bounds)]
     sql, in_order = " UNION ALL ".join(parts), "in_order" if len(sources) > 1 else sources[0].in_order
     if first and len(sources) > 1:
-        sql, first = f"SELECT key, revision, place FROM ({sql})", "first"  # noqa: S608
+        shown = _WITHOUT_VALUE if skips_values else "key, revision, place"
+        sql, first = f"SELECT {shown} FROM ({sql})", "first"  # noqa: S608
     order = f"{first} {down}, {in_order}" if first else f"{in_order} {down}"
     rows.flush()
     return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*parameters, maximum, read.skip))
@@ -220,10 +214,8 @@ def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
         present, later = _keys_of_lease(rows, read, is_past)
     elif is_past:
         present, later = keys_by_index(rows, read.key, read.end), _later_events(rows, read)
-    elif read.by != "key" or any(getattr(read, name) for name, _ in _BOUNDS):
-        present, later = keys_within(rows, read.key, read.end, rows.kv), None
     else:
-        present, later = keys_by_index(rows, read.key, read.end), None
+        present, later = keys_within(rows, read.key, read.end, rows.kv), None
     if later is None:
         return (_Source("kv", *present),)
     existed = "modify_index <= ? AND create_index > 0"

@@ -39,10 +39,10 @@ def keys_by_index(rows: Rows, key: str, end: str | None) -> Keys:
 
 
 def keys_within(rows: Rows, key: str, end: str | None, table: Table[Any] | None = None, column: str = "key") -> Keys:
-    """Return SQL for the same keys as `keys_by_index`, for a statement that reads other columns.
+    """Return SQL for the same keys as `keys_by_index`, in the cheaper string order if possible.
 
-    Pass `rows.kv` as `table` to search that table: the SQL scans it directly if it has no binary key
-    near the range, and uses the byte-order index otherwise. Without `table`, the SQL works on any
+    Pass `rows.kv` as `table` to search that table: the SQL uses its primary key if it has no binary
+    key near the range, and the byte-order index otherwise. Without `table`, the SQL works on any
     table, and filters all rows that share the range's text prefix.
     """
     if end is None or rows.feature_level < levels.BYTE_ORDER_RANGES:

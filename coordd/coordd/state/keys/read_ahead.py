@@ -1,8 +1,7 @@
 """Prefetches the key rows that a batch of entries will change.
 
 This helps when there are more keys than fit in the row cache. Only the cache is affected: other
-rows are read on demand. Large values are skipped, because SQLite reads them whole during a lookup,
-which must not delay a heartbeat.
+rows are read on demand.
 """
 
 from collections.abc import Iterator, Sequence
@@ -11,7 +10,7 @@ import msgspec
 
 from coordd.messages.command import KvPut
 from coordd.messages.entry import COMMAND_BEGIN, UNREADABLE
-from coordd.state.file.tables import CACHED_ROWS, CACHED_VALUE_BYTES, READ_AT_ONCE
+from coordd.state.file.tables import CACHED_ROWS, READ_AT_ONCE
 from coordd.state.rows import Rows
 from coordd.types import Index, Term
 
@@ -47,10 +46,7 @@ class ReadAhead:
 
 
 def _key_put(entry: bytes) -> str | None:
-    """Return the key that the entry puts. It is None for other entries, and for a large value,
-    since the old value is likely to be as large."""
-    if len(entry) > CACHED_VALUE_BYTES:
-        return None
+    """Return the key that the entry puts, or None for other entries."""
     try:
         return _decode(memoryview(entry)[COMMAND_BEGIN:]).key
     except UNREADABLE:

@@ -1,16 +1,11 @@
-"""A state file releases its free pages, even if an earlier version created it."""
+"""A state file releases its free pages."""
 
-import os
-import sqlite3
-from contextlib import closing, nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from coordd.errors import StorageError
 from coordd.messages.command import KvDeleteTree, KvPut
-from coordd.state.file import free_pages
 from coordd.state.machine import Machine
 from tests.support.state.harness import StateHarness
 
@@ -23,18 +18,6 @@ def fill_and_delete(state: StateHarness) -> None:
     state.done(KvDeleteTree("k"))
 
 
-def old_file(path: Path) -> int:
-    """Create a file without incremental vacuum and the newest tables. Return its digest."""
-    state = StateHarness(str(path))
-    state.done(KvPut("stays", b"value"))
-    state.close()
-    with closing(sqlite3.connect(path)) as connection:
-        connection.executescript(
-            "DROP TABLE held_keys; DELETE FROM digests WHERE name = 'held_keys'; PRAGMA auto_vacuum = NONE; VACUUM"
-        )
-    return state.machine.digest
-
-
 def test_usage_excludes_free_pages_and_release_drops_them(tmp_path: Path) -> None:
     state = StateHarness(str(tmp_path / "state.db"))
     fill_and_delete(state)
@@ -43,38 +26,6 @@ def test_usage_excludes_free_pages_and_release_drops_them(tmp_path: Path) -> Non
     state.machine.release_pages(MIB)
     assert state.machine.file_usage().reclaimable == before.reclaimable - MIB
     assert state.machine.verify()
-
-
-def test_old_file_is_converted_when_it_is_opened(tmp_path: Path) -> None:
-    digest = old_file(tmp_path / "state.db")
-    state = StateHarness(str(tmp_path / "state.db"))
-    assert (state.machine.digest, state.machine.verify()) == (digest, True)
-    fill_and_delete(state)
-    assert state.machine.file_usage().reclaimable >= 4 * MIB
-
-
-def test_old_file_is_not_converted_without_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    old_file(tmp_path / "state.db")
-    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1, f_frsize=4096))
-    state = StateHarness(str(tmp_path / "state.db"))
-    fill_and_delete(state)
-    assert state.machine.file_usage().reclaimable == 0
-
-
-@pytest.mark.parametrize("name", ["SQLITE_FULL", "SQLITE_IOERR_FSYNC"])
-def test_conversion_ignores_only_a_lack_of_space(tmp_path: Path, name: str) -> None:
-    class Failing(sqlite3.Connection):
-        def executescript(self, script: str, /) -> sqlite3.Cursor:
-            if not script.startswith("VACUUM"):
-                return super().executescript(script)
-            error = sqlite3.OperationalError(name)
-            error.sqlite_errorname = name
-            raise error
-
-    old_file(path := tmp_path / "state.db")
-    outcome = nullcontext() if name == "SQLITE_FULL" else pytest.raises(sqlite3.OperationalError, match=name)
-    with closing(sqlite3.connect(path, factory=Failing)) as connection, outcome:
-        free_pages.convert(connection, str(path))
 
 
 def test_sqlite_errors_become_storage_errors() -> None:

@@ -23,7 +23,7 @@ LOWERED: dict[ModuleType, dict[str, int]] = {
     pages: {"MAX_ROWS": 8, "MAX_KEYS": 8, "MAX_LOCKS": 8},
     read_ahead: {"CACHED_ROWS": 16},
     retention: {"MIN_BYTES": 1},
-    tables: {"CACHED_ROWS": 16},
+    tables: {"CACHED_ROWS": 16, "_FEW_ROWS": 0},
     timeline: {"_DROPPED_AT_ONCE": 1, "_KEYS_SEARCHED": 8, "_MAX_SCANNED": 8},
     wall_clock: {"_MAX_ROWS": 4, "_DROPPED_AT_ONCE": 1},
 }
@@ -47,6 +47,7 @@ def lowered_limits(size: int) -> Limits:
 CROSSED = {
     "events/timeline.py:_drop_old",
     "events/wall_clock.py:note",
+    "file/tables.py:access_path",
     "keys/kv.py:check_held",
     "keys/read_ahead.py:entries",
     "locks/holders.py:end",

@@ -21,6 +21,7 @@ from coordd.messages.keyspace import (
     KvOutcome,
     KvRead,
     ListKvEvents,
+    Range,
     ReadRange,
     TxnResult,
     lease_session,
@@ -74,7 +75,9 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
     work["delete"] = partial(state.run, KvChange(DeleteRange(key, end, previous=True)))
     steps = {name: state.sqlite_steps(action) for name, action in work.items()}
     # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
-    assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
+    # A watch computes the index of its prefix, which has up to 256 keys here.
+    limits = {name: 8_000 if "old" in name else 3_000 if name == "watch" else 1_500 for name in steps}
+    assert {name: count for name, count in steps.items() if count > limits[name]} == {}
 
 
 @pytest.mark.slow
@@ -170,10 +173,13 @@ def test_page_of_long_keys_fits_in_a_frame() -> None:
     assert sum(len(pair.key) for pair in result.pairs) <= 1 << 20
 
 
-def test_keys_only_page_reads_a_bounded_amount_of_values() -> None:
+def test_only_a_command_reads_the_values_of_a_keys_only_page() -> None:
     state = with_history()
     put_all(state, [b"%02d" % number for number in range(20)], bytes(1 << 20))
-    result = read(state, ReadRange("", "", keys_only=True))
+    assert len(read(state, ReadRange("", "", keys_only=True)).pairs) == 20
+    outcome = state.run(KvChange(ReadRange("", "", keys_only=True)))
+    assert isinstance(outcome, KvOutcome)
+    assert isinstance(result := outcome.result, Range)
     assert (len(result.pairs), result.cut, result.count) == (15, True, 20)
     rest = read(state, ReadRange("", "", skip=15, limit=3))
     assert ([pair.key for pair in rest.pairs], rest.cut) == (["15"], True)

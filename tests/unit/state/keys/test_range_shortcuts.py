@@ -58,7 +58,7 @@ def test_keys_only_reads_no_values(keyed: StateHarness) -> None:
         result = keyed.get(KvOutcome, KvRead(ReadRange("a", "", revision, keys_only=True))).result
         assert isinstance(result, Range)
         assert [pair.version for pair in result.pairs] == [1, 1 if revision else 2, 1]
-    assert not values
+    assert not any(values)
 
 
 def test_counts_are_bounded() -> None:

@@ -57,8 +57,8 @@ def test_keys_that_all_fit_into_memory_are_not_read_ahead(tmp_path: Path, monkey
 def test_large_values_are_not_read_ahead(tmp_path: Path) -> None:
     machine = opened(tmp_path / "a")
     large = entries(*(KvPut(key, b"x" * 5000) for key in KEYS[:20]))
-    assert reads_of_keys(machine, large) == 20
-    assert reads_of_keys(machine, large) == 20
+    assert reads_of_keys(machine, large) == 1
+    assert reads_of_keys(machine, large) == 1 + 20
 
 
 def test_split_batch_is_read_ahead_once(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_split_batch_is_read_ahead_once(tmp_path: Path) -> None:
 
 
 def test_read_ahead_pauses_after_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A key that is not found in advance may have a large value, which would then be read twice."""
+    """A key that is not found in advance is looked up twice."""
     monkeypatch.setattr(read_ahead, "_PAUSE_ENTRIES", 2 * READ_AT_ONCE)
     machine = opened(tmp_path / "a")
     statements = trace(machine)

@@ -159,7 +159,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^this server bootstraps a cluster (as soon as it has reached|unless it hears of one)": nothing,
     r"^this server has asked the cluster of .* to admit it": nothing,
     r"^server not admitted .*reason=leadership was lost before the change": nothing,
-    r"^access control is off": nothing,
+    r"^(access control is off|state file keeps its old layout)": nothing,
     r"still waiting for a handshake from .*; bootstrap completes when it arrives": nothing,
     r"^voters removed .* detail=(the number of voters has dropped|the cluster now loses its quorum if)": nothing,
     r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
