@@ -65,12 +65,12 @@ class Meter:
         self._budget = self._began = self._granted = 0
         self._pause: Callable[[], bool] | None = None
         self._aborted = False
-        self._cpu_clock: Callable[[], float] | None = None
+        self.cpu_clock: Callable[[], float] | None = None
         self._cpu_end: float | None = None
 
     def count_steps(self, connection: sqlite3.Connection, cpu_clock: Callable[[], float] | None) -> None:
         """Count SQLite's steps too. SQLite swallows exceptions from signal handlers afterwards."""
-        self._cpu_clock = cpu_clock
+        self.cpu_clock = cpu_clock
         connection.set_progress_handler(self._on_steps, _STEPS)
 
     def spend(self, units: int) -> None:
@@ -126,9 +126,9 @@ class Meter:
         return not self._may_continue()
 
     def _is_late(self) -> bool:
-        if self._cpu_clock is None or self._end == math.inf:
+        if self.cpu_clock is None or self._end == math.inf:
             return False
-        now = self._cpu_clock()
+        now = self.cpu_clock()
         if self._cpu_end is None:  # most work ends before the first look at the clock
             self._cpu_end = now + self._granted * _UNIT_S
         return now > self._cpu_end

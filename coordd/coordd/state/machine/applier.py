@@ -67,6 +67,7 @@ from coordd.state.file.tables import MODULUS
 from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
 from coordd.state.locks import locks, sessions
+from coordd.state.machine.commit_size import INITIAL_WORK, next_limit
 from coordd.state.machine.view import StateView
 from coordd.state.rows import MAX_BUFFER_USAGE, Rows
 from coordd.state.schema import MetaRow
@@ -74,8 +75,8 @@ from coordd.state.services import server_statuses
 from coordd.state.topics import KV, Topic
 from coordd.types import Index, Term
 
-_HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
-"""A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
+_HELD_ENTRIES, _HELD_BYTES = 8192, 16 << 20
+"""A transaction that reaches one of these limits, or its limit of work (`commit_size.py`), is committed."""
 _NEVER_SPILL = 2**31 - 1
 """A number of dirty pages that SQLite's cache never reaches."""
 _ROLLED_BACK = "SQLite has rolled back applied entries, probably for lack of memory: restart the server"
@@ -111,6 +112,7 @@ class Applier(StateView):
         self._read_ahead = ReadAhead(rows)
         self.held: list[tuple[Term, bytes]] = []
         self._held_bytes = self._held_work = 0
+        self._max_held_work = INITIAL_WORK
         self.max_held_bytes = _HELD_BYTES
         """Less on a small disk, where a large transaction would not fit."""
         self.fault: Exception | None = None
@@ -199,14 +201,8 @@ class Applier(StateView):
                 applied = self._take(first, chain(taken, entries), held, guarded=True)
             enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.max_held_bytes
             self.meter.lift()
-            if enough or self._held_work >= _HELD_WORK or not (held and self.held):
-                self._finish()
-                self._connection.execute("COMMIT")
-                self.held, self._held_bytes, self._held_work = [], 0, 0
-                self._note_digests()
-                for table in self._rows.tables:
-                    table.note_commit()
-                self._allow_spill(True)
+            if enough or self._held_work >= self._max_held_work or not (held and self.held):
+                self._commit()
         except FAILURES as error:
             self._roll_back(before)
             raise storage_error(error) from error
@@ -216,6 +212,20 @@ class Applier(StateView):
         finally:
             self._is_applying = False
         return applied
+
+    def _commit(self) -> None:
+        clock = self.meter.cpu_clock
+        began = clock() if clock else 0.0
+        self._finish()
+        self._connection.execute("COMMIT")
+        if clock:
+            seconds = clock() - began
+            self._max_held_work = next_limit(self._max_held_work, self._held_work, seconds, self.max_held_bytes)
+        self.held, self._held_bytes, self._held_work = [], 0, 0
+        self._note_digests()
+        for table in self._rows.tables:
+            table.note_commit()
+        self._allow_spill(True)
 
     def _take(
         self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool, guarded: bool = False

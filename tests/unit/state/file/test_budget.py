@@ -106,7 +106,7 @@ def test_many_small_entries_do_not_add_up_to_a_long_one(machine: Machine) -> Non
     assert machine.row_counts["kv"] == KEYS - 500
 
 
-def test_much_work_is_committed_so_that_a_rollback_repeats_little(machine: Machine) -> None:
+def test_much_work_is_committed_so_that_a_commit_stays_short(machine: Machine) -> None:
     for _ in range(5):
         machine.apply(machine.applied + 1, entries(*[KvDeleteTree("k", until=1)] * 100), held=True)
     assert len(machine.held) < 500

@@ -139,7 +139,7 @@ def test_flushes_for_queries_count_as_held_work(machine: Machine, monkeypatch: p
     """A failed commit has to repeat them."""
     used = machine.meter.used
     hold(machine, *PUTS)
-    monkeypatch.setattr("coordd.state.machine.applier._HELD_WORK", machine.meter.used - used + 100)
+    monkeypatch.setattr(machine, "_max_held_work", machine.meter.used - used + 100)
     hold(machine)
     assert machine.held
     key_count(machine)

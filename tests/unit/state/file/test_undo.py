@@ -86,6 +86,7 @@ def replicas(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., tuple[Re
     monkeypatch.setattr("coordd.state.file.meter._STEPS", 20)
     monkeypatch.setattr("coordd.state.file.meter._STEPS_COST", 1)
     monkeypatch.setattr("coordd.state.rows._MAX_BUFFERED_ROWS", 16)
+    monkeypatch.setattr("coordd.state.machine.applier.INITIAL_WORK", 10**9)  # so that both commit at the same entries
     monkeypatch.setattr(Machine, "_reapply", only_roll_back)
 
     def open_both(limits: Limits | None = None) -> tuple[Replica, Replica]:
@@ -243,7 +244,7 @@ def test_cpu_time_aborts_a_flush_between_two_statements(machine: Machine) -> Non
     statements = trace(machine)
     machine.count_steps(lambda: 1000.0 * any(sql.startswith("INSERT") for sql in statements) * len(statements))
     with pytest.raises(OverBudgetError):
-        machine.apply(machine.applied + 1, puts("k", 600), budget=1_000_000)
+        machine.apply(machine.applied + 1, puts("k", 1_100), budget=1_000_000)
     assert 0 < sum(sql.startswith("INSERT") for sql in statements) < 100
     assert ("ROLLBACK" in statements, len(machine.held)) == (False, 1)
 
