@@ -7,7 +7,6 @@ watchers with calls such as `rows.touch("nodes")`.
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -38,13 +37,6 @@ _MAX_BUFFERED_ROWS, _MAX_BUFFERED_BYTES = 512, 512 << 10
 """Limits for the changes to keys that stay buffered after a batch. Writing them takes a few ms."""
 MAX_BUFFER_USAGE = 2
 """From this `Rows.buffer_usage` on, a flush counts against the budget."""
-_RESTORED = (
-    *("index", "term", "now", "configuration", "feature_level", "acl_enabled", "topic_floor", "next_due"),
-    *("rewritten_at", "last_commit_index", "buffered_bytes", "changes"),
-)
-"""The fields of `Rows` that an undo restores. `released`, `granted` and `happened` keep counting after a
-transaction has failed, and the digests depend on that."""
-_get_restored = attrgetter(*_RESTORED)
 
 
 def to_json(value: object) -> str:
@@ -191,9 +183,12 @@ class Rows(Tables):
 
     def buffer_usage(self) -> float:
         """Return the buffered changes as a fraction of what may stay buffered after a batch."""
-        of_locks = sum([len(table.changed) for table in self._lock_tables])
-        count = max(len(self.kv.changed) + len(self.key_events.changed), of_locks)
-        return max(count / _MAX_BUFFERED_ROWS, self.buffered_bytes / _MAX_BUFFERED_BYTES)
+        of_keys, of_locks = len(self.kv.changed) + len(self.key_events.changed), 0
+        for table in self._lock_tables:  # this runs after each batch, and `sum` and `max` take twice as long
+            of_locks += len(table.changed)
+        by_rows = (of_keys if of_keys > of_locks else of_locks) / _MAX_BUFFERED_ROWS
+        by_bytes = self.buffered_bytes / _MAX_BUFFERED_BYTES
+        return by_rows if by_rows > by_bytes else by_bytes
 
     def flush_except_keys(self, context: Callable[[], AbstractContextManager[None]]) -> bool:
         """Flush, but leave a limited number of changes to keys, locks and topics buffered, because
@@ -301,16 +296,24 @@ class Rows(Tables):
         self.next_due = min(self.next_due, time)
 
     def mark(self) -> int:
-        """Set a mark in the undo log that covers the tables and the fields. Return its depth."""
+        """Set a mark in the undo log that covers the tables and the fields. Return its depth.
+
+        `released`, `granted` and `happened` are not restored: they keep counting after a
+        transaction has failed, and the digests depend on that.
+        """
         depth = self.undo.mark()
-        saved = _get_restored(self), self.unsettled.copy(), len(self.touches), len(self.key_log.pending)
+        saved = (
+            (self.index, self.term, self.now, self.next_due, self.rewritten_at, self.last_commit_index),
+            (self.configuration, self.feature_level, self.acl_enabled, self.topic_floor, self.buffered_bytes),
+            (self.changes, self.unsettled.copy(), len(self.touches), len(self.key_log.pending)),
+        )
         self.undo.records.append((self._restore, saved))
         return depth
 
-    def _restore(self, saved: tuple[tuple[Any, ...], set[str], int, int]) -> None:
-        fields, self.unsettled, touches, key_writes = saved
-        for name, value in zip(_RESTORED, fields, strict=True):
-            setattr(self, name, value)
+    def _restore(self, saved: tuple[tuple[Any, ...], ...]) -> None:
+        self.index, self.term, self.now, self.next_due, self.rewritten_at, self.last_commit_index = saved[0]
+        self.configuration, self.feature_level, self.acl_enabled, self.topic_floor, self.buffered_bytes = saved[1]
+        self.changes, self.unsettled, touches, key_writes = saved[2]
         del self.touches[touches:], self.key_log.pending[key_writes:]
         self.invalidate_prefix_caches()
 

@@ -31,7 +31,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from operator import attrgetter
 
 import msgspec
 
@@ -84,9 +83,6 @@ _MANY_CHANGES, _MANY_STEPS = 4_096, 131_072
 """After more changed topics or steps, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
-_RESTORED = "applied", "applied_term", "state_time", "configuration_index", "_configuration_text", "_held_bytes"
-"""The fields of `Applier` that an undo restores."""
-_get_restored = attrgetter(*_RESTORED)
 
 
 class _CommandBugError(Exception):
@@ -239,8 +235,10 @@ class Applier(StateView):
             self._connection.execute("BEGIN IMMEDIATE")
         applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
         by_entry = self._changes_by_entry
-        if is_marked := bool(self.held):  # otherwise a rollback undoes only this batch, and needs no memory
-            self._mark()
+        if earlier := len(self.held):  # otherwise a rollback undoes only this batch, and needs no memory
+            rows.mark()
+            position = self.applied, self.applied_term, self.state_time, self.configuration_index
+            rows.undo.records.append((self._restore, (position, self._configuration_text, earlier, self._held_bytes)))
         for index, item in enumerate(entries, first):
             meter.next_item()
             term, entry = item
@@ -257,21 +255,16 @@ class Applier(StateView):
         if not held:
             rows.flush()
         is_flush_due = held and rows.flush_except_keys(self._deferred_flush)
-        if is_marked:
+        if earlier:
             rows.undo.keep()
         if is_flush_due:  # it can't be aborted, and under a savepoint SQLite would copy each page
             rows.flush()
         self._held_work += meter.used - used
         return applied
 
-    def _mark(self) -> None:
-        self._rows.mark()
-        self._rows.undo.records.append((self._restore, (_get_restored(self), len(self.held))))
-
-    def _restore(self, saved: tuple[tuple[object, ...], int]) -> None:
-        fields, held = saved
-        for name, value in zip(_RESTORED, fields, strict=True):
-            setattr(self, name, value)
+    def _restore(self, saved: tuple[tuple[Index, Term, int, Index], str, int, int]) -> None:
+        position, self._configuration_text, held, self._held_bytes = saved
+        self.applied, self.applied_term, self.state_time, self.configuration_index = position
         del self.held[held:]
 
     @contextmanager
