@@ -59,16 +59,18 @@ class Meter:
     def __init__(self) -> None:
         self.used = 0
         """Units of work so far."""
+        self.is_writing = False
+        """Whether the running statement writes. Interrupting it would roll back the whole transaction."""
         self._end: float = math.inf
         self._budget = self._began = self._granted = 0
         self._pause: Callable[[], bool] | None = None
         self._aborted = False
-        self._cpu_clock: Callable[[], float] | None = None
+        self.cpu_clock: Callable[[], float] | None = None
         self._cpu_end: float | None = None
 
     def count_steps(self, connection: sqlite3.Connection, cpu_clock: Callable[[], float] | None) -> None:
         """Count SQLite's steps too. SQLite swallows exceptions from signal handlers afterwards."""
-        self._cpu_clock = cpu_clock
+        self.cpu_clock = cpu_clock
         connection.set_progress_handler(self._on_steps, _STEPS)
 
     def spend(self, units: int) -> None:
@@ -116,12 +118,17 @@ class Meter:
     def _on_steps(self) -> bool:
         """Return whether SQLite must interrupt the statement."""
         self.used += _STEPS_COST
-        return (self.used > self._end or self._is_late()) and not self._may_continue()
+        if self.used <= self._end and not self._is_late():
+            return False
+        if self.is_writing and self._pause is None:
+            self._end = self.used - 1  # the next `spend` aborts
+            return False
+        return not self._may_continue()
 
     def _is_late(self) -> bool:
-        if self._cpu_clock is None or self._end == math.inf:
+        if self.cpu_clock is None or self._end == math.inf:
             return False
-        now = self._cpu_clock()
+        now = self.cpu_clock()
         if self._cpu_end is None:  # most work ends before the first look at the clock
             self._cpu_end = now + self._granted * _UNIT_S
         return now > self._cpu_end
