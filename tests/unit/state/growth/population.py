@@ -1,7 +1,9 @@
 """A state with N of everything. Object `i` is the same in states of every size."""
 
 import json
-from collections.abc import Iterator
+import random
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
 
 from coordd.messages import acl as a
 from coordd.messages import command as c
@@ -20,12 +22,24 @@ from coordd.types import Configuration
 from tests.support.state.harness import SECOND, entry, hashed
 from tests.unit.state import recording
 
+T = TypeVar("T")
 TERM = 1
 NOW = SECOND
 SERVERS = (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
 LARGE_LEASE = k.lease_session("ffff")
 """A lease with N keys."""
 _CRITICAL_AFTER = '{"DeregisterCriticalServiceAfter":"1h"}'
+
+
+ORDERS = ("ascending", "descending", "random")
+
+
+def in_order(items: Iterable[T], order: str) -> list[T]:
+    """Return the items in one of `ORDERS`. The random one is the same in every run."""
+    result = sorted(items, reverse=order == "descending")  # type: ignore[type-var]
+    if order == "random":
+        random.Random(1).shuffle(result)
+    return result
 
 
 def uuid(number: int) -> str:
@@ -108,7 +122,9 @@ def _access(i: int) -> Iterator[c.Command]:
     yield PutPreparedQuery(f"template-{i}", PreparedQuery("common", f"template-{i}-", template=True))
 
 
-def populated(size: int, limits: Limits | None = None, history_bytes: int = 64 << 20) -> Machine:
+def populated(
+    size: int, limits: Limits | None = None, history_bytes: int = 64 << 20, order: str = "ascending"
+) -> Machine:
     commands: list[c.Command] = [
         c.RaiseFeatureLevel(TERM, levels.SUPPORTED),
         k.SetHistory(keep_bytes=history_bytes),
@@ -119,7 +135,7 @@ def populated(size: int, limits: Limits | None = None, history_bytes: int = 64 <
         AddGroup("group", "dc1", "the secret of the group", "a"),
         RenewDatacenter("group", "c3", SERVERS),
     ]
-    for i in range(size):
+    for i in in_order(range(size), order):
         commands += [*_catalog_and_keys(i), *_access(i)]
     entries = [(TERM, entry(c.NoteLeader(TERM, "a", i), NOW - size + i)) for i in range(size)]
     first = encode_configuration(Configuration("c1", "dc1", recording.SERVERS)), entry(commands[0])

@@ -3,8 +3,9 @@
 The cost must be flat, or linear in the result, or have a reason in `cases.py`. The result of a
 command is the rows that it changes. `pytest -s` prints the counts.
 
-Everything runs twice: with the real thresholds, which both sizes are below, and with those of
-`thresholds.py`, which both exceed.
+Everything runs with the real thresholds, which both sizes are below, and with those of
+`thresholds.py`, which both exceed. The objects are created in ascending, descending and random order.
+SQLite's steps don't show the cost of pages: `test_pages_written.py` counts those.
 """
 
 import inspect
@@ -46,16 +47,17 @@ class Cost(NamedTuple):
     result: int
 
 
-@pytest.fixture(scope="module", params=["below", "above"])
+@pytest.fixture(scope="module", params=["below-ascending", "below-random", "above-descending"])
 def machines(request: pytest.FixtureRequest) -> Iterator[Machines]:
+    side, order = request.param.split("-")
     with pytest.MonkeyPatch.context() as patch:
-        if request.param == "below":
-            both = populated(SMALL), populated(LARGE)
+        if side == "below":
+            both = populated(SMALL, order=order), populated(LARGE, order=order)
         else:
             for module, values in thresholds.LOWERED.items():
                 for name, value in values.items():
                     patch.setattr(module, name, value)
-            small, large = (populated(n, thresholds.lowered_limits(n), history_bytes=1) for n in (SMALL, LARGE))
+            small, large = (populated(n, thresholds.lowered_limits(n), 1, order) for n in (SMALL, LARGE))
             both = small, large
         yield both
     for machine in both:

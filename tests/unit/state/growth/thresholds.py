@@ -52,7 +52,7 @@ CROSSED = {
     "keys/read_ahead.py:entries",
     "locks/holders.py:end",
     "locks/locks.py:_take",
-    "machine.py:_command",
+    "machine/applier.py:_command",
     "services/catalog.py:outgrows_removal",
 }
 """Functions that compare the size of a table with a threshold which is lowered above."""
