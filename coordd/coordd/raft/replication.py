@@ -359,7 +359,7 @@ def _progress_of(r: Replica, peer: ServerId, session: int, boot: int, now: float
         progress.caught_up = False
         progress.forgotten = 0
         progress.probe()
-        progress.next = min(at, r.log.last) + 1
+        progress.next = min(at or r.log.last, r.log.last) + 1  # 0 is unknown: probe from the end, as a new leader does
         r.out.stop_snapshot.append(peer)
     elif progress.boot == 0 and progress.before:
         progress.end = progress.before.end

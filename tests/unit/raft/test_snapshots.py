@@ -269,6 +269,21 @@ def test_follower_restart_stops_the_transfer() -> None:
     assert any("c" in output.stop_snapshot for _, _, output in cluster.trace)
 
 
+def test_follower_that_restarts_before_its_first_acknowledgement_needs_no_snapshot() -> None:
+    """This is the old leader in a rolling restart. Building a snapshot of a large state for it is costly."""
+    cluster = RaftCluster()
+    leader = cluster.elect("a")
+    cluster.propose("a", "x", "y", "z")
+    cluster.settle()
+    assert cluster.compact("a", 3) == 3
+    leader.progress("c").match = 0
+    cluster.restart("c")
+    cluster.clear_trace()
+    cluster.run(1.0)
+    assert not any(output.send_snapshot for _, _, output in cluster.trace)
+    assert leader.progress("c").match == 4
+
+
 def test_stepping_down_stops_all_transfers() -> None:
     cluster, _ = needing_snapshot()
     output = cluster.output_of(append(9, "b", "a", (10, 1)))
