@@ -104,6 +104,11 @@ def test_index_that_cannot_be_checked_is_no_damage(state: StateHarness, tmp_path
         assert any("handmade" in reason for reason in scrub.unchecked)
 
 
+def test_missing_table_is_damage(state: StateHarness, tmp_path: Path) -> None:
+    execute_sql(tmp_path / "state.db", "DROP TABLE sessions")
+    assert "no such table" in scrub_live(tmp_path / "state.db", state.machine)
+
+
 def test_step_can_end_after_each_large_value(state: StateHarness, tmp_path: Path) -> None:
     for number in range(4):
         state.done(KvPut(f"{number}" * 500, bytes(512_000)))
