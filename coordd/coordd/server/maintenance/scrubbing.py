@@ -17,9 +17,8 @@ from coordd.server.runtime.time_slices import Pace, begin_slice
 from coordd.state.file.checkpoint import log_bytes
 from coordd.state.file.scrub import Inspection, LiveScrub
 
-_PACES = (Pace(0.002, 1 / 8), Pace(0.005, 1 / 2), Pace(0.01, 1), Pace(0.015, 1))
-"""The pace by the whole part of `LiveScrub.overrun`. A scan that chases inserted rows gets more time,
-finally more than applying does, and verifying a row is cheaper than inserting it. So it ends."""
+_CALM, _BRISK, _URGENT = Pace(0.002, 1 / 8), Pace(0.005, 1 / 2), Pace(0.015, 1)
+_BRISK_OVERRUN, _URGENT_OVERRUN = 1.1, 1.5
 _WORK_PER_INTERVAL_S = 0.3
 """A scrub that works for longer than this delays the next one in proportion. With the default
 interval, scrubs take at most 0.5 % of a core."""
@@ -32,6 +31,14 @@ _GRACE_S = 0.5
 """How long SQLite's check may run before it yields to a checkpoint."""
 _SUSPECT_WAL_BYTES = 256 * 1024 * 1024
 """After a corrupt snapshot it yields only once the WAL has grown by this much."""
+
+
+def pace_for(overrun: float, is_suspect: bool) -> Pace:
+    """Return the pace for a `LiveScrub.overrun`. A scan that chases inserted rows finally gets a
+    longer slice than applying does, and verifying a row is cheaper than inserting it. So it ends."""
+    if overrun > _URGENT_OVERRUN:
+        return _URGENT
+    return _BRISK if is_suspect or overrun > _BRISK_OVERRUN else _CALM
 
 
 def delay_after(work_s: float, interval_s: float) -> float:
@@ -118,8 +125,8 @@ class Scrubbing:
         self._advance(self._scrub)
 
     def _advance(self, scrub: LiveScrub) -> None:
-        is_urgent = self._is_thorough or self._suspect == self._state_file
-        pace, began = _PACES[min(max(int(scrub.overrun), is_urgent), len(_PACES) - 1)], self._clock()
+        pace = pace_for(scrub.overrun, self._is_thorough or self._suspect == self._state_file)
+        began = self._clock()
         try:
             problem = scrub.step(begin_slice(self._clock, pace.slice_s))
         except CoorddError as error:

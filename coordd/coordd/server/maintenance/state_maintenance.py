@@ -139,10 +139,10 @@ class StateMaintenance:
             self.compaction.run_once(now)
         elif not self._node.is_applying_long_entry:  # its commit may run concurrently with the loop
             self.scrubbing.run_once(now)
-        self._deps.server_metrics.scrubs = self.scrubbing.done
 
     def tick(self, now: float) -> None:
-        self._deps.server_metrics.scrub_age_seconds = round(self.scrubbing.age(now), 1)
+        metrics = self._deps.server_metrics
+        metrics.scrubs, metrics.scrub_age_seconds = self.scrubbing.done, round(self.scrubbing.age(now), 1)
         self.compaction.run_once(now)
         self._node.renew_reserve(now)
 

@@ -63,8 +63,7 @@ class LiveScrub:
         self._scans: deque[Scan] = deque()
         """The scans that remain for the current table."""
         self._schema_version = 0
-        self._row_count = 0
-        """The size of the current table when the current scan began."""
+        self._first_counts = dict(writer.row_counts)
         self.work: dict[str, int] = {}
         """The cost of hashing each table's rows, in the units of `meter.py`."""
         self.unchecked: list[str] = []
@@ -72,9 +71,12 @@ class LiveScrub:
 
     @property
     def overrun(self) -> float:
-        """The entries that the current scan has verified, relative to the rows that it began with.
-        It exceeds 1 only if rows are inserted ahead of the cursor."""
-        return self._scans[0].visited / max(self._row_count, _FEW_ROWS) if self._scans else 0.0
+        """The length of the current scan, relative to the size of its table when the scrub began.
+        Inserted rows raise it above 1, even if as many are deleted behind the cursor."""
+        if not self._scans:
+            return 0.0
+        table = self._tables[0].name
+        return max(self._scans[0].visited, self._writer.row_counts[table]) / max(self._first_counts[table], _FEW_ROWS)
 
     def step(self, enough: Callable[[], bool]) -> str | None:
         """Continue until `enough()`, called for each row, is true. Return None if more remains;
@@ -126,7 +128,6 @@ class LiveScrub:
         if trees.indexes:
             self._scans.append(RowScan(connection, trees))
             self._scans.extend(IndexScan(connection, index, trees.rows) for index in trees.indexes)
-        self._row_count = self._writer.row_counts[table.name]
         self._writer.observe(table.name, digest_scan.on_commit)
 
     def _advance_scan(self, scan: Scan, enough: Callable[[], bool]) -> bool:
@@ -141,7 +142,6 @@ class LiveScrub:
 
     def _end_scan(self, table: Table[Any]) -> None:
         self._writer.observe(table.name, None)
-        self._row_count = self._writer.row_counts[table.name]
         self._scans.popleft()
         if not self._scans:
             self._tables.popleft()

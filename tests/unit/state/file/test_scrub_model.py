@@ -126,7 +126,7 @@ def test_scrub_completes_although_keys_are_appended_faster_than_it_reads(start: 
     assert scrub_live(workload.path, workload.machine, 10, append) == ""
 
 
-def test_overrun_grows_only_while_rows_are_inserted_ahead_of_the_cursor(start: Callable[[int], Workload]) -> None:
+def test_overrun_grows_with_inserted_rows(start: Callable[[int], Workload]) -> None:
     workload, numbers, overruns = start(0), count(), []
     with closing(LiveScrub(workload.path, workload.machine)) as scrub:
         while "kv" not in scrub.work:
@@ -137,7 +137,7 @@ def test_overrun_grows_only_while_rows_are_inserted_ahead_of_the_cursor(start: C
             assert scrub.step(after(10)) is None
             overruns.append(scrub.overrun)
     assert overruns == sorted(overruns)
-    assert overruns[-1] > 2
+    assert overruns[-1] > 3.6, "all inserted rows count, so that the next scan of the table does not begin slowly"
 
 
 def test_unreported_commit_is_no_damage(start: Callable[[int], Workload]) -> None:
