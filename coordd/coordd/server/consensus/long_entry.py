@@ -1,6 +1,6 @@
 """Applies a log entry that exceeds its budget over several loop iterations.
 
-The first attempt has been rolled back, and the state before it is committed. The entry now runs as a
+The first attempt has been undone, and the state before it is committed. The entry now runs as a
 task on the state's own connection, in one transaction. Meanwhile the server uses a read-only
 snapshot from before the entry, like any server that has not applied it yet: stale reads, heartbeats
 and renewals are answered, and linearizable reads wait. The entry takes effect at once when it ends.

@@ -114,7 +114,7 @@ class Applier(StateView):
         self.fault: Exception | None = None
         """The last unexpected exception raised by a command."""
         self.aborted_at: Index = 0
-        """Index of the last entry that a rolled back batch had begun."""
+        """Index of the last entry that an undone batch had begun."""
         self.changes: set[Topic] = set()
         """Topics that the last `apply` has touched."""
         self._changes_by_entry: dict[Index, set[Topic]] | None = None
@@ -137,7 +137,7 @@ class Applier(StateView):
         stop early. With `held`, the commit may be deferred until a later batch or `commit`, and
         all changed pages stay in memory until then.
 
-        If an entry exceeds `budget`, the batch is rolled back and OverBudgetError is raised. With
+        If an entry exceeds `budget`, the batch is undone and OverBudgetError is raised. With
         `pause` it continues instead, as `Meter.run` describes, and the caller must `publish` it.
         """
         if first != self.applied + 1:
