@@ -350,6 +350,26 @@ def _append(harness: NodeHarness, last: int, term: int, entries: list[bytes]) ->
     return append(harness, 5, (last, term), entries, last + len(entries))
 
 
+def test_server_that_never_scrubs_reports_a_growing_age(comparison: ComparisonFixture) -> None:
+    comparison.maintenance.tick(comparison.harness.now + 500)
+    assert comparison.harness.metrics.values()["scrub_age_seconds"] == pytest.approx(500, abs=1)
+
+
+def test_scrub_continues_between_long_entries(comparison: ComparisonFixture) -> None:
+    """The loop may always find a long entry in progress."""
+    harness, maintenance = comparison.harness, comparison.maintenance
+    comparison.write(1)
+    harness.budget.entry = 1
+    maintenance.scrubbing.now()
+    comparison.write(1)
+    while harness.node.behind:
+        if (batch := harness.apply(1)) is not None:
+            maintenance.applied(batch, harness.now)
+    assert harness.metrics.long_entries
+    assert maintenance.scrubbing._scrub is not None
+    maintenance.scrubbing.close()
+
+
 def test_digests_are_sent_at_agreed_indexes_whatever_the_batch_size(comparison: ComparisonFixture) -> None:
     comparison.write(100)
     sent = [(message.receiver, message.index) for message in comparison.sent]
