@@ -22,6 +22,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from coordd.errors import StorageError
+from coordd.processes.file_access import exists
 from coordd.state.file import free_pages
 from coordd.state.file.connections import GARBLED
 from coordd.state.limits import Limits
@@ -85,7 +86,7 @@ def _close_wal(source: Path) -> None:
     closes. Raises: StorageError."""
     with closing(sqlite3.connect(source, isolation_level=None)) as connection:
         connection.execute("PRAGMA user_version").fetchone()
-    if Path(f"{source}-wal").exists():
+    if exists(Path(f"{source}-wal")):
         raise StorageError("another program has the file open, or the disk is full")
 
 
