@@ -14,7 +14,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet, KvList, KvPairs
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.machine import Machine
+from coordd.state.machine import Machine, StateView
 from coordd.state.topics import KV_PREFIX, PrefixIndexes
 from coordd.types import Term
 from tests.support.state.harness import result_of
@@ -121,6 +121,14 @@ def test_snapshot_stays_at_its_index(machine: Machine, path: str) -> None:
     assert snapshot.query(KvList("k"), ALLOW_ALL) == expected
     assert snapshot.snapshot(path) is None
     snapshot.close()
+
+
+def test_snapshot_and_empty_view_can_only_read(machine: Machine, path: str) -> None:
+    for view, keys in ((machine.snapshot(path), KEYS), (StateView.empty(), 0)):
+        assert type(view) is StateView
+        assert (view.applied, view.row_counts["kv"], len(view.held)) == (keys, keys, 0)
+        assert not {"apply", "commit", "checkpoint", "release_pages", "file"} & set(dir(view))
+        view.close()
 
 
 def test_prefix_index_is_learned_from_snapshots_despite_concurrent_writes(machine: Machine, path: str) -> None:
