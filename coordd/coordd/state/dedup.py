@@ -161,7 +161,8 @@ class Clients:
         self._undo.records.append((self._restore, saved))
 
     def _restore(self, saved: _Saved) -> None:
-        number, client, was_dirty, client.last_seen, client.lowest, client.replies, count = saved
+        number, client, was_dirty, last_seen, lowest, replies, count = saved
+        client.last_seen, client.lowest, client.replies = last_seen, lowest, replies
         while len(client.replies) > count:
             client.replies.popitem()
         if was_dirty:
