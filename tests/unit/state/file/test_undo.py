@@ -55,8 +55,9 @@ class Replica:
         return results, self.machine.changes
 
     def position(self) -> object:
+        """`next_due` is left out: it is only a lower bound, which a whole rollback recomputes."""
         machine, context = self.machine, self.machine._rows
-        fields = context.index, context.now, context.next_due, context.unsettled.copy(), context.changelog._terms
+        fields = context.index, context.now, context.unsettled.copy(), context.changelog._terms
         return machine.applied, machine.digest, machine.row_counts, machine.configuration, fields
 
     def outcome(self) -> dict[str, object]:
