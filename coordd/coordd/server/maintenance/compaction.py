@@ -176,7 +176,10 @@ class Compaction:
         try:
             machine.release_pages(MAX_STEP_BYTES, begin_slice(self._clock, PACE.slice_s))
         except DiskFullError as error:
-            self._wait(error, _RETRY_S)
+            if self._released:  # a checkpoint shrinks the file, and lets the WAL be reused
+                self._released = CHECKPOINT_BYTES
+            else:
+                self._wait(error, _RETRY_S)
             return
         after = machine.file_usage()
         self._vacuum.observe(after, now)

@@ -180,6 +180,30 @@ def test_idle_server_returns_the_space_of_its_state_and_its_wal(
 
 
 @pytest.mark.slow
+def test_idle_vacuum_continues_if_the_wal_has_space_for_only_one_step(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a checkpoint lets the WAL be reused, and no write triggers one."""
+    fixture.write(24, MIB // 4)
+    fixture.idle(11)
+    fixture.delete_all()
+    fixture.idle(9)
+    machine, used_wals = fixture.node.writable, set()
+    release_pages = machine.release_pages
+
+    def release_once(size: int, enough: Callable[[], bool]) -> None:
+        if fixture.compaction.checkpoints in used_wals:
+            raise DiskFullError("no space")
+        used_wals.add(fixture.compaction.checkpoints)
+        release_pages(size, enough)
+
+    monkeypatch.setattr(machine, "release_pages", release_once)
+    fixture.idle(30)
+    assert fixture.file_bytes() < MIB + MIB // 2
+    assert fixture.reports == []
+
+
+@pytest.mark.slow
 def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixture) -> None:
     fixture.write(48, MIB // 4)
     with closing(fixture.node.open_snapshot(fixture.harness.now)):  # type: ignore[type-var]
