@@ -199,9 +199,11 @@ class Inspection:
     meanwhile."""
 
     def __init__(self, path: Path, tables: Sequence[str] | None = None) -> None:
-        """With `tables`, only their b-trees are checked, each in a transaction of its own."""
+        """With `tables`, only their b-trees are checked, each in a transaction of its own. In the other
+        tables, only the entries of some indexes are counted."""
         self._path = path
         self._tables = ("",) if tables is None else tables
+        self._is_partial = tables is not None
         self._connection: sqlite3.Connection | None = None
         self._is_stopped = False
 
@@ -214,7 +216,7 @@ class Inspection:
                         return None
                     if problem := integrity_error(self._connection, table):
                         return problem
-                return ""
+                return _count_error(self._connection, self._tables) if self._is_partial else ""
         except _BAD as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
                 return None
@@ -226,6 +228,26 @@ class Inspection:
         if self._connection is not None:
             with suppress(sqlite3.ProgrammingError):  # closed
                 self._connection.interrupt()
+
+
+def _count_error(connection: sqlite3.Connection, skipped: Sequence[str]) -> str:
+    """Describe an expression index that has more entries than its table has rows, or return "".
+
+    In a table without rowids, `IndexScan` may miss such an entry: SQLite looks up the row to
+    evaluate the expression, and silently skips the entry if there is none.
+    """
+    connection.execute("BEGIN")  # a restore exchanges tables with their indexes
+    for (table,) in connection.execute("SELECT name FROM pragma_table_list WHERE wr AND schema = 'main'").fetchall():
+        if table in skipped:
+            continue
+        trees = read_trees(connection, table)
+        for index in trees.indexes:
+            if index.condition == "1" and any(term.value.startswith("(") for term in index.terms):
+                # Without a WHERE clause, SQLite ignores INDEXED BY and counts the smallest index.
+                entries, rows = (f"(SELECT count(*) FROM {tree.source} WHERE 1)" for tree in (index, trees.rows))  # noqa: S608  # the file's schema
+                if connection.execute(f"SELECT {entries} > {rows}").fetchone()[0]:
+                    return f"an entry of index {index.name} matches no row"
+    return ""
 
 
 def _connect(path: Path, options: str) -> sqlite3.Connection:

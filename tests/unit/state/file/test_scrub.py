@@ -97,6 +97,16 @@ def test_scrub_detects_an_entry_that_differs_only_in_case(state: StateHarness, t
     assert "nodes_by_name" in scrub_live(tmp_path / "state.db", state.machine)
 
 
+def test_extra_entry_of_an_expression_index_is_found_in_a_large_table(state: StateHarness, tmp_path: Path) -> None:
+    """SQLite skips the entry in a range of the index, but counts it."""
+    path = tmp_path / "state.db"
+    assert Inspection(path, ["kv"]).run() == ""
+    with sabotage(path, "checks") as saboteur:
+        row = [kind() for kind in state.machine.file.rows.checks.columns.values()]
+        saboteur.add_entry("checks_by_owner", (*row, 0))
+    assert "checks_by_owner" in str(Inspection(path, ["kv"]).run())
+
+
 def test_index_that_cannot_be_checked_is_no_damage(state: StateHarness, tmp_path: Path) -> None:
     execute_sql(tmp_path / "state.db", "CREATE INDEX handmade ON kv (length(key) DESC)")
     with closing(LiveScrub(tmp_path / "state.db", state.machine)) as scrub:
