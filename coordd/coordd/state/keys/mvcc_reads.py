@@ -194,7 +194,9 @@ def _listed(
         if len(sources) > 1:
             event = "0 AS revision, 0 AS place" if table == "kv" else "revision, place"
             shown += f", {event}, {in_order} AS in_order" + (f", {first} AS first" if first else "")
-        elif first or (bounds and not (read.revision or read.skip)):  # a first page passes the whole range anyway
+        elif in_order == "key" and (first or (bounds and not (read.revision or read.skip))):
+            # A sort or a first page passes the whole range anyway. Byte order needs its index to break
+            # ties between keys from before level 7 that spell the same bytes.
             table += f" {rows.kv.access_path(where, values)}"
         parts.append(f"SELECT {shown} FROM {table} WHERE {where}{more}")  # noqa: S608
         parameters += [*values, *(bound for _, bound in bounds)]

@@ -16,6 +16,7 @@ from coordd.errors import DamagedError, StorageError
 from coordd.inspection import Inspection
 from coordd.messages import levels
 from coordd.messages.command import KvDeleteTree, KvPut
+from coordd.messages.key_bytes import spelled
 from coordd.messages.keyspace import DeleteRange, KvChange, KvOutcome, KvRead, ListKvEvents, ReadRange, SetHistory
 from coordd.messages.query import KvList, Query
 from coordd.state.file import layout, tables
@@ -25,7 +26,7 @@ from coordd_agent.etcd.keys import range_of
 from tests.support.seeds import seeded_rng
 from tests.support.state.harness import StateHarness, execute_sql, rows
 from tests.support.state.layouts import ROWID_TABLES, create_old_file, open_unconverted, rowid_tables
-from tests.support.state.ranges import put_all, random_key, random_range, with_history
+from tests.support.state.ranges import put_all, random_key, random_range, read, with_history
 from tests.unit.state import recording
 
 MIB = 1 << 20
@@ -192,6 +193,24 @@ def test_copy_left_by_a_crash_is_deleted_with_unused_snapshots(path: Path) -> No
     assert len(removed) == 1
 
 
+@pytest.mark.parametrize(
+    ("operation", "step"),
+    [(ReadRange("", "", by="version"), 1), (ReadRange("", "", descending=True, least_modify=1), -1)],
+)
+def test_keys_with_the_same_bytes_are_ordered_as_by_their_index(
+    monkeypatch: pytest.MonkeyPatch, operation: ReadRange, step: int
+) -> None:
+    """Keys from before level 7 may spell the same bytes differently. The order of rowids differs between servers."""
+    monkeypatch.setattr(tables, "_FEW_ROWS", 0)
+    keys = ["a", spelled(b"a")]
+    for written in (keys, keys[::-1]):
+        state = with_history(level=6)
+        for key in written:
+            state.done(KvPut(key, b""))
+        state.raise_level()
+        assert [pair.key for pair in read(state, operation).pairs] == keys[::step]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [5, 7, 13, levels.SUPPORTED])
 def test_recorded_log_has_the_same_digest_in_the_old_layout(tmp_path: Path, level: int) -> None:
@@ -216,7 +235,7 @@ def test_random_reads_agree_in_both_layouts(tmp_path: Path, monkeypatch: pytest.
             if step % 40 == 39:
                 state.run(KvChange(DeleteRange(key, end, previous=True)))
         revision = rng.randint(3, new.get(KvOutcome, KvRead(ReadRange("a"))).revision)
-        read = ReadRange(
+        wanted = ReadRange(
             key,
             end,
             rng.choice([0, revision]),
@@ -226,8 +245,13 @@ def test_random_reads_agree_in_both_layouts(tmp_path: Path, monkeypatch: pytest.
             least_modify=rng.choice([0, revision // 2]),
             skip=rng.choice([0, 0, 2]),
         )
-        keys_only = msgspec.structs.replace(read, keys_only=True)
-        queries: list[Query] = [KvRead(read), KvRead(keys_only), ListKvEvents(key, end, revision), KvList("", after="")]
+        keys_only = msgspec.structs.replace(wanted, keys_only=True)
+        queries: list[Query] = [
+            KvRead(wanted),
+            KvRead(keys_only),
+            ListKvEvents(key, end, revision),
+            KvList("", after=""),
+        ]
         assert [old.ask(query) for query in queries] == [new.ask(query) for query in queries]
         assert old.run(KvChange(keys_only)) == new.run(KvChange(keys_only))
     assert old.machine.digest == new.machine.digest
