@@ -17,8 +17,8 @@ import hashlib
 import math
 import os
 import sqlite3
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from coordd.errors import StorageError
@@ -104,8 +104,8 @@ def _write_copy(source: Path, copy: Path) -> None:
             rows = Rows(connection, Limits())
             rows.create_missing()  # with indexes: building one afterwards would sort it in memory
             connection.execute("ATTACH ? AS old", (f"{source.absolute().as_uri()}?mode=ro",))
-            connection.set_progress_handler(_syncer(descriptor), _SYNC_STEPS)
-            _copy_tables(rows)
+            with _syncing(connection, descriptor):
+                _copy_tables(rows)
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
@@ -127,17 +127,29 @@ def _copy_tables(rows: Rows) -> None:
     connection.execute("COMMIT")
 
 
-def _syncer(descriptor: int) -> Callable[[], None]:
-    """Return a progress handler that syncs the file as it grows. If it raises, SQLite interrupts the statement."""
-    synced = 0
+@contextmanager
+def _syncing(connection: sqlite3.Connection, descriptor: int) -> Iterator[None]:
+    """Sync the file as the statements of the block make it grow. Raises: OSError."""
+    synced, failures = 0, list[OSError]()
 
-    def sync() -> None:
+    def sync() -> bool:
         nonlocal synced
-        if (size := os.fstat(descriptor).st_size) - synced >= _SYNC_BYTES:
-            os.fsync(descriptor)
-            synced = size
+        try:
+            if (size := os.fstat(descriptor).st_size) - synced >= _SYNC_BYTES:
+                os.fsync(descriptor)
+                synced = size
+        except OSError as error:
+            failures.append(error)
+        return bool(failures)
 
-    return sync
+    connection.set_progress_handler(sync, _SYNC_STEPS)
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        if getattr(error, "sqlite_errorname", "") != "SQLITE_INTERRUPT":
+            raise
+        # Ctrl-C raises inside the progress handler, and `sqlite3` discards that exception.
+        raise (failures[0] if failures else KeyboardInterrupt()) from error
 
 
 def _sync(directory: Path) -> None:

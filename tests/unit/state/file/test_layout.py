@@ -162,7 +162,28 @@ def test_copy_is_synced_as_it_grows(path: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(layout, "_SYNC_BYTES", 1)
     monkeypatch.setattr(layout, "_SYNC_STEPS", 1)
     monkeypatch.setattr(os, "fsync", failing_after(0, os.fsync))
-    assert_stays_old(path, before, "interrupted")
+    assert_stays_old(path, before, "injected error")
+
+
+def test_ctrl_c_during_the_copy_stops_the_start(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python runs the signal's handler inside the progress handler, and `sqlite3` discards its exception."""
+
+    def interrupted(_: int) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(layout, "_SYNC_BYTES", 1)
+    monkeypatch.setattr(layout, "_SYNC_STEPS", 1)
+    monkeypatch.setattr(os, "fsync", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        Machine.open(str(path))
+    assert not rowid_tables(path)
+    assert not list(path.parent.glob("snapshot-*"))
+
+
+def test_file_is_kept_if_its_rows_cannot_be_copied(path: Path) -> None:
+    execute_sql(path, "ALTER TABLE kv ADD COLUMN later")
+    assert "columns" in layout.convert(str(path), lambda _: None)
+    assert not rowid_tables(path)
 
 
 def test_rename_that_may_not_be_durable_is_fatal(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
