@@ -4,7 +4,7 @@ Work is SQLite's steps, and the statements, rows and bytes that pass through `ta
 or command is counted without its author doing anything. A unit is about a microsecond of CPU time.
 The count is deterministic, and it never affects a result.
 
-One step can take long, since SQLite reads a large value whole to compare its key. With a CPU clock,
+One step can take long, since SQLite reads or sorts a large value in one. With a CPU clock,
 a budget therefore also ends when as many microseconds have passed.
 """
 
