@@ -51,6 +51,8 @@ _GROWTH_BYTES, _GROWTH_BYTES_PER_CONNECTION = 8 << 20, 8 << 10
 """Memory growth that triggers a scan of all connections."""
 _SCAN_S, _HANDSHAKE_SCAN_S = 1e-3, 1e-4
 """The interval between scans for each scanned connection, which bounds their share of CPU time."""
+_MIN_SCAN_INTERVAL_S = 0.5
+"""Applies while memory does not grow."""
 _SHEDDING_BYTES = 64 << 20
 """Memory growth since a socket was last empty at which requests of closed connections are dropped."""
 _REPORT_S = 60.0
@@ -286,11 +288,12 @@ class Guard:
         handshakes = sum(len(listener.handshaking) for listener in self._listeners)
         return self._handshakes_at + _HANDSHAKE_SCAN_S * max(0, handshakes - 16)
 
-    def run_once(self, poller: Poller, now: float, clients_wait: bool) -> bool:
+    def run_once(self, poller: Poller, now: float, *, has_events: bool, clients_wait: bool) -> bool:
         """Read the monitors' events, and run the checks that are due. Return whether all handshakes
         so far were checked."""
         self._now = now
-        self._read_events(poller, now)
+        if has_events or clients_wait:  # a waiting client's connection must be known, even if it is newer than the poll
+            self._read_events(poller, now)
         scans = now >= self._ticked_at + _TICK_S and self._tick(now)
         if not scans and not (clients_wait and now >= self._handshakes_due_at()):
             return False
@@ -321,7 +324,7 @@ class Guard:
         self._lowest_memory = min(self._lowest_memory, memory)
         count = sum(len(listener.connections) for listener in self._listeners)
         has_grown = memory - self._lowest_memory >= _GROWTH_BYTES + count * _GROWTH_BYTES_PER_CONNECTION
-        if not has_grown and now < self._scanned_at + count * _SCAN_S:
+        if not has_grown and now < self._scanned_at + max(_MIN_SCAN_INTERVAL_S, count * _SCAN_S):
             return False
         self._scanned_at, self._lowest_memory = now, memory
         return True

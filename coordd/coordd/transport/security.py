@@ -257,12 +257,14 @@ class Gate:
         while not self._stopped:
             due_at = self.guard.due_at(clients_wait=len(self._waiting) > self._checked)
             due_at = min(due_at, self._next_admission if self._checked else math.inf)
-            poller.poll(max(0.0, due_at - time.monotonic()) if due_at < math.inf else None)
-            self._wakeup.clear()
+            ready = poller.poll(max(0.0, due_at - time.monotonic()) if due_at < math.inf else None)
             # No handshake may kill this thread, because no server could connect after that.
             try:
-                self._answer_some()
-                if self.guard.run_once(poller, time.monotonic(), clients_wait=len(self._waiting) > self._checked):
+                if ready:
+                    self._wakeup.clear()
+                    self._answer_some()
+                clients_wait = len(self._waiting) > self._checked
+                if self.guard.run_once(poller, time.monotonic(), has_events=bool(ready), clients_wait=clients_wait):
                     self._checked = len(self._waiting)
                 self._admit(time.monotonic())
             except Exception:  # noqa: S112

@@ -156,13 +156,13 @@ def wire_size(size: int) -> int:
     return size + (2 if size <= 255 else 9)
 
 
-_EVENTS, _POLLIN, _SRCFD = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.SRCFD)
+_EVENTS, _POLLIN, _POLLOUT, _SRCFD = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.POLLOUT), int(zmq.SRCFD)
 
 
 def writable(socket: Socket) -> bool:
     """Return whether a message could be sent now: a peer is connected and authenticated, and its
     queue is not full."""
-    return bool(int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT)
+    return bool(int(socket.getsockopt(_EVENTS)) & _POLLOUT)
 
 
 def readable(socket: Socket) -> bool:

@@ -1,6 +1,7 @@
 """The guard's limits on connections and buffered bytes, on real CURVE sockets."""
 
 import contextlib
+import itertools
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from coordd.transport.clients import MAX_REQUEST_BYTES, ClientSocket, Connection
 from coordd.transport.guard import Limits, Listener, Port, Reason
 from coordd.transport.join import JoinSocket
 from coordd.transport.peers import PeerSockets
+from coordd.transport.poller import Poller
 from coordd.transport.security import Gate, generate, secure_client
 from coordd.transport.sockets import Socket, open_socket, wire_size, writable
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -289,3 +291,16 @@ def test_descriptors_of_closed_connections_are_forgotten() -> None:
         for number in range(1000):
             server.clients._record_descriptor(b"closed %d" % number, known[1])
         assert (len(descriptors) < 100, known in descriptors.items()) == (True, True)
+
+
+def test_connections_are_scanned_rarely_unless_memory_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory, ticks = 100 * MIB, (number / 16 for number in itertools.count())
+    monkeypatch.setattr(tcp.ResidentMemory, "read", lambda _: memory)
+    with closing(guard.Guard(Limits(), None, lambda: None)) as idle:
+
+        def scans() -> bool:
+            return idle.run_once(Poller(), next(ticks), has_events=False, clients_wait=False)
+
+        assert sum(scans() for _ in range(17)) == 3
+        memory += 8 * MIB
+        assert [scans(), scans()] == [True, False]

@@ -1,6 +1,7 @@
 """Watches the servers' health, and makes the leader's automatic changes: completed key rotations,
 new addresses, autopilot's decisions (`autopilot.py`) and leader placement (`placer.py`)."""
 
+import math
 from collections.abc import Callable, Iterable
 
 import msgspec
@@ -32,6 +33,10 @@ from coordd.settings.formats import split_address
 from coordd.settings.host_address import is_reachable
 from coordd.types import Member, server_name
 
+STEADY_S, STEADY_INTERVAL_S = 30.0, 1.0
+"""Once all members have been healthy for `STEADY_S`, no decision is urgent, and the leader looks for
+one only at this interval. It still observes their health in every tick."""
+
 
 class AutopilotRunner:
     def __init__(
@@ -61,19 +66,25 @@ class AutopilotRunner:
         self.changes = MembershipChanges(node, deps, duties, self.reports)
         self._sampler = StatusSampler(node, self.health)
         self.placer = Placer(node, deps, self.reports, StatusSampler(node, self.health), propose)
+        self._decided_at = -math.inf
 
     def run_once(self, now: float) -> None:
         """Make the changes that are due."""
         self.health.run_once(now)
-        for command in self.health.status_changes(now):
-            self._propose(command, now)
         self.changes.run_once(now)
-        self._change_automatically(now)
+        if self._node.ready and not self._can_wait(now):
+            self._decided_at = now
+            for command in self.health.status_changes(now):
+                self._propose(command, now)
+            self._change_automatically(now)
         # The root cluster also places the leaders of its groups, once its servers exchange reports.
         if not self._deps.is_group or self._node.machine.feature_level < features.LEADER_REPORTS:
             self.reports.tick(now)
             self.placer.tick(now)
         self.admissions.run_once(now)
+
+    def _can_wait(self, now: float) -> bool:
+        return now - self._decided_at < STEADY_INTERVAL_S and self.health.all_healthy_s(now) >= STEADY_S
 
     def cluster_health(
         self, now: float, numeric: Callable[[str], str], lost_names: Iterable[str]
@@ -130,8 +141,8 @@ class AutopilotRunner:
 
     def _change_automatically(self, now: float) -> None:
         """Make the next automatic membership change. A rejected change is retried in the next
-        iteration."""
-        members = self._node.members if self._node.ready else ()
+        call."""
+        members = self._node.members
         if (change := key_rotation.completed(members, self._key_in_use)) is not None:
             if isinstance(self.changes.request(change, now), Accepted):
                 self._node.on_event(LogEvent("key changed", {"server": change.server, "key": change.public_key}))

@@ -45,6 +45,7 @@ from coordd.server.leader.state_time import Calendar, StateTime
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
 from coordd.server.runtime.query_runner import SERVER
+from coordd.server.runtime.state_memo import StateMemo
 from coordd.server.settings import ClientSettings, ServerSettings
 from coordd.state.machine import StateView
 from coordd.state.services.health import CriticalService
@@ -111,6 +112,8 @@ class LeaderDuties:
         self.agents = 0
         """How many agents were alive at the last count."""
         self._recount_at = -math.inf
+        self._agent_count = StateMemo(lambda state: state.agent_count)
+        self._lock_deadline = StateMemo(lambda state: state.lock_deadlines())
         self._changed_nodes: dict[str, None] = {}
         """Lower-case names of the nodes to read from the state."""
         self._topic_floor: Index = 0
@@ -186,7 +189,7 @@ class LeaderDuties:
     def _adapt_to_fleet(self, now: float, node_time: float) -> None:
         machine = self._node.machine
         if now >= self._recount_at:
-            self.agents = machine.agent_count
+            self.agents = self._agent_count.get(machine)
             self._recount_at = now + self.agents * _RECOUNT_S_PER_AGENT
         interval = heartbeat_interval(self._settings, self.agents, machine.feature_level)
         self.heartbeat_interval_ms = round(interval * 1000)
@@ -337,7 +340,7 @@ class LeaderDuties:
         """Propose an entry if a lock delay or a lock request's timeout has expired. The state
         handles both when it applies any entry with a later time."""
         machine = self._node.machine
-        due = machine.lock_deadlines()
+        due = self._lock_deadline.get(machine)
         # One entry handles a limited number of locks. If more are due, another entry is needed.
         if due is None or (due, machine.applied) == self._lock_tick_at:
             return

@@ -31,6 +31,8 @@ from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_S, Advice, Server, advise
 from coordd.server.leader.group_voters import follow_root
 from coordd.server.members.feature_levels import Levels
+from coordd.server.runtime.state_memo import StateMemo
+from coordd.state.machine import StateView
 from coordd.types import Index, Member, ServerId, Term
 
 _DOWN_S = 3.0
@@ -71,6 +73,7 @@ class HealthWatch:
         self._log_ends: deque[tuple[float, Index]] = deque()
         """When the log's last index was seen to rise, and to what, over the last seconds."""
         self._publish_at = 0.0
+        self._info = StateMemo(_autopilot_info)
 
     def run_once(self, now: float) -> None:
         """Update the health of all servers. To be called about ten times a second."""
@@ -97,6 +100,10 @@ class HealthWatch:
         self._full = {server: self._full.get(server, now) for server in full}
         for gone in self._since.keys() - {member.id for member in members}:
             del self._since[gone]
+
+    def all_healthy_s(self, now: float) -> float:
+        """Return for how long all members have been healthy, as of the last update, or 0 on a follower."""
+        return min((self._stable(server, now) for server in self._since), default=0.0) if self._can_assess else 0.0
 
     def _record_log_end(self, last: Index, now: float) -> None:
         if not self._log_ends or last > self._log_ends[-1][1]:
@@ -283,5 +290,9 @@ class HealthWatch:
     @property
     def info(self) -> AutopilotInfo:
         """Return autopilot's settings from the state."""
-        autopilot = self._node.machine.query(GetAutopilot(), ALLOW_ALL).value
-        return autopilot if isinstance(autopilot, AutopilotInfo) else AutopilotInfo(Autopilot())
+        return self._info.get(self._node.machine)
+
+
+def _autopilot_info(state: StateView) -> AutopilotInfo:
+    autopilot = state.query(GetAutopilot(), ALLOW_ALL).value
+    return autopilot if isinstance(autopilot, AutopilotInfo) else AutopilotInfo(Autopilot())

@@ -4,6 +4,7 @@ The required permissions are declared in `state.commands`, `state.queries` and
 `state.access.permissions`.
 """
 
+import math
 from collections.abc import Callable
 
 from coordd.access.authorizer import Authorizer
@@ -22,6 +23,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.quotas import RequestQuota, TrustLevel, caller_of
 from coordd.server.rpc.replies import Waiter
+from coordd.server.runtime.state_memo import StateMemo
 from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
 from coordd.state.limits import MAX_TIME
@@ -68,6 +70,7 @@ class Authority:
         self._wall = wall
         self._checked_until = 0
         """The date at the last call of `newly_expired`."""
+        self._first_expiry = StateMemo(lambda state: min((at for at, _, _ in state.token_expiry(1)), default=math.inf))
         self._resolved: dict[str, tuple[tuple[str, Authorizer], bool]] = {}
         """The tokens that were resolved since the last entry was applied, each with its identity and
         whether it has an expiry. So a batch of requests resolves each token once."""
@@ -86,6 +89,8 @@ class Authority:
     def newly_expired(self) -> set[Topic]:
         """Return the topics to wake for the tokens that have expired since the last call."""
         since, self._checked_until = self._checked_until, self.date()
+        if self._checked_until < self._first_expiry.get(self._node.machine):
+            return set()
         return self._node.machine.expiring_tokens(since, self._checked_until)
 
     def find(self, token: str) -> tuple[str, Authorizer] | None:

@@ -17,6 +17,7 @@ from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.log_reader import LogReader
 from coordd.server.runtime.metrics import state_metrics
+from coordd.server.runtime.state_memo import StateMemo
 from coordd.types import Member, ServerId
 from coordd.version import version
 
@@ -74,6 +75,7 @@ class Overview:
         self._log = log
         self._history = History(node, deps.metrics)
         self._published = ServerStatuses({})
+        self._stored = StateMemo(lambda state: state.query(GetServerStatuses(), ALLOW_ALL).value)
 
     def run_once(self, now: float) -> None:
         """Take a sample for the history if one is due, and read the servers' statuses. To be called
@@ -82,7 +84,7 @@ class Overview:
         self._history.run_once(now)
         if self._node.has_state:
             with suppress(StorageError):  # clients need the server list even if the state is damaged
-                stored = self._node.machine.query(GetServerStatuses(), ALLOW_ALL).value
+                stored = self._stored.get(self._node.machine)
                 self._published = stored if isinstance(stored, ServerStatuses) else self._published
 
     def leader_address(self) -> str:

@@ -1,0 +1,59 @@
+"""Tests that the periodic work of an idle server is small, and still notices changes in time."""
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from coordd.messages.client import Servers, ServersRequest
+from coordd.messages.server_health import FAILED_S
+from coordd.server.leader.autopilot_runner import STEADY_INTERVAL_S, STEADY_S
+from coordd.server.runtime.state_memo import StateMemo
+from tests.support.server.builders import expect
+from tests.support.server.harness import RequestHarness, upgrade
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> RequestHarness:
+    server = RequestHarness(tmp_path, servers=3)
+    server.become_leader()
+    upgrade(server)
+    server.advance(STEADY_S + 1)
+    return server
+
+
+def test_memo_reads_again_after_an_entry_or_in_another_state() -> None:
+    first, second, read = Mock(applied=7), Mock(applied=8), Mock(side_effect="abc")
+    memo = StateMemo[str](read)
+    assert [memo.get(first), memo.get(first)] == ["a", "a"]
+    first.applied = 8
+    assert [memo.get(first), memo.get(second), memo.get(second)] == ["b", "c", "c"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leads", [True, False])
+def test_ticks_do_not_query_an_unchanged_state(leader: RequestHarness, leads: bool) -> None:
+    if not leads:
+        leader.depose()
+        leader.advance(0.1)
+    statements: list[str] = []
+    leader.node.machine._rows.connection.set_trace_callback(statements.append)
+    for _ in range(100):
+        leader.now += 0.001
+        leader.clients.tick(leader.now)
+    assert len(statements) < 10, statements
+
+
+@pytest.mark.slow
+def test_autopilot_decides_rarely_until_a_server_is_unhealthy(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    advice = Mock(wraps=leader.autopilot.health.advice)
+    monkeypatch.setattr(leader.autopilot.health, "advice", advice)
+    leader.advance(5 * STEADY_INTERVAL_S)
+    assert 4 <= advice.call_count <= 5
+    leader.links.unreachable = {leader.peers[0]}
+    leader.advance(FAILED_S + 0.1)
+    assert advice.call_count > 50
+    statuses = [member.status for member in expect(Servers, leader.request(ServersRequest())).servers]
+    assert statuses == ["passing", "critical", "passing"]
