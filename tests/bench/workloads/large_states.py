@@ -29,6 +29,8 @@ _SETTLE_S = 2.0
 _PROBE_INTERVAL_S = 0.05
 _RECENT_S = 2.0
 """The period that the metric `turn_cpu_recent_ms` covers."""
+_EMPTY_STATE_BYTES = 4 << 20
+"""More than the file of either store has without keys."""
 _KIB, _MIB = 1 << 10, 1 << 20
 
 
@@ -145,23 +147,25 @@ def _probing(address: str) -> Iterator[_Puts]:
 
 
 def shrink(run: Run) -> Results:
-    """Delete two thirds of the keys, and wait until the file has returned nine tenths of their space.
+    """Delete two thirds of the keys, and wait until the file is no larger than the rest and a tenth of them.
 
     coordd does that by itself, once its history has dropped the deletions. etcd needs `Compact` and `Defragment`.
     """
     keys, value_bytes = run.scaled(30_000), 50_000
     with stores.start(run, 1) as store, closing(EtcdClient(store.deployment.address)) as client:
         _insert(client, keys, value_bytes)
+        time.sleep(_SETTLE_S)
         full_bytes = client.call("Status").dbSize
         ranges = (prefix(b"%s%02x" % (_PREFIX, first)) for first in range(256 * 2 // 3))
-        freed_bytes = value_bytes * sum(client.call("DeleteRange", **deleted).deleted for deleted in ranges)
+        deleted = sum(client.call("DeleteRange", **fields).deleted for fields in ranges)
+        target_bytes = (keys - 0.9 * deleted) * value_bytes + _EMPTY_STATE_BYTES
         time.sleep(_RECENT_S)
         began, iteration_ms = time.monotonic(), 0.0
         with _probing(store.deployment.address) as puts:
             client.call("Compact", revision=client.call("Put", key=b"probe").header.revision, physical=True)
             client.call("Defragment")
             while True:
-                is_done = (size := client.call("Status").dbSize) <= full_bytes - 0.9 * freed_bytes
+                is_done = (size := client.call("Status").dbSize) <= target_bytes
                 iteration_ms = max(iteration_ms, store.metrics().get("turn_cpu_recent_ms", 0.0))
                 if is_done:
                     break
