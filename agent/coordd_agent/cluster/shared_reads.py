@@ -8,9 +8,10 @@ Linearizable reads of keys are answered from a replica if there is one (`keys/re
 
 import asyncio
 import time
-from collections import Counter, deque
+from collections import deque
 from functools import partial
-from typing import NamedTuple
+
+import msgspec
 
 from coordd.client import request_types
 from coordd.client.procedures.pages import Pages
@@ -37,7 +38,7 @@ _MIN_REPLICA_BUDGET_S = 4.0
 """If a replica's sync fails, enough time must be left to ask the servers."""
 
 
-class _Key(NamedTuple):
+class _Key(msgspec.Struct, frozen=True):
     query: Query
     token: str
     consistency: Consistency
@@ -45,36 +46,44 @@ class _Key(NamedTuple):
     direct: bool
 
 
-class _SharedRead:
+class _Kind(msgspec.Struct):
+    """The reads with one key."""
+
+    key: _Key
+    next: "_SharedRead | None" = None
+    """The read that is not sent yet."""
+    sent: "_SharedRead | None" = None
+    """The last read that was sent, until it is answered."""
+    in_flight: int = 0
+
+
+class _SharedRead(msgspec.Struct):
     """A read, from its first caller until it is answered."""
 
-    __slots__ = ("answer", "begun", "budget_s", "key", "pages", "woken")
-
-    def __init__(self, key: _Key, budget_s: float, woken: bool) -> None:
-        self.key, self.budget_s, self.woken = key, budget_s, woken
-        self.begun = time.monotonic()
-        self.answer: Future[ReadResult | CoorddError] = Future()
-        self.pages = Pages(key.query, key.consistency) if getattr(key.query, "after", None) is None else None
-        """None if the caller asks for the pages one by one."""
+    kind: _Kind
+    budget_s: float
+    woken: bool
+    begun: float
+    answer: Future[ReadResult | CoorddError]
+    pages: Pages | None = None
+    """None until a server is asked, and if the caller asks for the pages one by one."""
 
 
 class SharedReads:
     def __init__(self, cluster: ClusterClient, replicas: Replicas | None = None) -> None:
         self._replicas = replicas
         self._cluster = cluster
-        self._next: dict[_Key, _SharedRead] = {}
-        """Reads that are not sent yet."""
-        self._sent: dict[_Key, _SharedRead] = {}
-        """The last read of each kind that was sent and is not answered yet."""
-        self._in_flight: Counter[_Key] = Counter()
-        self._all = 0
-        """How many reads of all kinds are sent and not answered yet."""
+        self._kinds: dict[_Key, _Kind] = {}
+        self._open = 0
+        """How many reads are not answered yet."""
+        self._due: list[_SharedRead] = []
+        """Reads to send in the next loop iteration."""
         self._woken = 0
         self._queued_woken: deque[_SharedRead] = deque()
         """Reads of woken callers that wait until another one has ended."""
 
     def __len__(self) -> int:
-        return len(self._next) + self._all
+        return self._open
 
     def join(
         self, body: Read, token: str, budget_s: float, *, woken: bool = False, direct: bool = False
@@ -82,9 +91,10 @@ class SharedReads:
         """Return the next read of this kind. `woken` says that the caller has waited for a change.
         A `direct` read bypasses replicas, whose indexes ignore changes of the token's permissions."""
         key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct)
-        read = self._next.get(key)
-        if read is None:
-            read = self._next[key] = _SharedRead(key, budget_s, woken)
+        kind = self._kinds.setdefault(key, _Kind(key))
+        if (read := kind.next) is None:
+            read = kind.next = _SharedRead(kind, budget_s, woken, time.monotonic(), Future())
+            self._open += 1
             if woken and self._woken >= MAX_WOKEN:
                 self._queued_woken.append(read)
             else:
@@ -94,29 +104,37 @@ class SharedReads:
 
     def _send_soon(self, read: _SharedRead) -> None:
         """Send a read once the previous one completes or the wait expires."""
-        loop = asyncio.get_running_loop()
-        if (before := self._sent.get(read.key)) is None:
-            loop.call_soon(self._send, read)
+        if (before := read.kind.sent) is None:
+            if not self._due:
+                asyncio.get_running_loop().call_soon(self._send_due)
+            self._due.append(read)
         else:
-            loop.call_later(COALESCE_WAIT_S if self._in_flight[read.key] < 2 else LONGER_S, self._send, read)
+            wait_s = COALESCE_WAIT_S if read.kind.in_flight < 2 else LONGER_S
+            asyncio.get_running_loop().call_later(wait_s, self._send, read)
             before.answer.then(lambda _: self._send(read))
 
+    def _send_due(self) -> None:
+        due, self._due = self._due, []
+        for read in due:
+            self._send(read)
+
     def _send(self, read: _SharedRead) -> None:
-        if self._next.get(read.key) is not read:
+        kind, key = read.kind, read.kind.key
+        if kind.next is not read:
             return  # it was sent already
-        del self._next[read.key]
-        self._sent[read.key] = read
-        self._in_flight[read.key] += 1
-        self._all += 1
-        key = read.key
-        if (
-            self._replicas is None
-            or key.direct
-            or key.consistency != "default"
-            or read.budget_s < _MIN_REPLICA_BUDGET_S
-            or not self._replicas.read(key.query, key.token, partial(self._on_replica_result, read))
-        ):
-            self._ask(read)
+        kind.next, kind.sent = None, read
+        kind.in_flight += 1
+        try:
+            if (
+                self._replicas is None
+                or key.direct
+                or key.consistency != "default"
+                or read.budget_s < _MIN_REPLICA_BUDGET_S
+                or not self._replicas.read(key.query, key.token, partial(self._on_replica_result, read))
+            ):
+                self._ask(read)
+        except Exception as error:  # the other due reads must still be sent
+            self._end(read, to_client_error(error))
 
     def _on_replica_result(self, read: _SharedRead, result: ReadResult | None) -> None:
         if result is None:
@@ -127,10 +145,12 @@ class SharedReads:
 
     def _ask(self, read: _SharedRead) -> None:
         """Ask for the result, or for its next page."""
-        query = read.key.query if read.pages is None else read.pages.query
-        body = Read(query, read.key.consistency, read.key.max_stale_ms)
+        key = read.kind.key
+        if read.pages is None and getattr(key.query, "after", None) is None:
+            read.pages = Pages(key.query, key.consistency)
+        body = Read(key.query if read.pages is None else read.pages.query, key.consistency, key.max_stale_ms)
         try:
-            self._cluster.post(body, partial(self._answered, read), token=read.key.token, timeout=read.budget_s)
+            self._cluster.post(body, partial(self._answered, read), token=key.token, timeout=read.budget_s)
         except Exception as error:
             self._end(read, to_client_error(error))
 
@@ -156,12 +176,13 @@ class SharedReads:
         self._end(read, result)
 
     def _end(self, read: _SharedRead, result: ReadResult | CoorddError) -> None:
-        self._all -= 1
-        self._in_flight[read.key] -= 1
-        if not self._in_flight[read.key]:
-            del self._in_flight[read.key]
-        if self._sent.get(read.key) is read:
-            del self._sent[read.key]
+        kind = read.kind
+        self._open -= 1
+        kind.in_flight -= 1
+        if kind.sent is read:
+            kind.sent = None
+        if not kind.in_flight and kind.next is None:
+            del self._kinds[kind.key]
         if read.woken and self._queued_woken:
             following = self._queued_woken.popleft()
             following.budget_s = max(_MIN_S, following.budget_s - (time.monotonic() - following.begun))

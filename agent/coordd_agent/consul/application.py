@@ -459,7 +459,8 @@ class Application:
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
         plan = Plan(caller.requests, body, caller.token, partial(self._show, endpoint, outcome, request, keep))
         plan.stats = incoming.stats
-        if not incoming.head_memory:  # a plan keeps its request, and the cache counts only replies
+        # A plan keeps its request, and the cache counts only replies.
+        if not (incoming.head_memory or self._plans.is_full):
             self._plans.put(self._key(incoming), plan)
         return plan.answer()
 

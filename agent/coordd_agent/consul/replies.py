@@ -21,7 +21,7 @@ _GZIP = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
 
 
 def takes_gzip(headers: Mapping[str, str]) -> bool:
-    return bool(_GZIP.search(headers.get("accept-encoding", "")))
+    return "accept-encoding" in headers and bool(_GZIP.search(headers["accept-encoding"]))
 
 
 def from_answer(answer: Answer, extra_headers: Mapping[str, str], *, pretty: bool = False, gzip: bool = False) -> Reply:

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import NamedTuple
 
+import msgspec
+
 from coordd.errors import invariant
 from coordd_agent.consul import datacenters, metrics, native_protocol, openapi, snapshot, web_ui
 from coordd_agent.consul.access import bootstrap
@@ -54,7 +56,7 @@ METHODS = ("GET", "POST", "PUT", "DELETE")
 _PLACE = re.compile(r"\{(\w+)\*?\}")
 
 
-class Route(NamedTuple):
+class Route(msgspec.Struct, frozen=True):
     """The endpoints of one path."""
 
     methods: Mapping[str, Endpoint]
@@ -116,32 +118,28 @@ class Routes:
             methods[endpoint.method] = endpoint
         for alike in self._shapes.values():
             alike.sort(key=lambda route: -route.fixed)
-        self._deepest = max((prefix.count("/") for prefix in self._shapes), default=0)
+        prefixes = sorted(self._shapes, key=len, reverse=True)
+        self._longest_prefix = re.compile("|".join(map(re.escape, prefixes)) or "(?!)")
+        self._candidates = {
+            longest: [shape for prefix in prefixes if longest.startswith(prefix) for shape in self._shapes[prefix]]
+            for longest in prefixes
+        }
+        """The templates that a path can match, the most specific first, by its longest known prefix."""
 
     def find(self, path: str) -> Route | None:
         if (methods := self._exact.get(path)) is not None:
             return Route(methods, ())
         if self.has_below(path):  # the caller adds the slash: a shorter template must not take this path
             return None
-        for prefix in self._prefixes(path):
-            for shape in self._shapes.get(prefix, ()):
-                if match := shape.pattern.fullmatch(path):
-                    return Route(shape.methods, match.groups())
+        prefix = self._longest_prefix.match(path)
+        for shape in self._candidates[prefix[0]] if prefix else ():
+            if match := shape.pattern.fullmatch(path):
+                return Route(shape.methods, match.groups())
         return None
 
     def has_below(self, path: str) -> bool:
         """Return whether the path lacks only its last slash, as `/v1/kv` does."""
         return path + "/" in self._shapes
-
-    def _prefixes(self, path: str) -> list[str]:
-        """Return the path's prefixes that end with a slash, longest first."""
-        prefixes, at = [], 0
-        for _ in range(self._deepest):
-            at = path.find("/", at) + 1
-            if not at:
-                break
-            prefixes.append(path[:at])
-        return prefixes[::-1]
 
 
 def _pattern(shape: str) -> re.Pattern[str]:

@@ -26,27 +26,34 @@ class CrossOriginGuard:
         time."""
         self._names = frozenset(name.lower().rstrip(".") for name in names if name)
         self._present = present
-        self._is_ours = lru_cache(maxsize=_CACHE_SIZE)(self._is_allowed_host)
 
     def rejection_reason(self, headers: Mapping[str, str]) -> str:
         """Return why the request is refused, or "" if it is not."""
         host = headers.get("host", "")
-        is_ours = self._is_ours if len(host) <= _MAX_CACHED_LENGTH else self._is_allowed_host
-        if host and not is_ours(host, self._present()):
+        name = _cached_domain_name(host) if len(host) <= _MAX_CACHED_LENGTH else _domain_name(host)
+        if name and not self._is_ours(name):
             return f"host {host[:128]!a} is not allowed; add it to the setting http.hosts"
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2].lower() != host.lower():
             return "cross-origin requests are not allowed"
         return ""
 
-    def _is_allowed_host(self, host: str, present: frozenset[str]) -> bool:
-        name = host.lower()
-        if name.startswith("["):
-            name = name[1:].partition("]")[0]
-        elif name.count(":") == 1:
-            name = name.partition(":")[0]
-        name = name.rstrip(".")
-        if "." not in name or is_ip(name):
+    def _is_ours(self, name: str) -> bool:
+        present = self._present()
+        if name in self._names or name in present:
             return True
-        known = self._names | present
-        return name in known or any(pattern.startswith("*.") and name.endswith(pattern[1:]) for pattern in known)
+        return any(pattern.startswith("*.") and name.endswith(pattern[1:]) for pattern in self._names | present)
+
+
+def _domain_name(host: str) -> str:
+    """Return the name in a `Host` header, or "" if it is an IP address or has no dot."""
+    name = host.lower()
+    if name.startswith("["):
+        name = name[1:].partition("]")[0]
+    elif name.count(":") == 1:
+        name = name.partition(":")[0]
+    name = name.rstrip(".")
+    return "" if "." not in name or is_ip(name) else name
+
+
+_cached_domain_name = lru_cache(maxsize=_CACHE_SIZE)(_domain_name)

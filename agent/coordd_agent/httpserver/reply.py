@@ -48,11 +48,11 @@ class Reply(msgspec.Struct):
         return first + self._head("Transfer-Encoding: chunked\r\n" if chunked else "", "close" if close else "")
 
     def _head(self, length: str, connection: str) -> bytes:
-        lines = "".join([f"{name}: {value}\r\n" for name, value in self.headers.items()])
-        if not "".join(self.headers.values()).isprintable():  # values may quote a request
-            lines = "".join([f"{name}: {_escaped(value)}\r\n" for name, value in self.headers.items()])
-        end = f"Connection: {connection}\r\n\r\n" if connection else "\r\n"
-        return f"{lines}{length}{end}".encode("latin-1", "replace")
+        headers = self.headers
+        if not "".join(headers.values()).isprintable():  # values may quote a request
+            headers = {name: _escaped(value) for name, value in headers.items()}
+        end = f"{length}Connection: {connection}\r\n\r\n" if connection else f"{length}\r\n"
+        return "\r\n".join([*map(": ".join, headers.items()), end]).encode("latin-1", "replace")
 
 
 def _escaped(value: str) -> str:

@@ -222,6 +222,14 @@ async def test_read_that_cannot_be_encoded_fails(cluster: UnitCluster) -> None:
     INTERNAL_ERRORS.count -= 1  # the cluster fails a test that logs one
 
 
+async def test_failing_read_does_not_hold_up_others_of_its_iteration(cluster: UnitCluster) -> None:
+    shared = SharedReads(cluster.agent_client, Mock(read=Mock(side_effect=[TransportError("closed"), False])))
+    failed, served = await asyncio.gather(*(shared.join(Read(KvGet(key)), "", 5).future() for key in "ab"))
+    assert isinstance(failed, CoorddError)
+    assert isinstance(served, ReadResult)
+    assert not shared._kinds
+
+
 async def test_local_actions_check_the_callers_permissions(cluster: UnitCluster) -> None:
     consul = ConsulApi(cluster)
     requests, registry = consul.requests, consul.agent.registry

@@ -112,12 +112,16 @@ class Plans:
         self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
         self._bytes = 0
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._plans) >= MAX_PLANS
+
     def get(self, key: Hashable) -> Plan | CachedPlan | None:
         return self._plans.get(key)
 
     def put(self, key: Hashable, plan: Plan | CachedPlan) -> None:
         """Cache a plan for a second, unless the cache is full."""
-        if key not in self._plans and len(self._plans) < MAX_PLANS:
+        if key not in self._plans and not self.is_full:
             self._plans[key] = plan
             if isinstance(plan, Plan):
                 plan.on_reply = partial(self._count, key)
