@@ -209,14 +209,14 @@ class ServerCluster:
         else:
             self.leader()
 
-    def join(self, name: str) -> ServerProcess:
+    def join(self, name: str, **options: Any) -> ServerProcess:
         """Start a new server that is configured to join. The caller must still add it as a peer."""
         server = ServerProcess(self.directory / name, name, *self.new_ports(2))
         member = self.servers[0]
         join = {"address": member.client_address, "public_key": member.public_key}
         server.configure(self.name, {"join": join} | self.settings)
         self.servers.append(server)
-        server.start()
+        server.start(**options)
         return server
 
     def client(self, only: ServerProcess | None = None, timeout: float = TIMEOUT_S, token: str = "") -> Client:
