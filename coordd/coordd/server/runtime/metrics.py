@@ -8,7 +8,7 @@ from typing import Any
 from coordd.errors import StorageError
 from coordd.processes.log_output import Log
 from coordd.raft.output import LogEvent
-from coordd.state.machine import Machine
+from coordd.state.machine import StateView
 from coordd.storage.latency import Latency
 
 SLOW_WRITE_S = 0.25
@@ -30,6 +30,8 @@ class ServerMetrics:
     """How often the state was found damaged and fetched from another server."""
     scrubs: int = 0
     """How often the whole state file was read again without finding damage."""
+    scrub_age_seconds: float = 0.0
+    """Time since the state was last verified completely, by a scrub or when it was opened."""
     digests_compared: int = 0
     digests_differed: int = 0
     """Number of indexes at which another server's state differed from this one's."""
@@ -96,7 +98,7 @@ class ServerMetrics:
             self.entries_forgotten = int(str(event.values["missing"]))
 
 
-def state_metrics(machine: Machine, file_bytes: int) -> dict[str, int]:
+def state_metrics(machine: StateView, file_bytes: int) -> dict[str, int]:
     """Return the size of the state. The tables keep count of their rows, so no row is read."""
     counts = machine.row_counts
     metrics = {"keys": counts["kv"], "sessions": counts["sessions"], "locks": counts["locks"]}
@@ -143,7 +145,6 @@ _LEVELS = {
     "lost contact with the quorum": "warning",
     "replacing a leader with a bad link": "warning",
     "scrub failed": "warning",
-    "scrub aborted": "warning",
     "server not admitted": "warning",
     "snapshot failed": "warning",
     "time of the cluster is wrong": "warning",
