@@ -31,7 +31,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from operator import attrgetter
 
 import msgspec
 
@@ -67,6 +66,7 @@ from coordd.state.file.tables import MODULUS
 from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
 from coordd.state.locks import locks, sessions
+from coordd.state.machine.commit_size import INITIAL_WORK, next_limit
 from coordd.state.machine.view import StateView
 from coordd.state.rows import MAX_BUFFER_USAGE, Rows
 from coordd.state.schema import MetaRow
@@ -74,8 +74,8 @@ from coordd.state.services import server_statuses
 from coordd.state.topics import KV, Topic
 from coordd.types import Index, Term
 
-_HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
-"""A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
+_HELD_ENTRIES, _HELD_BYTES = 8192, 16 << 20
+"""A transaction that reaches one of these limits, or its limit of work (`commit_size.py`), is committed."""
 _NEVER_SPILL = 2**31 - 1
 """A number of dirty pages that SQLite's cache never reaches."""
 _ROLLED_BACK = "SQLite has rolled back applied entries, probably for lack of memory: restart the server"
@@ -83,9 +83,6 @@ _MANY_CHANGES, _MANY_STEPS = 4_096, 131_072
 """After more changed topics or steps, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
-_RESTORED = "applied", "applied_term", "state_time", "configuration_index", "_configuration_text", "_held_bytes"
-"""The fields of `Applier` that an undo restores."""
-_get_restored = attrgetter(*_RESTORED)
 
 
 class _CommandBugError(Exception):
@@ -111,6 +108,7 @@ class Applier(StateView):
         self._read_ahead = ReadAhead(rows)
         self.held: list[tuple[Term, bytes]] = []
         self._held_bytes = self._held_work = 0
+        self._max_held_work = INITIAL_WORK
         self.max_held_bytes = _HELD_BYTES
         """Less on a small disk, where a large transaction would not fit."""
         self.fault: Exception | None = None
@@ -199,14 +197,8 @@ class Applier(StateView):
                 applied = self._take(first, chain(taken, entries), held, guarded=True)
             enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.max_held_bytes
             self.meter.lift()
-            if enough or self._held_work >= _HELD_WORK or not (held and self.held):
-                self._finish()
-                self._connection.execute("COMMIT")
-                self.held, self._held_bytes, self._held_work = [], 0, 0
-                self._note_digests()
-                for table in self._rows.tables:
-                    table.note_commit()
-                self._allow_spill(True)
+            if enough or self._held_work >= self._max_held_work or not (held and self.held):
+                self._commit()
         except FAILURES as error:
             self._roll_back(before)
             raise storage_error(error) from error
@@ -216,6 +208,20 @@ class Applier(StateView):
         finally:
             self._is_applying = False
         return applied
+
+    def _commit(self) -> None:
+        clock = self.meter.cpu_clock
+        began = clock() if clock else 0.0
+        self._finish()
+        self._connection.execute("COMMIT")
+        if clock:
+            seconds = clock() - began
+            self._max_held_work = next_limit(self._max_held_work, self._held_work, seconds, self.max_held_bytes)
+        self.held, self._held_bytes, self._held_work = [], 0, 0
+        self._note_digests()
+        for table in self._rows.tables:
+            table.note_commit()
+        self._allow_spill(True)
 
     def _take(
         self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool, guarded: bool = False
@@ -229,8 +235,10 @@ class Applier(StateView):
             self._connection.execute("BEGIN IMMEDIATE")
         applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
         by_entry = self._changes_by_entry
-        if is_marked := bool(self.held):  # otherwise a rollback undoes only this batch, and needs no memory
-            self._mark()
+        if earlier := len(self.held):  # otherwise a rollback undoes only this batch, and needs no memory
+            rows.mark()
+            position = self.applied, self.applied_term, self.state_time, self.configuration_index
+            rows.undo.records.append((self._restore, (position, self._configuration_text, earlier, self._held_bytes)))
         for index, item in enumerate(entries, first):
             meter.next_item()
             term, entry = item
@@ -247,21 +255,16 @@ class Applier(StateView):
         if not held:
             rows.flush()
         is_flush_due = held and rows.flush_except_keys(self._deferred_flush)
-        if is_marked:
+        if earlier:
             rows.undo.keep()
         if is_flush_due:  # it can't be aborted, and under a savepoint SQLite would copy each page
             rows.flush()
         self._held_work += meter.used - used
         return applied
 
-    def _mark(self) -> None:
-        self._rows.mark()
-        self._rows.undo.records.append((self._restore, (_get_restored(self), len(self.held))))
-
-    def _restore(self, saved: tuple[tuple[object, ...], int]) -> None:
-        fields, held = saved
-        for name, value in zip(_RESTORED, fields, strict=True):
-            setattr(self, name, value)
+    def _restore(self, saved: tuple[tuple[Index, Term, int, Index], str, int, int]) -> None:
+        position, self._configuration_text, held, self._held_bytes = saved
+        self.applied, self.applied_term, self.state_time, self.configuration_index = position
         del self.held[held:]
 
     @contextmanager
