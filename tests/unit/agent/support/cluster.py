@@ -25,7 +25,7 @@ from coordd.server.settings import ClientSettings
 from coordd.state.access import lookups
 from coordd.state.file.connections import connect
 from coordd.state.limits import Limits
-from coordd.state.machine import PAGE_CACHE_MIB, Machine
+from coordd.state.machine import PAGE_CACHE_MIB, Machine, StateFile
 from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.loop import DeadlockError, running_loop
@@ -113,10 +113,10 @@ class UnitCluster(SimulatedCluster):
     def _create_state(self, path: str, *, examined: bool) -> WatchedMachine:
         """Open a copy of an empty state file. Creating and verifying one would double a test's CPU time."""
         Path(path).write_bytes(_empty_state_file())
-        machine = WatchedMachine(connect(path, PAGE_CACHE_MIB), self._limits)
-        machine._load()
-        lookups.create(machine._rows)
-        return machine
+        file = StateFile(connect(path, PAGE_CACHE_MIB), self._limits)
+        file.rows.load({})
+        lookups.create(file.rows)
+        return WatchedMachine(file, path)
 
     async def _close(self) -> None:
         while self._tasks:
