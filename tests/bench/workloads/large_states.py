@@ -1,16 +1,20 @@
 """Cases with a large state. Keys are hashes, so they arrive in random order, and values are random bytes."""
 
 import hashlib
+import os
 import random
 import statistics
+import sys
+import tempfile
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import grpc
 import psutil
@@ -19,6 +23,7 @@ from tests.bench.shared import cpu_seconds
 from tests.bench.workloads import stores
 from tests.bench.workloads.stores import LONG_S, Results, Run, Store
 from tests.support.etcd_client import EtcdClient, Fields, prefix
+from tests.support.large_state import VALUE_BYTES, LargeCluster, prepare_state
 
 _PREFIX = b"/registry/pods/"
 _TXN_PUTS, _TXN_BYTES = 100, 1_000_000
@@ -27,6 +32,8 @@ _PAGE_KEYS = 500
 _SETTLE_S = 2.0
 """Both stores write to their state file some time after they have acknowledged a put."""
 _PROBE_INTERVAL_S = 0.05
+_ETCD_HEALTH_S = 5.0
+"""etcd refuses a new member until the others have been connected for this long."""
 _RECENT_S = 2.0
 """The period that the metric `turn_cpu_recent_ms` covers."""
 _EMPTY_STATE_BYTES = 4 << 20
@@ -123,15 +130,15 @@ class _Puts:
 
 
 @contextmanager
-def _probing(address: str) -> Iterator[_Puts]:
-    """Put a small value 20 times a second, without retries."""
+def _probing(address: str, value_bytes: int = 64) -> Iterator[_Puts]:
+    """Put a value 20 times a second, without retries."""
     puts, stopping = _Puts(), threading.Event()
 
     def probe(client: EtcdClient) -> None:
         while not stopping.wait(_PROBE_INTERVAL_S):
             began = time.perf_counter()
             puts.failed += (
-                client.start("Put", key=b"probe", value=random.randbytes(64)).code() is not grpc.StatusCode.OK
+                client.start("Put", key=b"probe", value=random.randbytes(value_bytes)).code() is not grpc.StatusCode.OK
             )
             puts.longest_s = max(puts.longest_s, time.perf_counter() - began)
 
@@ -179,16 +186,41 @@ def shrink(run: Run) -> Results:
             yield "longest loop iteration meanwhile, CPU time", f"{iteration_ms:.0f} ms"
 
 
-def join(run: Run) -> Results:
-    keys, value_bytes = run.scaled(60_000), 10_000
-    with stores.start(run, 3) as store, closing(EtcdClient(store.deployment.address)) as client:
-        _insert(client, keys, value_bytes)
+class _Join(NamedTuple):
+    seconds: float
+    puts: _Puts
+    new_terms: int
+
+
+def _join_coordd(run: Run, keys: int) -> _Join:
+    """The state is prepared offline, with access control."""
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        patch.dict(os.environ, {"PYTHONPATH": run.source} if run.source else {}),
+        redirect_stdout(sys.stderr),
+    ):
+        prepare_state(state := Path(directory, "state.db"), keys)
+        with LargeCluster(Path(directory, "cluster"), state, 1 / _PROBE_INTERVAL_S) as cluster:
+            with cluster.phase("join") as phase:
+                cluster.add_server()
+            return _Join(phase.seconds, _Puts(phase.longest_write_s, len(cluster.failed_writes)), phase.new_terms)
+
+
+def _join_etcd(keys: int) -> _Join:
+    with stores.start_etcd(3) as store, closing(EtcdClient(store.deployment.address)) as client:
+        _insert(client, keys, VALUE_BYTES)
         term = store.term()
-        with _probing(store.deployment.address) as puts:
-            wait_until_joined = store.add_server()
+        time.sleep(_ETCD_HEALTH_S)
+        with _probing(store.deployment.address, VALUE_BYTES) as puts:
             began = time.monotonic()
-            wait_until_joined()
-            elapsed = time.monotonic() - began
-        yield f"a fourth server joins, with {keys * value_bytes / 1e6:,.0f} MB", f"{elapsed:.1f} s"
-        yield "longest put during the join; failed puts", str(puts)
-        yield "new terms during the join", str(store.term() - term)
+            store.add_server()
+            seconds = time.monotonic() - began
+        return _Join(seconds, puts, store.term() - term)
+
+
+def join(run: Run) -> Results:
+    keys = run.scaled(60_000)
+    result = _join_etcd(keys) if run.store == "etcd" else _join_coordd(run, keys)
+    yield f"a fourth server joins, with {keys * VALUE_BYTES / 1e6:,.0f} MB", f"{result.seconds:.1f} s"
+    yield "longest put during the join; failed puts", str(result.puts)
+    yield "new terms during the join", str(result.new_terms)

@@ -2,17 +2,16 @@
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import grpc
 
-from coordd.errors import CoorddError
 from tests.bench import etcd
 from tests.bench.speed import deployments
 from tests.bench.speed.deployments import Deployment
-from tests.support.cluster import ServerCluster, ServerProcess
+from tests.support.cluster import ServerCluster
 from tests.support.etcd_client import EtcdClient
 from tests.support.waiting import wait_for
 
@@ -61,13 +60,8 @@ class Store(Protocol):
     def metrics(self) -> dict[str, Any]:
         """Return the server's metrics and its number of `aborted_scrubs`, or nothing for etcd."""
 
-    def term(self) -> int: ...
-
     def restart(self) -> None:
         """Kill the server, start it, and wait until it has answered a linearizable read."""
-
-    def add_server(self) -> Callable[[], None]:
-        """Start a new server and add it. Return a function that waits until it votes and has applied the state."""
 
 
 class _Coordd:
@@ -86,35 +80,14 @@ class _Coordd:
     def metrics(self) -> dict[str, Any]:
         return self._cluster.metrics(self._server) | {"aborted_scrubs": self._server.log.count("scrub aborted")}
 
-    def term(self) -> int:
-        return int(self._cluster.metrics(self._cluster.leader())["term"])
-
     def restart(self) -> None:
         self._server.kill()
         self._server.start()
         with self._cluster.client(timeout=LONG_S) as client:
             client.kv_get("none", consistency="consistent")
 
-    def add_server(self) -> Callable[[], None]:
-        cluster = self._cluster
-        committed = cluster.metrics(cluster.leader())["commit_index"]
-        server = ServerProcess(cluster.directory / "new", "new", *cluster.new_ports(2))
-        join = {"address": self._server.client_address, "public_key": self._server.public_key}
-        server.configure(cluster.name, {"join": join} | cluster.settings)
-        server.environment = self._server.environment
-        cluster.servers.append(server)
-        server.start()
-        cluster.operate(server.add_request())
 
-        def has_joined() -> bool:
-            with suppress(CoorddError):
-                return (cluster.info(server) or {}).get("applied_index", 0) >= committed and cluster.is_voter(server)
-            return False
-
-        return lambda: _wait_long(has_joined, "the new server to vote")
-
-
-class _Etcd:
+class Etcd:
     def __init__(self, servers: list[etcd.EtcdServer], stack: ExitStack) -> None:
         self.deployment = Deployment(servers[0].address, lambda: deployments.etcd_roles(servers))
         self._servers, self._server, self._stack = servers, servers[0], stack
@@ -138,19 +111,16 @@ class _Etcd:
         self._server.start()
         _wait_long(lambda: _header(self._server), "etcd to answer")
 
-    def add_server(self) -> Callable[[], None]:
+    def add_server(self) -> None:
+        """Start a new server as a learner, and wait until it votes and has applied the state."""
         revision = _header(self._server).revision
         server = etcd.EtcdServer(deployments.etcd_program(), self.data.parent, "new")
         promotion = wait_for(lambda: etcd.add_learner(self._server, server), "etcd to accept a learner")
         server.configure([*self._servers, server], {**_ETCD_SETTINGS, "initial-cluster-state": "existing"})
         server.start()
         self._stack.callback(server.kill)
-
-        def wait() -> None:
-            _wait_long(lambda: etcd.promote(self._server, promotion), "the new server to vote")
-            _wait_long(lambda: (header := _header(server)) and header.revision >= revision, "it to apply the state")
-
-        return wait
+        _wait_long(lambda: etcd.promote(self._server, promotion), "the new server to vote")
+        _wait_long(lambda: (header := _header(server)) and header.revision >= revision, "it to apply the state")
 
 
 def _header(server: etcd.EtcdServer) -> Any:
@@ -165,14 +135,21 @@ def _wait_long(condition: Callable[[], object], what: str) -> None:
 
 
 @contextmanager
-def start(run: Run, servers: int) -> Iterator[Store]:
-    """Run a new cluster. coordd's clients use an agent, and etcd's the leader."""
+def start_etcd(count: int) -> Iterator[Etcd]:
     with ExitStack() as stack:
-        if run.store == "etcd":
-            yield _Etcd(
-                stack.enter_context(etcd.etcd_servers(deployments.etcd_program(), servers, _ETCD_SETTINGS)), stack
-            )
-            return
-        settings = f"storage.scrub_interval_s = {run.scrub_interval_s}" if run.scrub_interval_s else ""
-        cluster = stack.enter_context(deployments.coordd_servers(servers, source=run.source, settings=settings))
-        yield _Coordd(cluster, stack.enter_context(deployments.agent_of(cluster, etcd_api=True, source=run.source)))
+        yield Etcd(stack.enter_context(etcd.etcd_servers(deployments.etcd_program(), count, _ETCD_SETTINGS)), stack)
+
+
+@contextmanager
+def _start_coordd(run: Run, count: int) -> Iterator[Store]:
+    settings = f"storage.scrub_interval_s = {run.scrub_interval_s}" if run.scrub_interval_s else ""
+    with (
+        deployments.coordd_servers(count, source=run.source, settings=settings) as cluster,
+        deployments.agent_of(cluster, etcd_api=True, source=run.source) as agent,
+    ):
+        yield _Coordd(cluster, agent)
+
+
+def start(run: Run, servers: int) -> AbstractContextManager[Store]:
+    """Run a new cluster. coordd's clients use an agent, and etcd's the leader."""
+    return start_etcd(servers) if run.store == "etcd" else _start_coordd(run, servers)
