@@ -139,6 +139,11 @@ class Compaction:
             self._long_entries = self._node.observed.long_entries
             self.run_once(self._written_at)
 
+    def is_idle(self, now: float) -> bool:
+        """Return whether nothing was applied for a while, and no work is in progress."""
+        is_busy = self._passes or self._vacuum.is_active or self._released or self._deferred or self._node.disk_full
+        return now - self._written_at >= DELAY_S and not is_busy
+
     def run_once(self, now: float) -> None:
         self.next_at = math.inf
         if self._node.holding or self._node.is_applying_long_entry:

@@ -5,6 +5,7 @@ majority has a different digest, or if its own file is corrupt, a server discard
 resyncs.
 """
 
+import math
 from collections.abc import Callable
 from enum import StrEnum
 
@@ -95,6 +96,8 @@ def _holding(digest: bytes, known: dict[ServerId, bytes], otherwise: bytes = b""
 
 _KIND = f"rows-{SCHEMA_VERSION}"
 _DIGEST_BYTES = 16
+_IDLE_CHECK_S = 1.0
+"""How often a server without writes checks its files and the free disk space."""
 
 
 class StateMaintenance:
@@ -108,6 +111,7 @@ class StateMaintenance:
         self._every = deps.settings.storage.compare_every_entries
         self._state_file = node.state_file
         self._long_entries = node.observed.long_entries
+        self._checked_at = -math.inf
         replica = node.raft.replica
         self._comparison = Comparison(self._me, lambda holds: has_quorum(replica.voter_sets, holds))
         self.compaction = Compaction(node, deps, snapshots)
@@ -143,8 +147,10 @@ class StateMaintenance:
 
     def tick(self, now: float) -> None:
         self._deps.server_metrics.scrub_age_seconds = round(self.scrubbing.age(now), 1)
-        self.compaction.run_once(now)
-        self._node.renew_reserve(now)
+        if now - self._checked_at >= _IDLE_CHECK_S or not self.compaction.is_idle(now):
+            self._checked_at = now
+            self.compaction.run_once(now)
+            self._node.renew_reserve(now)
 
     # --- comparison ---------------------------------------------------------------------------------------------------
 

@@ -6,8 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.messages.client import Servers, ServersRequest
+from coordd.messages.command import KvPut
 from coordd.messages.server_health import FAILED_S
 from coordd.server.leader.autopilot_runner import STEADY_INTERVAL_S, STEADY_S
+from coordd.server.maintenance.vacuum_schedule import DELAY_S
 from coordd.server.runtime.state_memo import StateMemo
 from tests.support.server.builders import expect
 from tests.support.server.harness import RequestHarness, upgrade
@@ -57,3 +59,22 @@ def test_autopilot_decides_rarely_until_a_server_is_unhealthy(
     assert advice.call_count > 50
     statuses = [member.status for member in expect(Servers, leader.request(ServersRequest())).servers]
     assert statuses == ["passing", "critical", "passing"]
+
+
+def test_files_are_checked_rarely_until_the_next_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = RequestHarness(tmp_path, servers=1)
+    server.become_leader()
+    monkeypatch.setattr(server.parts.maintenance.compaction, "run_once", check := Mock())
+
+    def checks_in_ticks(count: int) -> int:
+        check.reset_mock()
+        for _ in range(count):
+            server.now += 0.125
+            server.parts.maintenance.tick(server.now)
+        return check.call_count
+
+    server.now += DELAY_S
+    assert checks_in_ticks(16) == 2
+    server.write_all(KvPut("k", b""))
+    server.parts.maintenance.applied(server.batches[-1], server.now)
+    assert checks_in_ticks(16) == 16
