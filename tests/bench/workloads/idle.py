@@ -19,7 +19,8 @@ from tests.bench.workloads.stores import Results, Run
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SERVICES = 5
-_SETTLE_S = 3.0
+_SETTLE_S = 15.0
+"""A cluster does more in the first seconds after its start and after a write."""
 
 
 class _Healthy(BaseHTTPRequestHandler):

@@ -33,7 +33,7 @@ from coordd.settings.formats import split_address
 from coordd.settings.host_address import is_reachable
 from coordd.types import Member, server_name
 
-STEADY_S, STEADY_INTERVAL_S = 30.0, 1.0
+STEADY_S, STEADY_INTERVAL_S = 15.0, 1.0
 """Once all members have been healthy for `STEADY_S`, no decision is urgent, and the leader looks for
 one only at this interval. It still observes their health in every tick."""
 

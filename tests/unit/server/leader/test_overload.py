@@ -144,8 +144,10 @@ def test_follower_gives_the_interval_of_the_fleet(server: RequestHarness, monkey
 
 def test_large_fleet_is_counted_once_a_second(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Machine, "agent_count", 10_000)
+    server.write_all(c.KvPut("k", b""))  # an unchanged state is not counted again
     server.clients.tick(server.now)
     monkeypatch.setattr(Machine, "agent_count", 9_000)
+    server.write_all(c.KvPut("k", b""))
     server.advance(0.8)
     assert server.duties.agents == 10_000
     server.advance(0.4)
