@@ -38,12 +38,15 @@ class Writer(Protocol):
     """The state machine that writes the file."""
 
     @property
-    def digests(self) -> Mapping[str, int]: ...
+    def digests(self) -> Mapping[str, int]:
+        """The committed digests, by table."""
 
     @property
-    def row_counts(self) -> Mapping[str, int]: ...
+    def row_counts(self) -> Mapping[str, int]:
+        """The numbers of rows, by table."""
 
-    def observe(self, table: str, on_commit: OnCommit | None) -> None: ...
+    def observe(self, table: str, on_commit: OnCommit | None) -> None:
+        """See `Table.observe`."""
 
 
 class LiveScrub:

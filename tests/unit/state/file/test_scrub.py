@@ -76,6 +76,8 @@ def test_scrub_detects_a_lost_write(state: StateHarness, tmp_path: Path) -> None
 
 def test_scrub_detects_rows_out_of_order(state: StateHarness, tmp_path: Path) -> None:
     """Their digest is right, but a lookup misses them."""
+    state.session("s3")
+    assert state.machine.checkpoint()
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as connection:
         (page,) = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'sessions'").fetchone()
@@ -100,6 +102,11 @@ def test_index_that_cannot_be_checked_is_no_damage(state: StateHarness, tmp_path
     with closing(LiveScrub(tmp_path / "state.db", state.machine)) as scrub:
         assert scrub.step(lambda: False) == ""
         assert any("handmade" in reason for reason in scrub.unchecked)
+
+
+def test_missing_table_is_damage(state: StateHarness, tmp_path: Path) -> None:
+    execute_sql(tmp_path / "state.db", "DROP TABLE sessions")
+    assert "no such table" in scrub_live(tmp_path / "state.db", state.machine)
 
 
 def test_step_can_end_after_each_large_value(state: StateHarness, tmp_path: Path) -> None:
