@@ -36,7 +36,7 @@ _ETCD_HEALTH_S = 5.0
 """etcd refuses a new member until the others have been connected for this long."""
 _RECENT_S = 2.0
 """The period that the metric `turn_cpu_recent_ms` covers."""
-_EMPTY_STATE_BYTES = 4 << 20
+_SLACK_BYTES = 4 << 20
 """More than the file of either store has without keys."""
 _KIB, _MIB = 1 << 10, 1 << 20
 
@@ -153,8 +153,29 @@ def _probing(address: str, value_bytes: int = 64) -> Iterator[_Puts]:
             thread.join()
 
 
+class _Shrunk(NamedTuple):
+    at: float
+    file_bytes: int
+    longest_iteration_ms: float
+
+
+def _wait_until_shrunk(store: Store, client: EtcdClient, max_used_bytes: float) -> _Shrunk:
+    """Wait until the file has stopped shrinking. coordd keeps free pages of up to a quarter of those in use."""
+    deadline, changed_at, size, iteration_ms = time.monotonic() + LONG_S, 0.0, 0, 0.0
+    while (now := time.monotonic()) < deadline:
+        status = client.call("Status")
+        iteration_ms = max(iteration_ms, store.metrics().get("turn_cpu_recent_ms", 0.0))
+        is_small = status.dbSizeInUse <= max_used_bytes and status.dbSize <= 1.25 * status.dbSizeInUse + _SLACK_BYTES
+        if not is_small or abs(status.dbSize - size) > _SLACK_BYTES or not size:
+            changed_at, size = now, status.dbSize
+        elif now - changed_at >= 2 * _SETTLE_S:
+            return _Shrunk(changed_at, status.dbSize, iteration_ms)
+        time.sleep(_RECENT_S / 4)
+    raise RuntimeError(f"the file still has {size} bytes")
+
+
 def shrink(run: Run) -> Results:
-    """Delete two thirds of the keys, and wait until the file is no larger than the rest and a tenth of them.
+    """Delete two thirds of the keys, and wait until the file has returned their space.
 
     coordd does that by itself, once its history has dropped the deletions. etcd needs `Compact` and `Defragment`.
     """
@@ -165,25 +186,18 @@ def shrink(run: Run) -> Results:
         full_bytes = client.call("Status").dbSize
         ranges = (prefix(b"%s%02x" % (_PREFIX, first)) for first in range(256 * 2 // 3))
         deleted = sum(client.call("DeleteRange", **fields).deleted for fields in ranges)
-        target_bytes = (keys - 0.9 * deleted) * value_bytes + _EMPTY_STATE_BYTES
         time.sleep(_RECENT_S)
-        began, iteration_ms = time.monotonic(), 0.0
+        began = time.monotonic()
         with _probing(store.deployment.address) as puts:
             client.call("Compact", revision=client.call("Put", key=b"probe").header.revision, physical=True)
             client.call("Defragment")
-            while True:
-                is_done = (size := client.call("Status").dbSize) <= target_bytes
-                iteration_ms = max(iteration_ms, store.metrics().get("turn_cpu_recent_ms", 0.0))
-                if is_done:
-                    break
-                if time.monotonic() - began > LONG_S:
-                    raise RuntimeError(f"the file still has {size} of {full_bytes} bytes")
-                time.sleep(_RECENT_S / 4)
-        name = f"return the space of {keys * value_bytes * 2 / 3 / 1e6:,.0f} MB of deleted values"
-        yield name, f"{time.monotonic() - began:.1f} s, from {full_bytes / _MIB:,.0f} to {size / _MIB:,.0f} MiB"
+            shrunk = _wait_until_shrunk(store, client, (keys - 0.8 * deleted) * value_bytes + _SLACK_BYTES)
+        sizes = f"from {full_bytes / _MIB:,.0f} to {shrunk.file_bytes / _MIB:,.0f} MiB"
+        name = f"return the space of {deleted * value_bytes / 1e6:,.0f} MB of deleted values"
+        yield name, f"{shrunk.at - began:.1f} s, {sizes}"
         yield "longest put meanwhile; failed puts", str(puts)
-        if iteration_ms:
-            yield "longest loop iteration meanwhile, CPU time", f"{iteration_ms:.0f} ms"
+        if shrunk.longest_iteration_ms:
+            yield "longest loop iteration meanwhile, CPU time", f"{shrunk.longest_iteration_ms:.0f} ms"
 
 
 class _Join(NamedTuple):
