@@ -34,16 +34,20 @@ def test_memo_reads_again_after_an_entry_or_in_another_state() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [True, False])
-def test_ticks_do_not_query_an_unchanged_state(leader: RequestHarness, leads: bool) -> None:
+def test_ticks_do_not_query_an_unchanged_state(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch, leads: bool
+) -> None:
     if not leads:
         leader.depose()
         leader.advance(0.1)
-    statements: list[str] = []
-    leader.node.machine._rows.connection.set_trace_callback(statements.append)
+    state, queries = leader.node.machine, Mock()
+    for name in ("query", "lock_deadlines", "token_expiry", "expiring_tokens"):
+        getattr(queries, name).side_effect = getattr(state, name)
+        monkeypatch.setattr(state, name, getattr(queries, name))
     for _ in range(100):
         leader.now += 0.001
         leader.clients.tick(leader.now)
-    assert len(statements) < 10, statements
+    assert len(queries.mock_calls) < 5, queries.mock_calls
 
 
 @pytest.mark.slow
