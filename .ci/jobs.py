@@ -124,6 +124,11 @@ JOBS = (
         "limits", "a client at a documented limit costs others nothing", "pytest -q -m extended tests/e2e/neighbours"
     ),
     extended(
+        "large-state",
+        "with 2 GB of values, a new server, a backup and a large deletion cost no write and no lock",
+        "pytest -q -s -m extended tests/e2e/large",
+    ),
+    extended(
         "fuzz",
         "no input makes a parser crash, hang or exhaust its memory",
         # Not a dependency of the project, because it lacks wheels for some versions of Python and some CPUs.
@@ -137,7 +142,7 @@ JOBS = (
         # In a clone, because it refuses uncommitted changes, such as the seeds that `planted-bugs` records.
         "rm -rf build/release; git clone -q . build/release; make -C build/release release;"
         " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
-        "pytest -q -m extended --ignore tests/e2e/neighbours --ignore tests/unit/raft",
+        "pytest -q -m extended --ignore tests/e2e/large --ignore tests/e2e/neighbours --ignore tests/unit/raft",
     ),
     extended("upgrade", "a rolling upgrade from the last release, under load", "python -m tests.e2e.upgrades.rolling"),
     extended("transfers", "transactions across Raft groups, under faults", "python -m tests.e2e.groups.bank"),
@@ -188,6 +193,7 @@ JOBS = (
         f"{BENCH}.checks --checks 50 --interval 2 --seconds 4",
         f"{BENCH}.containers --containers 50 --seconds 2",
         f"{BENCH}.failover --kills 3 --stops 3",
+        f"{BENCH}.large_state --keys 2000 join backup restore shrink",
         f"{BENCH}.leases --scale 0.02 --seconds 4 --stores coordd",
         f"{BENCH}.ranges --keys 5000",
         f"{BENCH}.compare --against HEAD --pairs 1 --clients 64 --seconds 2",

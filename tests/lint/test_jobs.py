@@ -70,7 +70,9 @@ def test_each_test_is_in_a_job() -> None:
     assert left_out(jobs.JOBS) == []
 
 
-@pytest.mark.parametrize("name", ["lint", "readme", "coverage", "slow", "real-processes", "limits", "release"])
+@pytest.mark.parametrize(
+    "name", ["lint", "readme", "coverage", "slow", "real-processes", "limits", "large-state", "release"]
+)
 def test_missing_job_is_detected(name: str) -> None:
     assert left_out([job for job in jobs.JOBS if job.name != name])
 

@@ -8,10 +8,10 @@
 Names are never reused, because SQLite would apply a leftover `-wal` to a new file of that name.
 This module treats a snapshot as opaque bytes with a SHA-256; the tables belong to `coordd.state`.
 
-All functions are synchronous. `build` and `IncomingSnapshot.finish` process whole files: they
-belong on a worker thread, release the GIL, and are throttled (`throttle.py`). `build` also syncs
-incrementally, so that a log sync never waits for a whole file of dirty pages. `start_writeback`
-serves the same purpose.
+`build` and `IncomingSnapshot.finish` process whole files: they belong on a worker thread, release
+the GIL, and are throttled (`throttle.py`). A log sync must never wait for a whole file. So `build`
+syncs incrementally, `start_writeback` does the like for files that grow in other ways, and a deleted
+file's space is returned in the background (`deletion.py`).
 """
 
 import hashlib
@@ -21,12 +21,14 @@ import sqlite3
 import uuid
 from collections.abc import Callable, Collection
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
+from coordd.storage.deletion import delete_gradually
 from coordd.storage.failures import storing, sync_file
 from coordd.storage.files import FILE_MODE, start_writeback, sync_directory, sync_path
 from coordd.storage.reserve import available_bytes
@@ -35,9 +37,11 @@ from coordd.storage.vacuum import enable_incremental
 from coordd.types import Base, Index, SnapshotMeta
 
 SOURCE_WAL_LIMIT_BYTES = 256 * 1024 * 1024
-"""How much the state's WAL may grow during a long read. A reader blocks WAL resets, so it aborts at
-this limit."""
-_PROGRESS_STEPS = 20_000
+"""How much the state's WAL may always grow during a long read, which keeps it from being reset."""
+_PROGRESS_STEPS = 400
+"""SQLite copies about 100 rows in this many steps. Each call of the handler takes the GIL, but more
+rows could be hundreds of megabytes."""
+_PACED_BYTES = 64 * 1024
 _SYNC_BYTES = 8 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
 EVIDENCE = "damaged-state.db"
@@ -63,6 +67,15 @@ def wal_bytes(path: Path) -> int:
         return 0
 
 
+def is_wal_too_large(grown: int, room: Callable[[], int], limit: int = SOURCE_WAL_LIMIT_BYTES) -> bool:
+    """Return whether to abort a read of the whole state, during which the WAL has `grown`.
+
+    A new attempt would fare no better on a large and busy cluster. So beyond `limit` the read
+    continues while the disk has `room` to checkpoint that growth.
+    """
+    return grown > limit and grown > room()
+
+
 def _content_bytes(source: Path) -> int:
     """Return an upper bound on the size of a copy: all live pages, including those in the WAL. The
     file size would also count free pages."""
@@ -71,6 +84,10 @@ def _content_bytes(source: Path) -> int:
             connection.execute(f"PRAGMA {of}").fetchone()[0] for of in ("page_count", "freelist_count", "page_size")
         )
     return int((pages - unused) * size)
+
+
+def _delete_at_once(path: Path) -> None:
+    path.unlink(missing_ok=True)
 
 
 class SnapshotStore:
@@ -103,7 +120,7 @@ class SnapshotStore:
         """Copy the committed state of `source`, which may be in use, into a new snapshot.
 
         Raises: DiskFullError, DamagedError, StorageError (including when the throttle is stopped,
-        or the WAL of `source` grows by more than `wal_limit`). No file is left behind on error.
+        or `is_wal_too_large` with `wal_limit`). No file is left behind on error.
         """
         target = self.path(f"snapshot-{self._new_id()}.db")
         self._require_space(_content_bytes(self.path(source)), target)
@@ -113,7 +130,7 @@ class SnapshotStore:
                 self._vacuum(self.path(source), target, wal_limit)
             return self._finished(target)
         except BaseException:
-            target.unlink(missing_ok=True)
+            delete_gradually(target)
             raise
 
     def start_writeback(self, name: str) -> None:
@@ -157,24 +174,30 @@ class SnapshotStore:
     def _vacuum(self, source: Path, target: Path, wal_limit: int) -> None:
         before = wal_bytes(source)
         work = self.pace.begin()
-        synced = 0
+        synced = paced = 0
         failed: StorageError | None = None
 
         def should_abort() -> bool:
-            nonlocal synced, failed
-            size = target.stat().st_size
-            if size - synced >= _SYNC_BYTES:
-                try:
+            nonlocal synced, paced, failed
+            size = os.fstat(descriptor).st_size
+            if size - paced < _PACED_BYTES:
+                return self.pace.stopped
+            paced, grown = size, wal_bytes(source) - before
+            try:
+                if size - synced >= _SYNC_BYTES:
                     sync_file(descriptor, target)
-                except StorageError as error:  # kept here, because SQLite will only report an interruption
-                    failed = error
-                    return True
-                synced = size
-            grown = wal_bytes(source) - before
-            # Near the limit, skip throttling. That loads the disk, but without a snapshot the
-            # follower never catches up.
+                    synced = size
+                if is_wal_too_large(grown, self.room, wal_limit):
+                    raise StorageError(
+                        f"the snapshot of {source} was given up: its write-ahead log has grown by {grown} bytes,"
+                        " more than is free on its disk; free some space"
+                    )
+            except StorageError as error:  # kept here, because SQLite will only report an interruption
+                failed = error
+                return True
+            # Skip throttling once the WAL is large. That loads the disk, but so does its checkpoint.
             hurry = grown > wal_limit // 2
-            return grown > wal_limit or self.pace.stopped or not (hurry or work.reached(size))
+            return self.pace.stopped or not (hurry or work.reached(size))
 
         uri = f"{source.absolute().as_uri()}?mode=ro"
         with (
@@ -195,12 +218,12 @@ class SnapshotStore:
                     raise DamagedError(f"{source} is damaged, or {target} can't be read ({error})") from error
                 if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
                     raise
-                why = "the server is shutting down" if self.pace.stopped else "its log of changes grew too large"
-                raise StorageError(f"the snapshot of {source} was given up: {why}") from error
+                raise StorageError(f"the snapshot of {source} was given up: the server is shutting down") from error
 
     def _finished(self, target: Path) -> SnapshotFile:
         sync_path(target)
         sync_directory(self.directory)
+        digest = digest_of(target, self.pace)  # first, so that it can't vouch for damage that the checks have missed
         with (
             storing(target),
             closing(sqlite3.connect(f"{target.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection,
@@ -209,7 +232,7 @@ class SnapshotStore:
             problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if problem != "ok":
             raise DamagedError(f"{target} is damaged ({problem}): check memory and disk of this host")
-        return SnapshotFile(target.name, target.stat().st_size, digest_of(target, self.pace))
+        return SnapshotFile(target.name, target.stat().st_size, digest)
 
     def receive(self, snapshot: SnapshotMeta) -> "IncomingSnapshot":
         """Start or resume receiving a snapshot. Other partial snapshots are deleted, because only
@@ -233,7 +256,7 @@ class SnapshotStore:
         with storing(self.directory):
             for part in self.directory.glob("incoming-*.part"):
                 if part != but:
-                    part.unlink(missing_ok=True)
+                    delete_gradually(part)
 
     def read_chunk(self, name: str, offset: int, size: int) -> bytes:
         """Return a chunk of a finished file. It is short at the end of the file, and empty past the
@@ -264,20 +287,21 @@ class SnapshotStore:
         sync_directory(self.directory)
 
     def drop_evidence(self) -> bool:
-        """Delete the quarantined state. Return False if there was none."""
+        """Delete the quarantined state, whose space is needed at once. Return False if there was
+        none."""
         existed = exists(self.path(EVIDENCE))
-        self.remove(EVIDENCE)
+        self.remove(EVIDENCE, _delete_at_once)
         return existed
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, delete: Callable[[Path], None] = delete_gradually) -> None:
         """Delete a database and its SQLite side files. Idempotent."""
         for path in (self.path(name + suffix) for suffix in _SQLITE_SUFFIXES):
             with storing(path):
-                path.unlink(missing_ok=True)
+                delete(path)
 
-    def remove_all_but(self, names: Collection[str]) -> list[str]:
+    def remove_all_but(self, names: Collection[str], delete: Callable[[Path], None] = _delete_at_once) -> list[str]:
         """Durably delete all state files and snapshots not in `names`, and return the deleted
-        names.
+        names. By default their space is free on return, since a start may need it.
 
         Never call this while a snapshot is being built. A partly received snapshot is kept, since
         its transfer may resume.
@@ -288,7 +312,7 @@ class SnapshotStore:
             }
             removed = sorted(name for name, owner in files if owner not in names)
             for name in removed:
-                self.path(name).unlink(missing_ok=True)
+                delete(self.path(name))
         if removed:
             sync_directory(self.directory)
         return removed
@@ -309,7 +333,9 @@ class IncomingSnapshot:
             if size > snapshot.size:
                 os.ftruncate(self._descriptor, 0)
                 size = 0
-        self.offset = size
+        self.offset = self._written_back = size
+        self._hashed = None if size else hashlib.sha256()
+        """The SHA-256 of the chunks so far, or None if the transfer was resumed from the file."""
 
     @property
     def name(self) -> str:
@@ -329,11 +355,22 @@ class IncomingSnapshot:
             while written < len(chunk):
                 written += os.pwrite(self._descriptor, chunk[written:], offset + written)
         self.offset += len(chunk)
+        if self._hashed is not None:
+            self._hashed.update(chunk)
         return True
+
+    def take_writeback(self) -> Callable[[], None] | None:
+        """Return a job that starts writeback, if enough has arrived since the last one. It belongs
+        on the thread of `finish`, so that it can't close the file after SQLite has locked it."""
+        if self.offset - self._written_back < _SYNC_BYTES:
+            return None
+        self._written_back = self.offset
+        return partial(start_writeback, self._part)
 
     def finish(self) -> str | None:
         """Verify, rename and sync the snapshot. Return its name, or delete it and return None if
-        the digest is wrong.
+        the digest is wrong. The file is read only after a resumed transfer, since opening the state
+        reads and verifies it in any case.
 
         The rename precedes the sync. If the sync fails, the file is no longer a `.part`, so the
         next boot can't treat it as received and retry the sync (rule 8). Nothing refers to it yet,
@@ -341,8 +378,9 @@ class IncomingSnapshot:
         """
         invariant(self.complete, "a snapshot is finished before all of it is here", offset=self.offset)
         self.close()
-        if digest_of(self._part, self._pace) != self._snapshot.digest:
-            self._part.unlink(missing_ok=True)
+        digest = digest_of(self._part, self._pace) if self._hashed is None else self._hashed.hexdigest()
+        if digest != self._snapshot.digest:
+            delete_gradually(self._part)
             return None
         with storing(self._part):
             self._part.rename(self._target)
@@ -359,7 +397,7 @@ class IncomingSnapshot:
     def discard(self) -> None:
         """Close and delete the file."""
         self.close()
-        self._part.unlink(missing_ok=True)
+        delete_gradually(self._part)
 
 
 def digest_of(path: Path, pace: Throttle) -> str:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -14,7 +15,7 @@ import pytest
 
 from coordd.errors import DamagedError, DiskFullError, InvariantError, StorageError
 from coordd.storage import snapshot_store
-from coordd.storage.snapshot_store import SnapshotFile, SnapshotStore, digest_of
+from coordd.storage.snapshot_store import SnapshotFile, SnapshotStore, digest_of, wal_bytes
 from coordd.storage.throttle import Throttle
 from coordd.types import Configuration, SnapshotMeta
 from tests.support.descriptors import no_descriptors
@@ -70,10 +71,22 @@ def test_build_contains_only_committed_data(store: SnapshotStore, live: LiveFile
     assert rows(path, "SELECT count(*) FROM kv") == [(2000,)]
 
 
-def test_build_is_aborted_when_the_wal_grows_too_large(tmp_path: Path, live: LiveFile, frequent_progress: None) -> None:
+def test_build_continues_beyond_the_wal_limit(tmp_path: Path, live: LiveFile) -> None:
     outgrow_caches(live[1])
     store = SnapshotStore(tmp_path, WritingClock(live[1]).throttle(1_000_000))
-    with pytest.raises(StorageError, match="given up: its log of changes grew too large"):
+    before = wal_bytes(store.path(live[0]))
+    built = store.build(live[0], wal_limit=10_000)
+    assert wal_bytes(store.path(live[0])) - before > 10_000
+    assert rows(store.path(built.name), "SELECT count(*) FROM kv") == [(4000,)]
+
+
+def test_build_is_aborted_when_the_wal_outgrows_the_disk(
+    tmp_path: Path, live: LiveFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outgrow_caches(live[1])
+    store = SnapshotStore(tmp_path, WritingClock(live[1]).throttle(1_000_000))
+    monkeypatch.setattr(store, "room", Mock(side_effect=[1 << 30, 10_000]))
+    with pytest.raises(StorageError, match="given up: its write-ahead log has grown by"):
         store.build(live[0], wal_limit=10_000)
     assert list(tmp_path.glob("snapshot-*")) == []
 
@@ -224,6 +237,22 @@ def test_only_the_missing_part_of_a_snapshot_needs_space(store: SnapshotStore, m
     assert list(store.directory.iterdir()) == []
 
 
+def test_uninterrupted_transfer_is_not_read_again(
+    store: SnapshotStore, live: LiveFile, other: SnapshotStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    built = store.build(live[0])
+    monkeypatch.setattr(snapshot_store, "digest_of", Mock(side_effect=AssertionError))
+    assert send(store, built, other) is not None
+
+
+def test_resumed_transfer_detects_damage_of_the_earlier_part(
+    store: SnapshotStore, live: LiveFile, other: SnapshotStore
+) -> None:
+    built = store.build(live[0])
+    other.path(f"incoming-{built.digest}.part").write_bytes(bytes(1000))
+    assert send(store, built, other) is None
+
+
 def test_snapshot_with_a_wrong_digest_is_deleted(store: SnapshotStore, live: LiveFile, other: SnapshotStore) -> None:
     built = store.build(live[0])
     scribble(store.path(built.name), built.size // 2)
@@ -319,6 +348,18 @@ def test_rule_100_copy_keeps_to_the_rate(
     copying = clock.now - 100.0 - reading
     assert reading / 2 < copying <= reading + 0.01  # The last cached pages are written unthrottled.
     assert len(synced) >= 10
+
+
+def test_rule_100_few_large_rows_are_synced_incrementally(
+    store: SnapshotStore, live: LiveFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLite reports progress by rows, whatever their size."""
+    monkeypatch.setattr("coordd.storage.snapshot_store._SYNC_BYTES", 1 << 20)
+    sizes = [0]
+    monkeypatch.setattr("os.fdatasync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+    live[1].execute("UPDATE kv SET value = zeroblob(10000) WHERE key < 1000")
+    sizes.append(store.build(live[0]).size)
+    assert max(after - before for before, after in pairwise(sizes)) < 4 << 20
 
 
 def test_rule_100_reading_a_file_keeps_to_the_rate(store: SnapshotStore, live: LiveFile) -> None:

@@ -144,7 +144,7 @@ class Api:
         self.forwarder = forwarder
         self.list_watchers = ListWatchers(node, deps.requests, overview.servers)
         self.renewals = Renewals(node, deps, barrier, duties, self._require_leader)
-        self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name, deps.links.reaches)
+        self.saving = Saving(node, deps.files, deps.settings.cluster_name, deps.links.reaches)
         self._position = Position(deps.me)
         self._handlers = self._handler_table()
 

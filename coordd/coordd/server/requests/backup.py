@@ -1,8 +1,8 @@
 """Stream the state for a backup archive, one chunk per request.
 
 An open read blocks both SQLite's WAL checkpoint and Raft log compaction. So only a few reads run at
-once, and a read is aborted if its client requests no new chunk, or if too much is written
-meanwhile. A read that advances has no time limit.
+once, and a read is aborted if its client requests no new chunk, or if what is written
+meanwhile would fill the disk. A read that advances has no time limit.
 
 A client repeats a request whose reply is slow, here or at another server, so a repeat must be
 harmless and cheap:
@@ -26,7 +26,7 @@ from coordd.errors import BusyError, NotFoundError
 from coordd.messages.archive import EMPTY_PORTION, SaveRequest, StateChunk
 from coordd.server.consensus.node import Node
 from coordd.state.backups.export import Export
-from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
+from coordd.storage.snapshot_store import SnapshotStore, is_wal_too_large, wal_bytes
 from coordd.types import ServerId
 
 MOST = 2
@@ -60,10 +60,10 @@ class _Save:
 class Saving:
     """The backups that clients are streaming from one server."""
 
-    def __init__(self, node: Node, directory: Path, cluster: str, reaches: Callable[[ServerId], bool]) -> None:
-        """`directory` holds the state files. `reaches` returns whether a peer is connected."""
+    def __init__(self, node: Node, files: SnapshotStore, cluster: str, reaches: Callable[[ServerId], bool]) -> None:
+        """`reaches` returns whether a peer is connected."""
         self._node = node
-        self._directory = directory
+        self._files = files
         self._cluster = cluster
         self._reaches = reaches
         self._open: list[_Save] = []
@@ -83,7 +83,7 @@ class Saving:
         self._free_slot(now)
         if not self._node.commit_state(now) and not request.stale:
             raise BusyError("no space on disk to commit the state: try again")
-        path = self._directory / self._node.state_file
+        path = self._files.path(self._node.state_file)
         export = Export(path, self._cluster, whole=request.whole)
         export.info = replace(export.info, time=export.info.time + lag)
         name = f"{uuid.uuid4().hex}@{self._node.raft.replica.me}"
@@ -107,9 +107,10 @@ class Saving:
         return self._chunk(save, save.last)
 
     def tick(self, now: float) -> None:
-        """Abort the reads that are idle, or during which too much was written."""
+        """Abort the reads that are idle, or that make the WAL too large for the disk."""
         for save in list(self._open):
-            if now - save.advanced_at > MAX_IDLE_S or wal_bytes(save.path) - save.wal > SOURCE_WAL_LIMIT_BYTES:
+            grown = wal_bytes(save.path) - save.wal
+            if now - save.advanced_at > MAX_IDLE_S or is_wal_too_large(grown, self._files.room):
                 self._close(save)
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
 """Builds, verifies and eventually deletes the snapshots that this server sends to followers.
 
-1. The worker thread copies the state file.
+1. The worker thread copies the state file, hashes the copy, and checks its structure and indexes.
 2. Index, term and configuration are read from the copy, and the log writer looks up the chained
    checksum at that index.
 3. The rows are verified against their digests, in short time slices on the loop, so that a corrupt
@@ -25,8 +25,9 @@ from coordd.types import Index, ServerId, SnapshotMeta
 
 _RETRY_S = 5.0
 """Delay after a failed build. An immediate retry would hardly find more space."""
-_CHECK_S, _CHECK_PAUSE_S = 0.0015, 0.01
-"""Length of one verification time slice, and the delay until the next."""
+_CHECK_S, _CHECK_INTERVAL_S = 0.003, 0.006
+"""Length of one verification time slice, and the time between their starts. This is a larger share
+of the loop than a scrub gets, because the cluster lacks a server meanwhile."""
 
 
 @dataclass(slots=True, eq=False)
@@ -146,7 +147,7 @@ class SnapshotBuilder:
                 self._store.remove(built.name)
 
     def _check(self, draft: _Draft, chain: int, now: float) -> None:
-        draft.check_at = now + _CHECK_PAUSE_S
+        draft.check_at = now + _CHECK_INTERVAL_S
         try:
             problem = draft.check.step(begin_slice(self._clock, _CHECK_S))
         except StorageError as error:

@@ -29,6 +29,7 @@ from coordd.server.deps import Deps
 from coordd.server.snapshots.builder import BuiltSnapshot, SnapshotBuilder
 from coordd.state.file.position import read_position
 from coordd.state.machine import Machine
+from coordd.storage.deletion import delete_gradually
 from coordd.storage.failures import lacks_descriptor
 from coordd.storage.snapshot_store import IncomingSnapshot
 from coordd.storage.throttle import Budget
@@ -78,6 +79,10 @@ class _Expected:
     incoming: IncomingSnapshot
     began: float
     verifying: bool = False
+
+
+def _raise(error: Exception) -> None:
+    raise error
 
 
 class Snapshots:
@@ -303,6 +308,8 @@ class Snapshots:
         self._arrived_at = self._clock()
         try:
             if expected.incoming.write(chunk.offset, chunk.data):
+                if writeback := expected.incoming.take_writeback():
+                    self._helper.run(writeback, lambda _: None, _raise)
                 self._answer(expected)
         except DiskFullError as error:
             if self._free_space(error):
@@ -384,7 +391,7 @@ class Snapshots:
             self.builder.drop_all()
             newer = self._expected.incoming.name if self._expected is not None else self._finished
             try:
-                self._store.remove_all_but({state_file, newer})
+                self._store.remove_all_but({state_file, newer}, delete_gradually)
             except StorageError as error:
                 if not lacks_descriptor(error):  # otherwise the next start deletes the files
                     raise

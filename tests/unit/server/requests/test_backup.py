@@ -10,6 +10,7 @@ from coordd.messages.client import ReplyBody
 from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_S, MAX_IDLE_S, MOST, RESEND_S
 from coordd.state.backups import export
+from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, code
 
@@ -111,6 +112,17 @@ def test_save_that_advances_has_no_time_limit(server: RequestHarness) -> None:
     for number in range(1, 8):
         advance_clock(server, MAX_IDLE_S - 1)
         assert chunk(server.request(SaveRequest(save, number))).data
+
+
+@pytest.mark.parametrize(("room", "continues"), [(4, True), (1, False)])
+def test_save_outlasts_many_writes_while_the_disk_has_room(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, room: int, continues: bool
+) -> None:
+    save = chunk(server.request(SaveRequest())).save
+    monkeypatch.setattr("coordd.server.requests.backup.wal_bytes", lambda path: 3 * SOURCE_WAL_LIMIT_BYTES)
+    monkeypatch.setattr(server.files, "room", lambda: room * SOURCE_WAL_LIMIT_BYTES)
+    advance_clock(server, 1)
+    assert isinstance(server.request(SaveRequest(save, 1)), StateChunk) is continues
 
 
 def test_save_that_only_repeats_expires(server: RequestHarness) -> None:

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -813,6 +814,17 @@ def test_rule_100_transfer_is_rate_limited(tmp_path: Path) -> None:
     assert min(sizes[1:-1]) >= rate - 2 * CHUNK
     assert 0.0 < max(pause for pushing, pause in pauses if pushing) <= CHUNK / rate + 1e-9  # the loop's sleep
     pair.close()
+
+
+def test_rule_100_received_chunks_are_written_back_as_they_arrive(
+    pair: TransferPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = [0]
+    monkeypatch.setattr(snapshot_store, "_SYNC_BYTES", 4 * CHUNK)
+    monkeypatch.setattr(snapshot_store, "start_writeback", lambda part: sizes.append(part.stat().st_size))
+    pair.order()
+    [received] = pair.run()[1]
+    assert max(after - before for before, after in pairwise([*sizes, received.snapshot.size])) <= 8 * CHUNK
 
 
 def test_transfer_duration_is_logged(tmp_path: Path) -> None:

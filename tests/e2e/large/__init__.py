@@ -1,0 +1,1 @@
+"""Tests with gigabytes of state."""
