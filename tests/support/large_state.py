@@ -111,10 +111,13 @@ class Phase:
 
 
 class LargeCluster(ServerCluster):
-    """Servers with default settings that each start from a copy of `state`, and have `MEMORY_CAP` bytes of memory."""
+    """Servers that each start from a copy of `state`, and have `MEMORY_CAP` bytes of memory."""
 
-    def __init__(self, directory: Path, state: Path, writes_per_s: float = 20.0) -> None:
-        super().__init__(directory, extra="[storage]\nreserve_mib = 64", fails_nodes=True)
+    def __init__(self, directory: Path, state: Path, writes_per_s: float = 20.0, **storage: int) -> None:
+        """`storage` has settings for that section. All others are the defaults."""
+        super().__init__(directory, fails_nodes=True)
+        self.settings["storage"] = storage
+        self.configure()
         self.written: list[str] = []
         """The keys of the writer's acknowledged writes."""
         self.failed_writes: list[CoorddError] = []

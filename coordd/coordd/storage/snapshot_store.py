@@ -41,6 +41,7 @@ SOURCE_WAL_LIMIT_BYTES = 256 * 1024 * 1024
 _PROGRESS_STEPS = 400
 """SQLite copies about 100 rows in this many steps. Each call of the handler takes the GIL, but more
 rows could be hundreds of megabytes."""
+_CHECK_STEPS = 20_000
 _PACED_BYTES = 64 * 1024
 _SYNC_BYTES = 8 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
@@ -228,6 +229,8 @@ class SnapshotStore:
             storing(target),
             closing(sqlite3.connect(f"{target.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection,
         ):
+            work = self.pace.begin()
+            connection.set_progress_handler(lambda: not work.pace_reads(), _CHECK_STEPS)
             # This verifies indexes too. VACUUM copies them unchecked, and digests of rows don't cover them.
             problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if problem != "ok":
@@ -402,11 +405,10 @@ class IncomingSnapshot:
 
 def digest_of(path: Path, pace: Throttle) -> str:
     """Return the SHA-256 of a file. Raises: StorageError if the throttle is stopped meanwhile."""
-    work, hashed, done = pace.begin(), hashlib.sha256(), 0
+    work, hashed = pace.begin(), hashlib.sha256()
     with storing(path), path.open("rb", buffering=0) as file:
         while chunk := file.read(_CHUNK_BYTES):
             hashed.update(chunk)
-            done += len(chunk)
-            if not work.reached(done):
+            if not work.pace_reads():
                 raise StorageError(f"{path} was not read to its end: the server is shutting down")
     return hashed.hexdigest()

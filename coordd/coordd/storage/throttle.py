@@ -1,15 +1,17 @@
 """Throttles background file I/O, so that it does not delay log syncs (rule 100).
 
     work = pace.begin()
-    while chunk := file.read(size):
-        done += len(chunk)
+    for chunk in chunks:
+        done += file.write(chunk)
         if not work.reached(done):  # waits if the work is ahead of the rate
             break                   # the process is shutting down
 
-Work below the rate limit is never delayed. `reached` blocks, so call it on worker threads, never on
-the event loop.
+Work that only reads calls `pace_reads` instead, because reading the page cache does not load the
+disk. Work below the rate limit is never delayed. Both methods block, so call them on worker
+threads, never on the event loop.
 """
 
+import resource
 import threading
 import time
 from collections.abc import Callable
@@ -21,6 +23,14 @@ _MAX_WAIT = 1.0
 """Maximum wait per call, in seconds, so that a clock jump can't stall the work."""
 
 
+_BLOCK_BYTES = 512
+
+
+def disk_read_bytes() -> int:
+    """Return how many bytes the calling thread has read from disks, without hits in the page cache."""
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_inblock * _BLOCK_BYTES
+
+
 class Throttle:
     """The rate limit for a server's background I/O. All background work shares one instance."""
 
@@ -30,10 +40,12 @@ class Throttle:
         *,
         clock: Callable[[], float] = time.monotonic,
         wait: Callable[[float], object] | None = None,
+        disk_reads: Callable[[], int] = disk_read_bytes,
     ) -> None:
-        """Set the rate. `clock` and `wait` are for tests. `wait` gets a number of seconds."""
+        """Set the rate. The other arguments are for tests. `wait` gets a number of seconds."""
         self.bytes_per_second = bytes_per_second
         self.clock = clock
+        self.disk_reads = disk_reads
         self._stopped = threading.Event()
         self.wait = wait or self._stopped.wait
 
@@ -51,11 +63,16 @@ class Throttle:
 
 
 class Work:
-    """One pass through one file."""
+    """One pass through one file, on one thread."""
 
     def __init__(self, pace: Throttle) -> None:
         self._pace = pace
         self._began = pace.clock()
+        self._read_before = pace.disk_reads()
+
+    def pace_reads(self) -> bool:
+        """Do the same as `reached`, for the bytes that the work has read from disk."""
+        return self.reached(self._pace.disk_reads() - self._read_before)
 
     def reached(self, size: int) -> bool:
         """Wait until the rate limit allows `size` bytes in total. Return False if the work is

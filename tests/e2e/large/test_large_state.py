@@ -24,7 +24,8 @@ TTL_S = 15.0
 def large(tmp_path: Path) -> Iterator[LargeCluster]:
     prepare_state(state := tmp_path / "state.db", KEYS)
     print(f"\nthe state file has {state.stat().st_size // MIB} MiB")
-    with LargeCluster(tmp_path / "cluster", state) as cluster:
+    # By default an hour may pass between two scrubs of this state. Here they also overlap the other phases.
+    with LargeCluster(tmp_path / "cluster", state, scrub_interval_s=1) as cluster:
         state.unlink()
         yield cluster
 

@@ -5,9 +5,9 @@ import os
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -309,8 +309,8 @@ class FakeClock:
     def wait(self, seconds: float) -> None:
         self.now += seconds
 
-    def throttle(self, bytes_per_second: float) -> Throttle:
-        return Throttle(bytes_per_second, clock=lambda: self.now, wait=self.wait)
+    def throttle(self, bytes_per_second: float, disk_reads: Callable[[], int] = lambda: 0) -> Throttle:
+        return Throttle(bytes_per_second, clock=lambda: self.now, wait=self.wait, disk_reads=disk_reads)
 
 
 def outgrow_caches(source: sqlite3.Connection) -> None:
@@ -344,9 +344,8 @@ def test_rule_100_copy_keeps_to_the_rate(
     outgrow_caches(live[1])
     clock = FakeClock()
     built = SnapshotStore(tmp_path, clock.throttle(1_000_000)).build(live[0])
-    reading = built.size / 1_000_000
-    copying = clock.now - 100.0 - reading
-    assert reading / 2 < copying <= reading + 0.01  # The last cached pages are written unthrottled.
+    seconds = built.size / 1_000_000
+    assert seconds / 2 < clock.now - 100.0 <= seconds + 0.01  # The last cached pages are written unthrottled.
     assert len(synced) >= 10
 
 
@@ -366,9 +365,19 @@ def test_rule_100_reading_a_file_keeps_to_the_rate(store: SnapshotStore, live: L
     path = store.path(store.build(live[0]).name)
     clock = FakeClock()
     digest_of(path, clock.throttle(100_000))
-    assert clock.now - 100.0 == pytest.approx(
-        min(path.stat().st_size / 100_000, 1.0 * -(-path.stat().st_size // (1 << 20)))
-    )
+    assert clock.now == 100.0, "the file is in the page cache"
+    digest_of(path, clock.throttle(100_000, disk_reads=count(step=50_000).__next__))
+    assert clock.now - 100.0 == pytest.approx(0.5 * -(-path.stat().st_size // (1 << 20)))
+
+
+def test_rule_100_integrity_check_keeps_to_the_rate(
+    tmp_path: Path, live: LiveFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_store, "_CHECK_STEPS", 100)
+    monkeypatch.setattr(snapshot_store, "digest_of", lambda path, throttle: "")
+    clock = FakeClock()
+    SnapshotStore(tmp_path, clock.throttle(1e9, disk_reads=count(step=10**9).__next__)).build(live[0])
+    assert clock.now > 110.0
 
 
 def test_rule_100_copy_speeds_up_when_the_wal_grows(tmp_path: Path, live: LiveFile, frequent_progress: None) -> None:
