@@ -5,6 +5,7 @@ import os
 import re
 import stat
 import subprocess
+from contextlib import closing
 from datetime import UTC, datetime, tzinfo
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from coordd.messages.client import Error
 from coordd.messages.command import BringPast, CreateSession, DestroySession, KvDelete, KvPut, RaiseFeatureLevel
 from coordd.messages.keyspace import KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
+from coordd_cli.backups.files import save_as
 from coordd_cli.backups.prefix import compare, put_back
 from coordd_cli.commands import backups
 from coordd_cli.connect import Link
@@ -32,6 +34,25 @@ from tests.unit.cli.support import COORDCTL, Cli
 pytestmark = pytest.mark.processes
 
 Environment = dict[str, str]
+
+
+def test_large_backup_is_synced_as_it_grows(
+    server: SmallCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.seed(KvPut("a", os.urandom(100_000)))
+    sizes, fsync, file = set[int](), os.fsync, tmp_path / "a.snap"
+
+    def record(descriptor: int) -> None:
+        if stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
+            sizes.add(status.st_size)
+        fsync(descriptor)
+
+    monkeypatch.setattr("coordd_cli.backups.files._SYNC_BYTES", 1000)
+    monkeypatch.setattr(os, "fsync", record)
+    settings = {"COORD_SERVERS": server.option[1], "COORD_TIMEOUT_S": "60"}
+    with closing(Link(resolve({}, settings, Path("/none"), Path("/none")))) as link:
+        save_as(link, file)
+    assert min(sizes) < file.stat().st_size == max(sizes)
 
 
 def test_backup_save_check_show_and_restore(cli: Cli, tmp_path: Path) -> None:
