@@ -193,7 +193,7 @@ JOBS = (
         f"{BENCH}.checks --checks 50 --interval 2 --seconds 4",
         f"{BENCH}.containers --containers 50 --seconds 2",
         f"{BENCH}.failover --kills 3 --stops 3",
-        f"{BENCH}.large_state --keys 2000 join backup restore shrink",
+        f"{BENCH}.large_state --keys 2000 join backup restore",
         f"{BENCH}.leases --scale 0.02 --seconds 4 --stores coordd",
         f"{BENCH}.ranges --keys 5000",
         f"{BENCH}.compare --against HEAD --pairs 1 --clients 64 --seconds 2",

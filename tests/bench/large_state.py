@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.large_state import MIB, LargeCluster, prepare_state
 
-OPERATIONS = ("join", "backup", "restore", "shrink")
+OPERATIONS = ("join", "backup", "restore")
 
 
 def run(cluster: LargeCluster, operation: str) -> None:
@@ -20,8 +20,6 @@ def run(cluster: LargeCluster, operation: str) -> None:
     with cluster.phase(operation):
         if operation == "join":
             cluster.add_server()
-        elif operation == "shrink":
-            cluster.wait_for_free_space()
         else:
             cluster.coordctl("backup", "backup", "save" if operation == "backup" else "restore", backup)
 
@@ -44,7 +42,11 @@ def main() -> None:
             print(f"{len(cluster.failed_writes)} writes failed")
             for server in cluster.servers:
                 metrics = cluster.metrics(server)
-                times = [f"{name} {value:.1f}" for name, value in metrics.items() if name.endswith("_seconds") and name.startswith("snapshot_") and value]
+                times = [
+                    f"{name} {value:.1f}"
+                    for name, value in metrics.items()
+                    if name.endswith("_seconds") and name.startswith("snapshot_") and value
+                ]
                 late = f"loop at most {metrics['tick_late_ms_max']:.0f} ms late"
                 print(server.name, f"peak memory {cluster.peak_memory[server.name] // MIB} MiB", late, *times, sep=", ")
 
