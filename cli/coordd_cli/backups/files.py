@@ -8,7 +8,6 @@ group that could not be reached, gets the suffix `.partial`, and never displaces
 a directory (`backups/clusters.py`): each counts, removes and restores only its own backups.
 """
 
-import io
 import os
 import re
 import time
@@ -16,9 +15,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coordd import limits
+from coordd.backups import synced_file
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC
@@ -37,24 +37,6 @@ _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|parti
 _PARTIAL = ".partial"
 _ABANDONED_S = 24 * 3600.0
 """A temporary file that is older than this was left by a save that was killed."""
-_SYNC_BYTES = 8 * 1024 * 1024
-
-
-class _SyncedFile(io.BufferedRandom):
-    """A file that is synced as it grows. One sync of gigabytes would stall a server on the same disk."""
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(io.FileIO(path, "w+"))
-        self._unsynced = 0
-
-    def write(self, data: Any, /) -> int:
-        written = super().write(data)
-        self._unsynced += written
-        if self._unsynced >= _SYNC_BYTES:
-            self.flush()
-            os.fsync(self.fileno())
-            self._unsynced = 0
-        return written
 
 
 class _Saved(NamedTuple):
@@ -142,7 +124,7 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
     saves it, it gets the owner of the directory `owner`, because that user's `backup follow` must read it.
     Raises: CoorddError."""
     with wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
-        with _SyncedFile(temporary) as out, connected(link) as ask:
+        with synced_file.create(temporary) as out, connected(link) as ask:
             errors = save(ask, out, temporary.parent, stale=stale, whole=True, for_rollback=True).errors
             out.flush()
             if owner is not None:

@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
+from coordd.backups import synced_file
 from coordd.backups.archive_file import Archive, GroupArchive, Meta
 from coordd.backups.log_file import log_of, mark_of, read_entries
 from coordd.backups.point_in_time import LogEndsError, Moment, RootCommits, newest_before, state_at
@@ -106,7 +107,7 @@ class _Rebuild:
     def _state_at(
         self, moment: Moment, backup: Path, archive: Archive, group: str = "", complete_at: int = 0
     ) -> Archive:
-        spool = self._stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        spool = self._stack.enter_context(synced_file.temporary())
         with tempfile.TemporaryDirectory() as work:
             return state_at(moment, backup, archive, Path(work), spool, self._commits, group, complete_at)
 

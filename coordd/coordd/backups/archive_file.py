@@ -23,7 +23,6 @@ import io
 import shutil
 import struct
 import tarfile
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -33,6 +32,7 @@ from typing import IO, Annotated, Any, NamedTuple, cast
 import msgspec
 
 from coordd import limits
+from coordd.backups import synced_file
 from coordd.backups.tar_stream import GZIP_MAGIC, UNREADABLE, Budget, Member, TarStream
 from coordd.errors import InvalidError, NotFoundError
 from coordd.limits.limit import Limit
@@ -500,7 +500,7 @@ def _pieces(file: IO[bytes], extent: range) -> Iterator[bytes]:
 def _extract(pieces: Iterator[bytes]) -> IO[bytes]:
     """Return a temporary file with this content, which the caller closes."""
     with ExitStack() as stack:
-        file = stack.enter_context(tempfile.TemporaryFile())
+        file = stack.enter_context(synced_file.temporary())
         file.writelines(pieces)
         file.seek(0)
         stack.pop_all()

@@ -19,11 +19,11 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from coordd.backups import synced_file
 from coordd.backups.archive_file import (
     Archive,
     ArchivedKey,
@@ -143,7 +143,7 @@ def read_archive(
     """Like `read_backup`, for the archive of one cluster."""
     packed = archive_of(source, group, root)
     try:
-        return read(packed, stack.enter_context(TemporaryFile()), budget)
+        return read(packed, stack.enter_context(synced_file.temporary()), budget)
     finally:
         if packed is not source:
             packed.close()
@@ -263,7 +263,7 @@ def save(
 
 
 def _file_opener(stack: ExitStack, directory: Path | None) -> Callable[[], IO[bytes]]:
-    return lambda: stack.enter_context(TemporaryFile(dir=directory))
+    return lambda: stack.enter_context(synced_file.temporary(directory))
 
 
 class _InterruptedError(BusyError):

@@ -5,6 +5,7 @@ import os
 import re
 import stat
 import subprocess
+from collections import defaultdict
 from contextlib import closing
 from datetime import UTC, datetime, tzinfo
 from pathlib import Path
@@ -40,19 +41,21 @@ def test_large_backup_is_synced_as_it_grows(
     server: SmallCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.seed(KvPut("a", os.urandom(100_000)))
-    sizes, fsync, file = set[int](), os.fsync, tmp_path / "a.snap"
+    sizes, fsync, file = defaultdict[int, set[int]](set), os.fsync, tmp_path / "a.snap"
 
     def record(descriptor: int) -> None:
         if stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
-            sizes.add(status.st_size)
+            sizes[status.st_ino].add(status.st_size)
         fsync(descriptor)
 
-    monkeypatch.setattr("coordd_cli.backups.files._SYNC_BYTES", 1000)
+    monkeypatch.setattr("coordd.backups.synced_file._SYNC_BYTES", 1000)
     monkeypatch.setattr(os, "fsync", record)
     settings = {"COORD_SERVERS": server.option[1], "COORD_TIMEOUT_S": "60"}
     with closing(Link(resolve({}, settings, Path("/none"), Path("/none")))) as link:
         save_as(link, file)
-    assert min(sizes) < file.stat().st_size == max(sizes)
+    own = sizes.pop(file.stat().st_ino)
+    assert min(own) < file.stat().st_size == max(own)
+    assert sizes, "the temporary files are synced too"
 
 
 def test_backup_save_check_show_and_restore(cli: Cli, tmp_path: Path) -> None:
