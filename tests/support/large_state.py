@@ -132,7 +132,7 @@ class LargeCluster(ServerCluster):
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            stack.callback(shutil.rmtree, self.directory)
+            stack.callback(self._delete_large_files)
             stack.push(super().__exit__)
             self._install_state()
             self.start(preload=[_CAP_MEMORY])
@@ -152,6 +152,12 @@ class LargeCluster(ServerCluster):
 
     def __exit__(self, *exception: Any) -> None:
         self._stack.__exit__(*exception)
+
+    def _delete_large_files(self) -> None:
+        """Leave the logs, since pytest keeps the directories of several runs."""
+        for path in list(self.directory.rglob("*")):
+            if path.name != "log" and path.stat().st_size > MIB:
+                path.unlink()
 
     def _install_state(self) -> None:
         """Make each data directory look as if its server had just installed a snapshot."""

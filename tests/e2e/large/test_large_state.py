@@ -68,7 +68,7 @@ def test_maintenance_fails_no_write_and_keeps_the_lock(large: LargeCluster) -> N
     large.stop_writing()
     print("peak memory in MiB:", {name: size // MIB for name, size in large.peak_memory.items()})
     assert large.failed_writes == []
-    assert large.term() == term
+    assert large.term() == term, f"see the logs in {large.directory}"
     assert max(large.peak_memory.values()) < MEMORY_CAP
     metrics = large.converged()
     assert len({each["state_digest"] for each in metrics}) == 1
