@@ -111,10 +111,13 @@ class Phase:
 
 
 class LargeCluster(ServerCluster):
-    """Servers with default settings that each start from a copy of `state`, and have `MEMORY_CAP` bytes of memory."""
+    """Servers that each start from a copy of `state`, and have `MEMORY_CAP` bytes of memory."""
 
-    def __init__(self, directory: Path, state: Path, writes_per_s: float = 20.0) -> None:
-        super().__init__(directory, extra="[storage]\nreserve_mib = 64", fails_nodes=True)
+    def __init__(self, directory: Path, state: Path, writes_per_s: float = 20.0, **storage: int) -> None:
+        """`storage` has settings for that section. All others are the defaults."""
+        super().__init__(directory, fails_nodes=True)
+        self.settings["storage"] = storage
+        self.configure()
         self.written: list[str] = []
         """The keys of the writer's acknowledged writes."""
         self.failed_writes: list[CoorddError] = []
@@ -129,7 +132,7 @@ class LargeCluster(ServerCluster):
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            stack.callback(shutil.rmtree, self.directory)
+            stack.callback(self._delete_large_files)
             stack.push(super().__exit__)
             self._install_state()
             self.start(preload=[_CAP_MEMORY])
@@ -149,6 +152,12 @@ class LargeCluster(ServerCluster):
 
     def __exit__(self, *exception: Any) -> None:
         self._stack.__exit__(*exception)
+
+    def _delete_large_files(self) -> None:
+        """Leave the logs, since pytest keeps the directories of several runs."""
+        for path in list(self.directory.rglob("*")):
+            if path.name != "log" and path.stat().st_size > MIB:
+                path.unlink()
 
     def _install_state(self) -> None:
         """Make each data directory look as if its server had just installed a snapshot."""

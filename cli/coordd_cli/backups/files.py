@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coordd import limits
+from coordd.backups import synced_file
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC
@@ -123,7 +124,7 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
     saves it, it gets the owner of the directory `owner`, because that user's `backup follow` must read it.
     Raises: CoorddError."""
     with wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
-        with temporary.open("w+b") as out, connected(link) as ask:
+        with synced_file.create(temporary) as out, connected(link) as ask:
             errors = save(ask, out, temporary.parent, stale=stale, whole=True, for_rollback=True).errors
             out.flush()
             if owner is not None:
