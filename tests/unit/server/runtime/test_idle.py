@@ -1,5 +1,7 @@
 """Tests that the periodic work of an idle server is small, and still notices changes in time."""
 
+import gc
+import weakref
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,6 +13,7 @@ from coordd.messages.server_health import FAILED_S
 from coordd.server.leader.autopilot_runner import STEADY_INTERVAL_S, STEADY_S
 from coordd.server.maintenance.vacuum_schedule import DELAY_S
 from coordd.server.runtime.state_memo import StateMemo
+from coordd.state.machine import StateView
 from tests.support.server.builders import expect
 from tests.support.server.harness import RequestHarness, upgrade
 
@@ -30,6 +33,16 @@ def test_memo_reads_again_after_an_entry_or_in_another_state() -> None:
     assert [memo.get(first), memo.get(first)] == ["a", "a"]
     first.applied = 8
     assert [memo.get(first), memo.get(second), memo.get(second)] == ["b", "c", "c"]
+
+
+def test_memo_does_not_keep_a_replaced_state_in_memory() -> None:
+    memo, state = StateMemo(lambda state: state.agent_count), StateView.empty()
+    assert memo.get(state) == 0
+    state.close()
+    replaced = weakref.ref(state)
+    del state
+    gc.collect()
+    assert replaced() is None
 
 
 @pytest.mark.slow
