@@ -11,6 +11,12 @@ idle    three servers and an agent with five HTTP checks have no requests
 
 A store is coordd, etcd, consul, or the directory of another checkout of coordd. Consul takes part only in `idle`.
 Each case starts new servers, one store after the other. Their files are under TMPDIR, and need up to 8 GB.
+
+Where the stores differ:
+
+fill    CPU time, bytes and memory are the server's. They omit coordd's agent, which translates etcd's API.
+join    coordd sends a snapshot. etcd sends its log, which it compacts only after 100,000 entries.
+        coordd has access control, and its puts use an agent's HTTP API. etcd's puts go to the leader.
 """
 
 import argparse
