@@ -154,7 +154,7 @@ class ServerCluster:
         """
         self.directory = directory
         self.settings = tomllib.loads(extra)
-        # pytest keeps the files of many clusters, so they reserve little disk space.
+        # pytest keeps the files of many clusters, so they reserve little disk space. That makes checkpoints frequent.
         self.settings.setdefault("storage", {}).setdefault("reserve_mib", 1)
         if "PYTEST_CURRENT_TEST" in os.environ and not fails_nodes:
             self.settings.setdefault("clients", {}).setdefault("heartbeat_timeout_ms", MAX_HEARTBEAT_TIMEOUT_MS)

@@ -39,6 +39,8 @@ def server_roles(cluster: ServerCluster, token: str = "") -> Roles:
 def coordd_servers(count: int = 3, *, source: str = "", settings: str = "") -> Iterator[ServerCluster]:
     """`source` is the PYTHONPATH of another version of coordd, and `settings` is TOML for every server."""
     with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory), count, settings) as cluster:
+        del cluster.settings["storage"]["reserve_mib"]  # measure the default, on which the rate of checkpoints depends
+        cluster.configure()
         for server in cluster.servers if source else ():
             server.environment["PYTHONPATH"] = source
         cluster.bootstrap()
