@@ -1,11 +1,12 @@
 """Files that are synced as they grow.
 
-Backups often run on a server's host. Gigabytes of dirty pages, written back at once, would stall
+Backups often run on a server's host. Gigabytes that are written back or freed at once would stall
 that server's syncs for long enough to cause an election.
 """
 
 import io
 import os
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -26,6 +27,17 @@ class _SyncedFile(io.BufferedRandom):
         return written
 
 
+class _TemporaryFile(_SyncedFile):
+    def close(self) -> None:
+        """Free the space in steps, and close the file."""
+        with suppress(OSError, ValueError):  # ValueError: it is already closed
+            self.flush()
+            for size in reversed(range(_SYNC_BYTES, os.fstat(self.fileno()).st_size, _SYNC_BYTES)):
+                os.ftruncate(self.fileno(), size)
+                os.fsync(self.fileno())
+        super().close()
+
+
 def create(path: Path) -> IO[bytes]:
     """Open an empty file for writing and reading. Raises: OSError."""
     return _SyncedFile(io.FileIO(path, "w+"))
@@ -33,4 +45,4 @@ def create(path: Path) -> IO[bytes]:
 
 def temporary(directory: Path | None = None) -> IO[bytes]:
     """Open a file that is deleted when it is closed. Raises: OSError."""
-    return _SyncedFile(TemporaryFile(buffering=0, dir=directory))
+    return _TemporaryFile(TemporaryFile(buffering=0, dir=directory))
