@@ -393,6 +393,7 @@ class Applier(StateView):
             with self.meter.unlimited():
                 if before and rows.undo.marks and self._connection.in_transaction:
                     rows.undo.undo(0)
+                    self._allow_spill(False)
                 else:
                     self._reapply(self.held[:before])
         except (DiskFullError, *GARBLED) as error:

@@ -183,6 +183,16 @@ def test_only_a_batch_that_is_not_held_spills_to_the_wal(tmp_path: Path, machine
     machine.apply(machine.applied + 1, batch())
 
 
+def test_held_entries_do_not_spill_after_an_undone_batch(tmp_path: Path, machine: Machine) -> None:
+    """A server applies batches that are not held just when its disk is full."""
+    machine._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    machine._connection.execute("PRAGMA cache_size = 10")
+    hold(machine, *PUTS)
+    with pytest.raises(OverBudgetError):
+        machine.apply(machine.applied + 1, entries(KvPut("aborted", b"")), budget=1)
+    assert (key_count(machine), (tmp_path / "state.db-wal").stat().st_size) == (KEYS, 0)
+
+
 def test_failed_flush_for_a_query_is_fatal(tmp_path: Path, machine: Machine) -> None:
     """A caller that ignores the error must not be able to commit a state without the rows."""
     hold(machine, *PUTS)
