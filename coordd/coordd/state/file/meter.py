@@ -107,10 +107,11 @@ class Meter:
 
     @contextmanager
     def unlimited(self) -> Iterator[None]:
-        """Run a block that must not be aborted."""
+        """Run a block that must not be aborted. `run` raises its errors, even if it cleans up after an abort."""
         left, self._end = self._end - self.used, math.inf
+        was_aborted, self._aborted = self._aborted, False
         yield
-        self._end, self._cpu_end = self.used + left, None
+        self._end, self._cpu_end, self._aborted = self.used + left, None, was_aborted
 
     def _grant(self, units: int) -> None:
         self._granted, self._end, self._cpu_end = units, self.used + units, None

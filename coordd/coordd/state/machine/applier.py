@@ -79,6 +79,7 @@ _HELD_ENTRIES, _HELD_BYTES = 8192, 16 << 20
 _NEVER_SPILL = 2**31 - 1
 """A number of dirty pages that SQLite's cache never reaches."""
 _ROLLED_BACK = "SQLite has rolled back applied entries, probably for lack of memory: restart the server"
+_OUT_OF_MEMORY = "the replicated state can't be written (out of memory): restart the server"
 _MANY_CHANGES, _MANY_STEPS = 4_096, 131_072
 """After more changed topics or steps, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
@@ -286,7 +287,7 @@ class Applier(StateView):
             raise _fatal(storage_error(error)) from error
         except MemoryError as error:
             self.close()
-            raise StorageError("the replicated state can't be written (out of memory): restart the server") from error
+            raise StorageError(_OUT_OF_MEMORY) from error
         self._held_work += self.meter.used - used
 
     def _allow_spill(self, allowed: bool) -> None:
@@ -398,6 +399,8 @@ class Applier(StateView):
                     self._reapply(self.held[:before])
         except (DiskFullError, *GARBLED) as error:
             raise _fatal(error if isinstance(error, DiskFullError) else storage_error(error, done="read")) from error
+        except MemoryError as error:
+            raise StorageError(_OUT_OF_MEMORY) from error
         rows.changes = set()
         rows.touches.clear()
         rows.key_log.discard_pending()

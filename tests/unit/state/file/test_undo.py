@@ -1,15 +1,17 @@
 """A batch that fails undoes only itself, wherever it fails, and leaves no trace."""
 
 import random
+import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from coordd.errors import InvariantError
+from coordd.errors import InvariantError, StorageError
 from coordd.messages import command as c
 from coordd.messages.key_index import Selector
 from coordd.messages.keyspace import SetHistory
@@ -264,6 +266,17 @@ def test_held_entries_are_reapplied_if_sqlite_has_rolled_them_back(
         machine.apply(machine.applied + 1, [*puts("lost", 1), (1, entry(c.KvDelete("k1")))], held=True)
     machine.commit()
     assert (machine.digest, machine.verify()) == (digest, True)
+
+
+@pytest.mark.parametrize("error", [MemoryError(), sqlite3.OperationalError("disk I/O error")], ids=repr)
+def test_failed_undo_of_an_aborted_batch_is_fatal(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    """After OverBudgetError the server would continue, and commit half of a command."""
+    machine.apply(machine.applied + 1, puts("held", 1), held=True)
+    monkeypatch.setattr(machine._rows.undo, "undo", Mock(side_effect=error))
+    with pytest.raises(StorageError, match="restart"):
+        machine.apply(machine.applied + 1, [(1, entry(c.KvDeleteTree("k")))], held=True, budget=5_000)
 
 
 def test_row_that_is_added_over_a_buffered_deletion_is_undone(machine: Machine) -> None:
