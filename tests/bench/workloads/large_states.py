@@ -1,16 +1,20 @@
 """Cases with a large state. Keys are hashes, so they arrive in random order, and values are random bytes."""
 
 import hashlib
+import os
 import random
 import statistics
+import sys
+import tempfile
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import grpc
 import psutil
@@ -19,6 +23,7 @@ from tests.bench.shared import cpu_seconds
 from tests.bench.workloads import stores
 from tests.bench.workloads.stores import LONG_S, Results, Run, Store
 from tests.support.etcd_client import EtcdClient, Fields, prefix
+from tests.support.large_state import VALUE_BYTES, LargeCluster, prepare_state
 
 _PREFIX = b"/registry/pods/"
 _TXN_PUTS, _TXN_BYTES = 100, 1_000_000
@@ -27,8 +32,12 @@ _PAGE_KEYS = 500
 _SETTLE_S = 2.0
 """Both stores write to their state file some time after they have acknowledged a put."""
 _PROBE_INTERVAL_S = 0.05
+_ETCD_HEALTH_S = 5.0
+"""etcd refuses a new member until the others have been connected for this long."""
 _RECENT_S = 2.0
 """The period that the metric `turn_cpu_recent_ms` covers."""
+_SLACK_BYTES = 4 << 20
+"""More than the file of either store has without keys."""
 _KIB, _MIB = 1 << 10, 1 << 20
 
 
@@ -121,15 +130,15 @@ class _Puts:
 
 
 @contextmanager
-def _probing(address: str) -> Iterator[_Puts]:
-    """Put a small value 20 times a second, without retries."""
+def _probing(address: str, value_bytes: int = 64) -> Iterator[_Puts]:
+    """Put a value 20 times a second, without retries."""
     puts, stopping = _Puts(), threading.Event()
 
     def probe(client: EtcdClient) -> None:
         while not stopping.wait(_PROBE_INTERVAL_S):
             began = time.perf_counter()
             puts.failed += (
-                client.start("Put", key=b"probe", value=random.randbytes(64)).code() is not grpc.StatusCode.OK
+                client.start("Put", key=b"probe", value=random.randbytes(value_bytes)).code() is not grpc.StatusCode.OK
             )
             puts.longest_s = max(puts.longest_s, time.perf_counter() - began)
 
@@ -144,47 +153,88 @@ def _probing(address: str) -> Iterator[_Puts]:
             thread.join()
 
 
+class _Shrunk(NamedTuple):
+    at: float
+    file_bytes: int
+    longest_iteration_ms: float
+
+
+def _wait_until_shrunk(store: Store, client: EtcdClient, max_used_bytes: float) -> _Shrunk:
+    """Wait until the file has stopped shrinking. coordd keeps free pages of up to a quarter of those in use."""
+    deadline, changed_at, size, iteration_ms = time.monotonic() + LONG_S, 0.0, 0, 0.0
+    while (now := time.monotonic()) < deadline:
+        status = client.call("Status")
+        iteration_ms = max(iteration_ms, store.metrics().get("turn_cpu_recent_ms", 0.0))
+        is_small = status.dbSizeInUse <= max_used_bytes and status.dbSize <= 1.25 * status.dbSizeInUse + _SLACK_BYTES
+        if not is_small or abs(status.dbSize - size) > _SLACK_BYTES or not size:
+            changed_at, size = now, status.dbSize
+        elif now - changed_at >= 2 * _SETTLE_S:
+            return _Shrunk(changed_at, status.dbSize, iteration_ms)
+        time.sleep(_RECENT_S / 4)
+    raise RuntimeError(f"the file still has {size} bytes")
+
+
 def shrink(run: Run) -> Results:
-    """Delete two thirds of the keys, and wait until the file has returned nine tenths of their space.
+    """Delete two thirds of the keys, and wait until the file has returned their space.
 
     coordd does that by itself, once its history has dropped the deletions. etcd needs `Compact` and `Defragment`.
     """
     keys, value_bytes = run.scaled(30_000), 50_000
     with stores.start(run, 1) as store, closing(EtcdClient(store.deployment.address)) as client:
         _insert(client, keys, value_bytes)
+        time.sleep(_SETTLE_S)
         full_bytes = client.call("Status").dbSize
         ranges = (prefix(b"%s%02x" % (_PREFIX, first)) for first in range(256 * 2 // 3))
-        freed_bytes = value_bytes * sum(client.call("DeleteRange", **deleted).deleted for deleted in ranges)
+        deleted = sum(client.call("DeleteRange", **fields).deleted for fields in ranges)
         time.sleep(_RECENT_S)
-        began, iteration_ms = time.monotonic(), 0.0
+        began = time.monotonic()
         with _probing(store.deployment.address) as puts:
             client.call("Compact", revision=client.call("Put", key=b"probe").header.revision, physical=True)
             client.call("Defragment")
-            while True:
-                is_done = (size := client.call("Status").dbSize) <= full_bytes - 0.9 * freed_bytes
-                iteration_ms = max(iteration_ms, store.metrics().get("turn_cpu_recent_ms", 0.0))
-                if is_done:
-                    break
-                if time.monotonic() - began > LONG_S:
-                    raise RuntimeError(f"the file still has {size} of {full_bytes} bytes")
-                time.sleep(_RECENT_S / 4)
-        name = f"return the space of {keys * value_bytes * 2 / 3 / 1e6:,.0f} MB of deleted values"
-        yield name, f"{time.monotonic() - began:.1f} s, from {full_bytes / _MIB:,.0f} to {size / _MIB:,.0f} MiB"
+            shrunk = _wait_until_shrunk(store, client, (keys - 0.8 * deleted) * value_bytes + _SLACK_BYTES)
+        sizes = f"from {full_bytes / _MIB:,.0f} to {shrunk.file_bytes / _MIB:,.0f} MiB"
+        name = f"return the space of {deleted * value_bytes / 1e6:,.0f} MB of deleted values"
+        yield name, f"{shrunk.at - began:.1f} s, {sizes}"
         yield "longest put meanwhile; failed puts", str(puts)
-        if iteration_ms:
-            yield "longest loop iteration meanwhile, CPU time", f"{iteration_ms:.0f} ms"
+        if shrunk.longest_iteration_ms:
+            yield "longest loop iteration meanwhile, CPU time", f"{shrunk.longest_iteration_ms:.0f} ms"
+
+
+class _Join(NamedTuple):
+    seconds: float
+    puts: _Puts
+    new_terms: int
+
+
+def _join_coordd(run: Run, keys: int) -> _Join:
+    """The state is prepared offline, with access control."""
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        patch.dict(os.environ, {"PYTHONPATH": run.source} if run.source else {}),
+        redirect_stdout(sys.stderr),
+    ):
+        prepare_state(state := Path(directory, "state.db"), keys)
+        with LargeCluster(Path(directory, "cluster"), state, 1 / _PROBE_INTERVAL_S) as cluster:
+            with cluster.phase("join") as phase:
+                cluster.add_server()
+            return _Join(phase.seconds, _Puts(phase.longest_write_s, len(cluster.failed_writes)), phase.new_terms)
+
+
+def _join_etcd(keys: int) -> _Join:
+    with stores.start_etcd(3) as store, closing(EtcdClient(store.deployment.address)) as client:
+        _insert(client, keys, VALUE_BYTES)
+        term = store.term()
+        time.sleep(_ETCD_HEALTH_S)
+        with _probing(store.deployment.address, VALUE_BYTES) as puts:
+            began = time.monotonic()
+            store.add_server()
+            seconds = time.monotonic() - began
+        return _Join(seconds, puts, store.term() - term)
 
 
 def join(run: Run) -> Results:
-    keys, value_bytes = run.scaled(60_000), 10_000
-    with stores.start(run, 3) as store, closing(EtcdClient(store.deployment.address)) as client:
-        _insert(client, keys, value_bytes)
-        term = store.term()
-        with _probing(store.deployment.address) as puts:
-            wait_until_joined = store.add_server()
-            began = time.monotonic()
-            wait_until_joined()
-            elapsed = time.monotonic() - began
-        yield f"a fourth server joins, with {keys * value_bytes / 1e6:,.0f} MB", f"{elapsed:.1f} s"
-        yield "longest put during the join; failed puts", str(puts)
-        yield "new terms during the join", str(store.term() - term)
+    keys = run.scaled(60_000)
+    result = _join_etcd(keys) if run.store == "etcd" else _join_coordd(run, keys)
+    yield f"a fourth server joins, with {keys * VALUE_BYTES / 1e6:,.0f} MB", f"{result.seconds:.1f} s"
+    yield "longest put during the join; failed puts", str(result.puts)
+    yield "new terms during the join", str(result.new_terms)
