@@ -143,7 +143,7 @@ def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable
         ("UPDATE clients SET replies = '{'", lambda state: state.run(KvPut("key", b"2"), client=1, number=2)),
         ("UPDATE services SET meta = '{'", lambda state: state.ask(ServiceHealth("web"))),
         ("DROP TABLE digests", lambda state: state.run(KvPut("key", b"2"))),
-        ("ALTER TABLE kv RENAME checksum TO garbled", lambda state: state.ask(KvList(""))),
+        ("ALTER TABLE kv RENAME checksum TO garbled", lambda state: state.ask(KvList("", after=""))),
     ],
 )
 def test_corruption_found_at_run_time_is_a_storage_error(damage: str, act: Callable[[StateHarness], object]) -> None:
