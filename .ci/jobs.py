@@ -196,6 +196,7 @@ JOBS = (
         f"{BENCH}.large_state --keys 2000 join backup restore",
         f"{BENCH}.leases --scale 0.02 --seconds 4 --stores coordd",
         f"{BENCH}.ranges --keys 5000",
+        f"{BENCH}.workloads --scale 0.02 --seconds 2 --stores coordd",
         f"{BENCH}.compare --against HEAD --pairs 1 --clients 64 --seconds 2",
         f"{BENCH}.scale --short",
         f"{BENCH}.speed --rounds 1 --seconds 0.3",

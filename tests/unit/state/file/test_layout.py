@@ -158,6 +158,15 @@ def test_file_is_kept_after_an_error(path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 def test_copy_is_synced_as_it_grows(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = list[int]()
+    monkeypatch.setattr(layout, "_SYNC_BYTES", 1)
+    monkeypatch.setattr(layout, "_SYNC_STEPS", 1)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+    Machine.open(str(path)).close()
+    assert 0 < sizes[0] < path.stat().st_size
+
+
+def test_file_is_kept_if_a_sync_fails_during_the_copy(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = content(path)
     monkeypatch.setattr(layout, "_SYNC_BYTES", 1)
     monkeypatch.setattr(layout, "_SYNC_STEPS", 1)

@@ -124,6 +124,7 @@ def test_step_can_end_after_each_large_value(state: StateHarness, tmp_path: Path
         state.done(KvPut(f"{number}" * 500, bytes(512_000)))
     work = [0]
     with closing(LiveScrub(tmp_path / "state.db", state.machine)) as scrub:
+        assert scrub.overrun == 0
         while scrub.step(after(1)) is None:
             work.append(scrub.work.get("kv", 0))
     assert max(later - earlier for earlier, later in pairwise(work)) < 2 * 512_000 // BYTES_PER_UNIT
