@@ -245,7 +245,7 @@ class SnapshotStore:
         file is deleted.
         """
         part = self.path(f"incoming-{snapshot.digest}.part")
-        self.remove_parts(but=part)
+        self.remove_parts(but=part, at_once=snapshot.size > self.room())
         incoming = IncomingSnapshot(part, snapshot, self.path(self.new_name(snapshot.index)), self.pace)
         try:
             self._require_space(snapshot.size - incoming.offset, part)
@@ -254,12 +254,13 @@ class SnapshotStore:
             raise
         return incoming
 
-    def remove_parts(self, but: Path | None = None) -> None:
-        """Delete all partly received snapshots except `but`."""
+    def remove_parts(self, but: Path | None = None, *, at_once: bool = False) -> None:
+        """Delete all partly received snapshots except `but`. With `at_once` their space is free on return."""
+        delete = _delete_at_once if at_once else delete_gradually
         with storing(self.directory):
             for part in self.directory.glob("incoming-*.part"):
                 if part != but:
-                    delete_gradually(part)
+                    delete(part)
 
     def read_chunk(self, name: str, offset: int, size: int) -> bytes:
         """Return a chunk of a finished file. It is short at the end of the file, and empty past the
@@ -337,8 +338,6 @@ class IncomingSnapshot:
                 os.ftruncate(self._descriptor, 0)
                 size = 0
         self.offset = self._written_back = size
-        self._hashed = None if size else hashlib.sha256()
-        """The SHA-256 of the chunks so far, or None if the transfer was resumed from the file."""
 
     @property
     def name(self) -> str:
@@ -358,8 +357,6 @@ class IncomingSnapshot:
             while written < len(chunk):
                 written += os.pwrite(self._descriptor, chunk[written:], offset + written)
         self.offset += len(chunk)
-        if self._hashed is not None:
-            self._hashed.update(chunk)
         return True
 
     def take_writeback(self) -> Callable[[], None] | None:
@@ -372,8 +369,8 @@ class IncomingSnapshot:
 
     def finish(self) -> str | None:
         """Verify, rename and sync the snapshot. Return its name, or delete it and return None if
-        the digest is wrong. The file is read only after a resumed transfer, since opening the state
-        reads and verifies it in any case.
+        the digest is wrong. The digest is that of the file, not of the chunks, because the state is
+        opened only after the log refers to it.
 
         The rename precedes the sync. If the sync fails, the file is no longer a `.part`, so the
         next boot can't treat it as received and retry the sync (rule 8). Nothing refers to it yet,
@@ -381,8 +378,7 @@ class IncomingSnapshot:
         """
         invariant(self.complete, "a snapshot is finished before all of it is here", offset=self.offset)
         self.close()
-        digest = digest_of(self._part, self._pace) if self._hashed is None else self._hashed.hexdigest()
-        if digest != self._snapshot.digest:
+        if digest_of(self._part, self._pace) != self._snapshot.digest:
             delete_gradually(self._part)
             return None
         with storing(self._part):

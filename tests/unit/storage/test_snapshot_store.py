@@ -237,11 +237,13 @@ def test_only_the_missing_part_of_a_snapshot_needs_space(store: SnapshotStore, m
     assert list(store.directory.iterdir()) == []
 
 
-def test_uninterrupted_transfer_is_not_read_again(
+def test_obsolete_part_makes_room_for_the_next_snapshot_at_once(
     store: SnapshotStore, live: LiveFile, other: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     built = store.build(live[0])
-    monkeypatch.setattr(snapshot_store, "digest_of", Mock(side_effect=AssertionError))
+    (obsolete := other.path("incoming-0.part")).write_bytes(b"x")
+    monkeypatch.setattr(snapshot_store, "delete_gradually", lambda path: None)  # its space is still taken
+    monkeypatch.setattr(other, "room", lambda: built.size - obsolete.exists())
     assert send(store, built, other) is not None
 
 

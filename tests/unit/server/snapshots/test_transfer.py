@@ -245,6 +245,15 @@ def test_file_damaged_after_it_was_built_is_rebuilt(pair: TransferPair) -> None:
     check_arrived(pair, received)
 
 
+def test_file_damaged_by_the_receivers_disk_is_not_installed(pair: TransferPair) -> None:
+    """Opening the state would detect the damage too late: the log and the old state are given up by then."""
+    pair.begin(2)
+    [part] = pair.follower.files.directory.glob("incoming-*.part")
+    scribble(part, CHUNK + 100)
+    assert pair.run(5.0)[1] == []
+    assert "requesting it again" in pair.follower.reports[-1]
+
+
 def test_index_and_configuration_are_read_from_the_built_file(pair: TransferPair) -> None:
     applied = pair.machine.applied
     pair.order()
