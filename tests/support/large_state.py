@@ -14,6 +14,7 @@ import json
 import os
 import random
 import re
+import resource
 import shutil
 import subprocess
 import threading
@@ -189,6 +190,7 @@ class LargeCluster(ServerCluster):
             return "event=ready" in server.log
 
         wait_for(is_ready, f"{server.name} to verify its state", timeout_s=PHASE_TIMEOUT_S)
+        assert resource.prlimit(server.pid, resource.RLIMIT_DATA) == (MEMORY_CAP, MEMORY_CAP)
 
     # --- operations ---
 
