@@ -2,7 +2,7 @@
 
 An open read blocks both SQLite's WAL checkpoint and Raft log compaction. So only a few reads run at
 once, and a read is aborted if its client requests no new chunk, or if what is written
-meanwhile would fill the disk. A read that advances has no time limit.
+meanwhile would fill the disk or is many times the state. A read that advances has no time limit.
 
 A client repeats a request whose reply is slow, here or at another server, so a repeat must be
 harmless and cheap:
@@ -18,6 +18,7 @@ import uuid
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -36,6 +37,8 @@ case. A client of several Raft groups fetches one chunk from each in turn."""
 RESEND_S = 20.0
 """How long a sent chunk is assumed to be in transit. It may also have been dropped."""
 _MAX_FINISHED = 64
+_MAX_WAL_PER_STATE = 8
+"""How far the WAL may outgrow the state during a save, whose client sets the pace."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,6 +51,7 @@ class _Save:
     path: Path
     wal: int
     """Size of the state's write-ahead log when the read started."""
+    state_bytes: int
     advanced_at: float
     number: int = 0
     last: bytes = EMPTY_PORTION
@@ -84,10 +88,11 @@ class Saving:
         if not self._node.commit_state(now) and not request.stale:
             raise BusyError("no space on disk to commit the state: try again")
         path = self._files.path(self._node.state_file)
+        state_bytes = self._node.machine.file_usage().used
         export = Export(path, self._cluster, whole=request.whole)
         export.info = replace(export.info, time=export.info.time + lag)
         name = f"{uuid.uuid4().hex}@{self._node.raft.replica.me}"
-        save = _Save(name, token, request, export, path, wal_bytes(path), now)
+        save = _Save(name, token, request, export, path, wal_bytes(path), state_bytes, now)
         self._open.append(save)
         return self._chunk(save, EMPTY_PORTION)
 
@@ -107,11 +112,14 @@ class Saving:
         return self._chunk(save, save.last)
 
     def tick(self, now: float) -> None:
-        """Abort the reads that are idle, or that make the WAL too large for the disk."""
+        """Abort the reads that are idle, or that make the WAL too large."""
         for save in list(self._open):
             grown = wal_bytes(save.path) - save.wal
-            if now - save.advanced_at > MAX_IDLE_S or is_wal_too_large(grown, self._files.room):
+            if now - save.advanced_at > MAX_IDLE_S or is_wal_too_large(grown, partial(self._room_for, save)):
                 self._close(save)
+
+    def _room_for(self, save: _Save) -> int:
+        return min(self._files.room(), _MAX_WAL_PER_STATE * save.state_bytes)
 
     def close(self) -> None:
         for save in list(self._open):

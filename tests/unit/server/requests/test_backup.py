@@ -10,6 +10,7 @@ from coordd.messages.client import ReplyBody
 from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_S, MAX_IDLE_S, MOST, RESEND_S
 from coordd.state.backups import export
+from coordd.state.file import free_pages
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, code
@@ -114,10 +115,11 @@ def test_save_that_advances_has_no_time_limit(server: RequestHarness) -> None:
         assert chunk(server.request(SaveRequest(save, number))).data
 
 
-@pytest.mark.parametrize(("room", "continues"), [(4, True), (1, False)])
-def test_save_outlasts_many_writes_while_the_disk_has_room(
-    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, room: int, continues: bool
+@pytest.mark.parametrize(("state", "room", "continues"), [(1, 4, True), (1, 1, False), (0, 4, False)])
+def test_save_of_a_large_state_outlasts_many_writes_while_the_disk_has_room(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, state: int, room: int, continues: bool
 ) -> None:
+    monkeypatch.setattr(free_pages, "usage", lambda _: free_pages.FileUsage(state * SOURCE_WAL_LIMIT_BYTES, 0))
     save = chunk(server.request(SaveRequest())).save
     monkeypatch.setattr("coordd.server.requests.backup.wal_bytes", lambda path: 3 * SOURCE_WAL_LIMIT_BYTES)
     monkeypatch.setattr(server.files, "room", lambda: room * SOURCE_WAL_LIMIT_BYTES)
