@@ -130,7 +130,7 @@ class Node(Role):
 
     @property
     def writable(self) -> Machine:
-        """The state that can be changed. It requires that `has_state` and not `is_applying_long_entry`."""
+        """Return the state for writing. Raises: InvariantError if it is lost, or during a long entry."""
         if self._writable is None:
             raise InvariantError("the state can't be changed: it is lost, or a long entry is being applied")
         return self._writable
@@ -350,7 +350,7 @@ class Node(Role):
         except DiskFullError as error:
             self._space.refused(error, now)
             return None
-        return self._applied(applied, entries, now)
+        return self._applied(applier, applied, entries, now)
 
     @property
     def is_applying_long_entry(self) -> bool:
@@ -379,10 +379,11 @@ class Node(Role):
         except DiskFullError as error:
             self._space.refused(error, now)
             return None
-        return self._applied(applied, long_entry.entries, now)
+        return self._applied(long_entry.writer, applied, long_entry.entries, now)
 
-    def _applied(self, applied: list[Applied], entries: list[tuple[Term, bytes]], now: float) -> AppliedBatch:
-        applier = self.writable
+    def _applied(
+        self, applier: Machine, applied: list[Applied], entries: list[tuple[Term, bytes]], now: float
+    ) -> AppliedBatch:
         if applier.fault is not None:
             self.to_request_error(applier.fault)
             applier.fault = None

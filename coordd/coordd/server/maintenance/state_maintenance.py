@@ -133,7 +133,7 @@ class StateMaintenance:
 
     @property
     def next_at(self) -> float:
-        """When `run_once` has to be called next."""
+        """Return when `run_once` has to be called next."""
         return min(self.scrubbing.next_at, self.compaction.next_at)
 
     def run_once(self, now: float) -> None:

@@ -117,7 +117,7 @@ def _copy_tables(rows: Rows) -> None:
     tables = connection.execute("SELECT name, sql FROM old.sqlite_schema WHERE type = 'table'").fetchall()
     connection.execute("BEGIN")
     for name, sql in tables:
-        if name.startswith("sqlite_"):  # statistics, if somebody has run ANALYZE
+        if name.startswith("sqlite_"):  # statistics from ANALYZE
             continue
         if name.lower() not in known:
             connection.execute(sql)

@@ -39,11 +39,11 @@ class Writer(Protocol):
 
     @property
     def digests(self) -> Mapping[str, int]:
-        """The committed digests, by table."""
+        """Return the committed digests, by table."""
 
     @property
     def row_counts(self) -> Mapping[str, int]:
-        """The numbers of rows, by table."""
+        """Return the numbers of rows, by table."""
 
     def observe(self, table: str, on_commit: OnCommit | None) -> None:
         """See `Table.observe`."""
@@ -71,7 +71,7 @@ class LiveScrub:
 
     @property
     def overrun(self) -> float:
-        """The length of the current scan, relative to the size of its table when the scrub began.
+        """Return the length of the current scan, relative to the size of its table when the scrub began.
         Inserted rows raise it above 1, even if as many are deleted behind the cursor."""
         if not self._scans:
             return 0.0
@@ -134,7 +134,7 @@ class LiveScrub:
         try:
             return scan.advance(enough)
         except sqlite3.OperationalError as error:
-            # SQLite may reject a statement that was derived from an unknown index. That is no damage.
+            # SQLite may reject a statement that was derived from an unknown index. The file is intact then.
             if isinstance(scan, DigestScan) or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_ERROR:
                 raise
             self.unchecked.append(f"{scan.tree.name}: {error}")
@@ -199,7 +199,7 @@ class Inspection:
     meanwhile."""
 
     def __init__(self, path: Path, tables: Sequence[str] | None = None) -> None:
-        """With `tables`, only their b-trees are checked, each in a transaction of its own. In the other
+        """Limit the check to `tables`, if given, each in a transaction of its own. In the other
         tables, only the entries of some indexes are counted."""
         self._path = path
         self._tables = ("",) if tables is None else tables

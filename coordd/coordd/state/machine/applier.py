@@ -418,7 +418,7 @@ class Applier(StateView):
 
     @property
     def digest(self) -> int:
-        """A hash of all rows and the log position. It is identical on all servers at the same
+        """Return a hash of all rows and the log position. It is identical on all servers at the same
         index, even with uncommitted entries."""
         clients, meta = self._rows.clients, self._rows.meta
         digest = super().digest

@@ -220,7 +220,7 @@ class StateView(LeaderQueries):
 
     @property
     def digest(self) -> int:
-        """A hash of all rows and the log position. It is identical on all servers at the same index."""
+        """Return a hash of all rows and the log position. It is identical on all servers at the same index."""
         return sum(table.digest for table in self._rows.tables) % MODULUS
 
     @property
@@ -233,13 +233,13 @@ class StateView(LeaderQueries):
 
     @property
     def path(self) -> Path:
-        """The state's file. Its name is empty if the state is in memory."""
+        """Return the path of the state's file. Its name is empty if the state is in memory."""
         (_, _, path) = self._connection.execute("PRAGMA database_list").fetchone()
         return Path(path)
 
     @property
     def database_bytes(self) -> int:
-        """The size of all pages, including those that are only in the write-ahead log or in memory."""
+        """Return the size of all pages, including those that are only in the write-ahead log or in memory."""
         pages, page_bytes = (
             self._connection.execute(f"PRAGMA {number}").fetchone()[0] for number in ("page_count", "page_size")
         )
