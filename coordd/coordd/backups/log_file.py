@@ -12,7 +12,8 @@ leader, and syncs each batch before it requests the next.
   there.
 - **Times** from users are wall-clock times, and replicated time may be hours behind
   (`server/leader/state_time.py`). Each batch records that *lag*. An entry of an earlier leader has
-  the lag of the previous batch. While there is a lag, times are accurate to about 0.01 s.
+  the lag of the previous batch. While the lag shrinks, an entry's time is off by 1 % of the time
+  until it was fetched, which is about 0.01 s for a running follower.
 - **Completeness.** A log that ends says nothing about the time after its last entry: the cluster may
   have been idle, or the follower stopped. So `NAME.complete` records when a leader last confirmed that
   there is no later entry. It is a file of its own, which earlier versions ignore.

@@ -10,7 +10,6 @@ import subprocess
 import threading
 import time
 from contextlib import closing, suppress
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -25,6 +24,7 @@ from coordd.state.backups.loading import load
 from coordd.state.machine import Machine
 from tests.support.agents import run_coordctl
 from tests.support.cluster import ServerCluster, get_value, put
+from tests.support.moments import time_between_writes
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECONDS = float(os.environ.get("COORDD_BACKUP_SECONDS", "3"))
@@ -54,9 +54,7 @@ def wait_for_writes(written: list[int]) -> None:
 def write_two_marks(client: Client) -> str:
     """Write the key `mark` twice, and return a time that is safely between the writes."""
     put(client, "mark", b"first")
-    time.sleep(APART_S / 2)
-    between = datetime.now(UTC).isoformat()
-    time.sleep(APART_S / 2)
+    between = time_between_writes(APART_S / 2)
     put(client, "mark", b"second")
     return between
 

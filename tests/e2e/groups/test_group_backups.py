@@ -4,12 +4,12 @@ import json
 import re
 import subprocess
 import sys
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 from tests.support.agents import coordctl, coordctl_output, run_coordctl
 from tests.support.group_cluster import GroupCluster
+from tests.support.moments import time_between_writes
 from tests.support.waiting import wait_for
 
 COORDCTL_WITHOUT_GROUPS = """
@@ -81,7 +81,7 @@ def test_backup_follow_archives_the_log_of_a_group(tmp_path: Path) -> None:
             run("group", "add", "metrics", "--prefix", "metrics/")
             wait_for(lambda: list(directory.glob("*@metrics.log")), "a log of the group")
             run("kv", "put", "metrics/a", "1")
-            between = datetime.now(UTC).isoformat()
+            between = time_between_writes()
             run("kv", "put", "metrics/a", "2")
             run("kv", "put", "app/a", "1")  # advances the root cluster's log past that time
             at = ("backup", "restore", str(directory), "--at", between)
@@ -106,7 +106,7 @@ def test_point_in_time_restore_refuses_a_gap_in_the_log_of_a_group(tmp_path: Pat
             with cluster.client() as client:
                 client.kv_put("m/v", value)
                 client.kv_put("r", value)
-            return datetime.now(UTC).isoformat()
+            return time_between_writes()
 
         run_coordctl(cluster, "group", "add", "m", "--prefix", "m/")
         command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]

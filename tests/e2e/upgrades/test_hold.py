@@ -4,7 +4,6 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from package_version import HISTORY
 from tests.support.agents import coordctl, run_coordctl
 from tests.support.cluster import ServerProcess
 from tests.support.group_cluster import GroupCluster
+from tests.support.moments import time_between_writes
 from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, is_in_history, unpack
 from tests.support.waiting import wait_for
 from tests.support.writers import Writers, violations
@@ -70,7 +70,7 @@ class Upgrade:
             try:
                 wait_for(lambda: list(directory.glob("*@metrics.log")), "the group's log")
                 put("logged")
-                at = datetime.now(UTC).isoformat()
+                at = time_between_writes()
                 put("overwritten")
                 backup = newest_in(directory)
                 for log in (log_of(backup), log_of(backup, "metrics")):

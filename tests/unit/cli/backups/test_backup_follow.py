@@ -5,7 +5,6 @@ import os
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from coordd.messages.archive import FollowLog
 from coordd.messages.client import Error
 from coordd.messages.command import KvPut
 from coordd_cli.backups.files import kept_in
+from tests.support.moments import time_between_writes
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import COORDCTL, Cli
@@ -50,7 +50,7 @@ def test_restore_to_a_time_or_index_between_two_writes(
     with following(server, environment, tmp_path):
         wait_for(lambda: list(tmp_path.glob("state-*.log")), "a backup with a log")
         cli("kv", "put", "a", "second")
-        between = datetime.now(UTC).isoformat()
+        between = time_between_writes()
         third = cli("kv", "put", "a", "third", "--output", "json")
         cli("kv", "put", "a", "fourth")
         last = json.loads(third)["index"] + 1
@@ -170,7 +170,7 @@ def test_two_clusters_in_one_directory_keep_separate_backups(
             wait_for(lambda: len(list(tmp_path.glob("state-*.log"))) == 2, "a log of each")
             for cluster in clusters:
                 Cli(environment, cluster.option)("backup", "save", "--keep", "1", str(tmp_path))
-            now = datetime.now(UTC).isoformat()
+            now = time_between_writes()
             for cluster in clusters:
                 cluster.seed(KvPut("a", b"later"))
                 wait_for(lambda own=cluster: logged(tmp_path, own.cluster_id) == own.state.last_index, "the entry")  # type: ignore[misc]
