@@ -23,7 +23,7 @@ from coordd.client.protocol.core import ClientCore, Result
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.errors import RequestError
 from coordd.messages import codec
-from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ReplyBody, ServersRequest, Write
+from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ReplyBody, Write
 from coordd.messages.command import Command, encode
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.query import ListNodes, NodeCatalog, ResolveToken, ServiceHealth
@@ -170,8 +170,7 @@ class SimulatedAgent:
         """Start all periodic requests at random phases, as in a fleet that has run for long."""
         slowdown, now = self._core.fleet.slowdown, self._loop.now()
         requests: Sequence[tuple[float, Body]] = (
-            (real_agent._LIST_SERVERS_S * slowdown, ServersRequest()),
-            (real_agent._LIST_SERVERS_S * slowdown, Read(ResolveToken())),  # to filter the list for DNS
+            (real_agent._SWEEP_S, Read(ResolveToken())),  # at most this often, to filter the server list for DNS
             (SyncSettings().interval_s * slowdown, Read(NodeCatalog(self._name))),
             (tokens._ASK_EVERY_S * slowdown, Read(ResolveToken())),
             (host._DUPLICATE_CHECK_S, Read(ListNodes(address=hosts.address_of(self.number)))),
