@@ -9,27 +9,55 @@
 # Everything is allowed, unless you first add the tokens and variables of its section "Access control without Helm".
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: coordd}
+metadata:
+  name: coordd
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: coordd}}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: coordd}
+metadata:
+  name: coordd
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
 data:
   server.toml: |
     cluster_name = "main"
-    expect = 3
-    join = ["coordd-0.coordd", "coordd-1.coordd", "coordd-2.coordd"]
     secret_file = "/secret/cluster"
     data_dir = "/data"
+    expect = 3
+    join = ["coordd-0.coordd", "coordd-1.coordd", "coordd-2.coordd"]
   agent.json: '{"node_prefix": {"": "write"}, "service_prefix": {"": "write"}}'
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: coordd
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # no server is ready before all have found each other
+  selector: {app: coordd}
+  ports:
+    - {name: raft, port: 8310}
+    - {name: client, port: 8311}
+    - {name: meeting, port: 8312}
 ---
 # The service for pods: the agent of their own node.
 apiVersion: v1
 kind: Service
-metadata: {name: coordd-agent}
+metadata:
+  name: coordd-agent
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
 spec:
   internalTrafficPolicy: Local
   selector: {app: coordd-agent}
@@ -41,37 +69,39 @@ spec:
 # The service for the cluster's DNS: any agent, because its pods may run on a node without one.
 apiVersion: v1
 kind: Service
-metadata: {name: coordd-dns}
+metadata:
+  name: coordd-dns
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
 spec:
   selector: {app: coordd-agent}
   ports:
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
 ---
-apiVersion: v1
-kind: Service
-metadata: {name: coordd}
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true # no server is ready before all have found each other
-  selector: {app: coordd}
-  ports:
-    - {name: raft, port: 8310}
-    - {name: client, port: 8311}
-    - {name: meeting, port: 8312}
----
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: coordd-agent}
+metadata:
+  name: coordd-agent
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
 spec:
   selector: {matchLabels: {app: coordd-agent}}
   template:
-    metadata: {labels: {app: coordd-agent}, annotations: {kubectl.kubernetes.io/default-container: agent}}
+    metadata:
+      labels:
+        app: coordd-agent
+        app.kubernetes.io/instance: coordd
+        app.kubernetes.io/name: coordd
+      annotations:
+        kubectl.kubernetes.io/default-container: agent
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
       tolerations: [{"effect":"NoSchedule","operator":"Exists"}]
-      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, seccompProfile: {type: RuntimeDefault}}
       initContainers:
         - name: own-data # a directory of the node belongs to root
           image: coordd
@@ -85,11 +115,10 @@ spec:
           command: [coordd-agent]
           env:
             - {name: COORDD_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: COORDD_AGENT_JOIN, value: "coordd-0.coordd,coordd-1.coordd,coordd-2.coordd"}
-            - {name: COORDD_AGENT_SECRET_FILE, value: /secret/cluster}
-            # The host names that pods of other namespaces use.
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: COORDD_AGENT_HTTP_HOSTS, value: "coordd-agent.$(NAMESPACE),coordd-agent.$(NAMESPACE).svc,coordd-agent.$(NAMESPACE).svc.cluster.local"}
+            - {name: COORDD_AGENT_JOIN, value: "coordd"}
+            - {name: COORDD_AGENT_SECRET_FILE, value: "/secret/cluster"}
           ports:
             - {name: http, containerPort: 8500}
             - {name: dns, containerPort: 8600, protocol: UDP}
@@ -106,18 +135,25 @@ spec:
               memory: 128Mi
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
             - {name: token, mountPath: /token, readOnly: true}
+            - {name: secret, mountPath: /secret, readOnly: true}
       volumes:
         # Services registered at the agent, and its token: they outlive the pod.
         - {name: data, hostPath: {path: /var/lib/coordd-agent, type: DirectoryOrCreate}}
-        - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
+        # For `coordctl backup restore -`.
+        - {name: tmp, emptyDir: {}}
         # The agents' token: docs/kubernetes.md
         - {name: token, secret: {secretName: coordd-agent, defaultMode: 0440, optional: true}}
+        - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: coordd}
+metadata:
+  name: coordd
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
 spec:
   serviceName: coordd
   replicas: 3
@@ -125,16 +161,20 @@ spec:
   selector: {matchLabels: {app: coordd}}
   template:
     metadata:
-      labels: {app: coordd}
-      annotations: {checksum/settings: "c30d344ec5ddde3d"}
+      labels:
+        app: coordd
+        app.kubernetes.io/instance: coordd
+        app.kubernetes.io/name: coordd
+      annotations:
+        checksum/settings: 39312aa35dfeed17
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
       securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+      terminationGracePeriodSeconds: 30
       # One server on each node, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
       topologySpreadConstraints:
-        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {app: coordd}}}
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: coordd}}}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -148,7 +188,7 @@ spec:
             - {name: client, containerPort: 8311}
             - {name: meeting, containerPort: 8312}
             - {name: health, containerPort: 8313}
-          # A server with a large state verifies it before it answers.
+          # A server with a large state verifies it before it answers, and may convert it after an upgrade.
           startupProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 2, failureThreshold: 900}
           livenessProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /ready, port: health}, periodSeconds: 2, timeoutSeconds: 2}
@@ -174,7 +214,7 @@ spec:
             sources:
               - secret: {name: coordd-management, items: [{key: token, path: management}], optional: true}
               - secret: {name: coordd-agent, items: [{key: token, path: agent}], optional: true}
-              - configMap: {name: coordd, items: [{key: agent.json, path: agent.json}]}
+              - configMap: {name: coordd, items: [{key: agent.json, path: agent.json}], optional: true}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -6,7 +6,12 @@ from pathlib import Path
 from tests.support.helm import render
 
 MANIFEST = Path(__file__).parents[2] / "configs" / "containers" / "kubernetes.yaml"
-_VALUES = ("secrets.create=false", "agents.useToken=false", "agents.hostPath=/var/lib/coordd-agent")
+_VALUES = (
+    "secrets.create=false",
+    "agents.useToken=false",
+    "agents.hostPath=/var/lib/coordd-agent",
+    "upgradeCheck.enabled=false",
+)
 """The differences from the chart's defaults, which keep the manifest compatible with its released version."""
 _HEADER = """\
 # Generated from configs/helm/coordd by `make generate`. Edit only a copy.

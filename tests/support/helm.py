@@ -10,9 +10,10 @@ from typing import Any
 CHART = Path(__file__).parents[2] / "configs" / "helm" / "coordd"
 
 
-def render(*values: str, release: str = "coordd") -> list[str]:
-    """Return the chart's YAML documents for these `--set` options. Raises: ValueError with Helm's message."""
-    command = ["helm", "template", release, str(CHART), "--namespace=default", *(f"--set={value}" for value in values)]
+def render(*values: str, release: str = "coordd", chart: Path = CHART) -> list[str]:
+    """Return the chart's YAML documents for these values or options. Raises: ValueError with Helm's message."""
+    command = ["helm", "template", release, str(chart), "--namespace=default", "--set=image=coordd"]
+    command += [value if value.startswith("--") else f"--set={value}" for value in values]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise ValueError(done.stderr)

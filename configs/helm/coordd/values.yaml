@@ -1,11 +1,23 @@
-# docs/kubernetes.md explains how to install, upgrade and roll back. Objects are named after the release.
+# docs/kubernetes.md explains how to install, upgrade, back up and recover.
 
-# The image that you have built and pushed, with its tag (docs/containers.md).
-image: coordd
+# Required: the image that you have built and pushed, with its tag (docs/containers.md).
+image: ""
+imagePullPolicy: ""
 imagePullSecrets: []
+
+# Objects are named after the release, or RELEASE-nameOverride, or fullnameOverride. This is NAME below.
+# Set them before the installation: another name means other volumes and Secrets, and so a new, empty cluster.
+nameOverride: ""
+fullnameOverride: ""
+# For all objects, apart from the servers' volume claims. Pods get only the labels.
+commonLabels: {}
+commonAnnotations: {}
+
 clusterName: main
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
+# The public key of the existing Secret NAME, from `coordctl keygen cluster`. With it, only the servers mount that Secret.
+clusterKey: ""
 
 secrets:
   # Generate the Secrets that do not exist yet. Helm never changes or deletes them afterwards.
@@ -17,6 +29,8 @@ servers:
   replicas: 3
   # Keep the feature level until `coordctl operator upgrade finalize`, so that `helm rollback` can return to an older version.
   upgradeHold: false
+  # Start the pods without their servers, for `coordctl operator recover`.
+  stopped: false
   # Servers are always spread evenly over the nodes, and over zones if possible. `required` never puts two on one node.
   antiAffinity: preferred
   # Where only two nodes may run servers, use ScheduleAnyway.
@@ -29,13 +43,24 @@ servers:
     limits: {memory: 1Gi}
   # Settings as variables (docs/environment.md), such as COORDD_LOG_FORMAT: json
   env: {}
+  # These two also apply to the jobs.
   nodeSelector: {}
   tolerations: []
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+  extraVolumes: []
+  extraVolumeMounts: []
 
 agents:
-  # Present the token in the Secret RELEASE-agent. It has no effect until access control is on.
+  # A DaemonSet serves everything, but needs a namespace that permits hostPath volumes and a root init container.
+  # A Deployment meets the `restricted` Pod Security Standard. It serves keys, locks and queries, but keeps no registrations.
+  kind: DaemonSet
+  # Only for a Deployment.
+  replicas: 2
+  # Present the token in the Secret NAME-agent. It has no effect until access control is on.
   useToken: true
-  # The agent's directory on each node; by default /var/lib/coordd-agent.NAMESPACE.RELEASE
+  # Only for a DaemonSet: the agent's directory on each node; by default /var/lib/coordd-agent.NAMESPACE.NAME
   hostPath: ""
   resources:
     requests: {cpu: 50m, memory: 128Mi}
@@ -43,15 +68,66 @@ agents:
   # Settings as variables, such as COORDD_AGENT_LOG_FORMAT: json
   env: {}
   nodeSelector: {}
-  # Also on nodes of the control plane.
+  # A DaemonSet also runs on nodes of the control plane. A Deployment ignores this entry, which would defeat a drain.
   tolerations: [{operator: Exists, effect: NoSchedule}]
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+  extraVolumes: []
+  extraVolumeMounts: []
+  # Of the Service NAME-agent, which has Consul's API.
+  serviceAnnotations: {}
+
+etcd:
+  # Serve etcd's API at NAME-etcd:2379.
+  enabled: false
+  serviceAnnotations: {}
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. With it, Consul's API is at
+  # https://NAME-agent:8501, and etcd's API requires TLS. The agents follow a renewal without a restart.
+  secretName: ""
+  # Close port 8500. Set it to false while clients move to HTTPS.
+  httpsOnly: true
+  # Require a client certificate that ca.crt has signed.
+  verifyClients: false
 
 acl:
-  # Enable access control, with the management token in the Secret RELEASE-management. A new cluster has it from its
+  # Enable access control, with the management token in the Secret NAME-management. A new cluster has it from its
   # first request. Setting this to false again, or rolling back, leaves access control on in the existing cluster.
   enabled: false
   # For requests that no rule matches. In a cluster that is in use, start with `allow`.
   defaultPolicy: deny
+
+upgradeCheck:
+  # Refuse an upgrade that could cost the quorum. `helm upgrade --no-hooks` skips the check once.
+  enabled: true
+
+backup:
+  # Create the CronJob NAME-backup. It presents the token in the Secret NAME-backup.
+  enabled: false
+  # Required: your PersistentVolumeClaim for the files, on storage that does not fail together with the servers'.
+  existingClaim: ""
+  schedule: "0 * * * *"
+  # The number of files to keep.
+  keep: 48
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 512Mi}
+
+# The pods of the hooks and of the backups.
+jobs:
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+
+networkPolicy:
+  # Restrict incoming connections. DNS stays open to everyone. The lists have NetworkPolicy peers.
+  enabled: false
+  # Who may use the agents' APIs, including Prometheus. By default, the pods of this namespace.
+  agentClients: [{podSelector: {}}]
+  # Who may reach the servers besides this release's pods, such as programs with COORD_SERVERS, or another datacenter.
+  serverClients: []
 
 prometheus:
   # Create a ServiceMonitor and a PrometheusRule. They need the Prometheus Operator.
@@ -60,3 +136,5 @@ prometheus:
   labels: {}
   # The rules cover all clusters, so one release per Prometheus is enough.
   rules: true
+  # With `tls`: fields of the ServiceMonitor's tlsConfig, such as `cert` and `keySecret` for tls.verifyClients.
+  tlsConfig: {}

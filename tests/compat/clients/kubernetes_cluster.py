@@ -60,6 +60,8 @@ NEEDS = (
 PROGRAMS = DIRECTORY / "kubernetes" / "bin"
 MANIFEST, SERVERS = ROOT / "configs" / "containers" / "kubernetes.yaml", 3
 IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:next", "localhost/coordd-pause:1"
+VOLUMES = 40
+"""A volume whose claim was deleted is not used again."""
 GROUP = "coordd-tests"
 """The control group of all pods."""
 
@@ -99,6 +101,7 @@ cgroupsPerQOS: false
 enforceNodeAllocatable: []
 failCgroupV1: false
 failSwapOn: false
+syncFrequency: 10s
 localStorageCapacityIsolation: false
 containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
 clusterDNS: [10.199.0.1]
@@ -126,7 +129,7 @@ apiVersion: v1
 kind: PersistentVolume
 metadata: {name: pv%d}
 spec:
-  capacity: {storage: 5Gi}
+  capacity: {storage: 20Gi}
   accessModes: [ReadWriteOnce]
   local: {path: %s}
   nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}
@@ -156,6 +159,7 @@ class Node:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.cwd = ROOT
         self.environment = {
             **os.environ,
             "KUBECONFIG": f"{directory}/admin.conf",
@@ -172,7 +176,8 @@ class Node:
         done = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script],
             env=self.environment,
-            cwd=ROOT,
+            cwd=self.cwd,
+            stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             text=True,
             timeout=START_TIMEOUT_S,
@@ -203,7 +208,7 @@ class Node:
         self.await_shell(f"ctr -n k8s.io images import {self.directory}/images.tar")
         for command in NODE_JOINS:
             self.begin(command)
-        volumes = [self.directory / "volumes" / str(number) for number in range(5)]
+        volumes = [self.directory / "volumes" / str(number) for number in range(VOLUMES)]
         for number, volume in enumerate(volumes):
             volume.mkdir(parents=True)
             (self.directory / "volumes.yaml").open("a").write(VOLUME % (number, volume))
@@ -214,7 +219,7 @@ class Node:
         wait_for(lambda: self._is_done(script), script, timeout_s=START_TIMEOUT_S)
 
     def _is_done(self, script: str) -> bool:
-        done = subprocess.run(["bash", "-c", script], env=self.environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(["bash", "-c", script], env=self.environment, input=b"", capture_output=True, check=False)
         return not done.returncode
 
 
@@ -266,10 +271,11 @@ CAN_STOP = "ctl operator raft can-stop coordd-2 --wait 5m"
 """The manual's check before a rollout."""
 
 
-def documented_commands() -> dict[str, str]:
-    """Return the first commands below each heading of docs/kubernetes.md."""
-    text = (ROOT / "docs" / "kubernetes.md").read_text()
-    return dict(re.findall(r"^##+ (.+)\n(?:(?!#).*\n)*?```sh\n((?:.+\n)+?)```", text, re.MULTILINE))
+def documented_commands() -> dict[str, list[str]]:
+    """Return the blocks of commands below each heading of the pages about Kubernetes."""
+    text = "".join((ROOT / "docs" / page).read_text() for page in ("kubernetes.md", "kubernetes-recovery.md"))
+    sections = re.findall(r"^##+ (.+)\n((?:(?!##).*\n)*)", text, re.MULTILINE)
+    return {heading: re.findall(r"```sh\n(.+?)```", body, re.DOTALL) for heading, body in sections}
 
 
 class Operator:
@@ -280,14 +286,14 @@ class Operator:
         self._token = ""
         self._manifest = node.directory / "coordd.yaml"
         self._page = {
-            heading: script.replace(str(MANIFEST.relative_to(ROOT)), str(self._manifest))
-            for heading, script in documented_commands().items()
+            heading: [script.replace(str(MANIFEST.relative_to(ROOT)), str(self._manifest)) for script in scripts]
+            for heading, scripts in documented_commands().items()
         }
-        self._ctl = next(line for line in self._page["Install with Helm"].splitlines() if line.startswith("ctl()"))
+        self._ctl = next(line for line in self._page["Install with Helm"][0].splitlines() if line.startswith("ctl()"))
 
     def type(self, heading: str, more: str = "") -> str:
         print(f"== {heading}", flush=True)
-        return self._type(f"{self._page[heading]}\n{more}")
+        return self._type(f"{self._page[heading][0]}\n{more}")
 
     def ctl(self, words: str) -> str:
         return self._type(f"ctl {words}")
@@ -317,7 +323,9 @@ class Operator:
         self._apply_current_manifest()
         self._replace_all()
         self._roll_out()
-        self.type("Rotate the secret", "kubectl rollout status daemonset/coordd-agent")
+        self.type(
+            "Rotate the secret", f"{self._page['Rotate the secret'][1]}kubectl rollout status daemonset/coordd-agent"
+        )
         self.assert_data_intact()
 
     def _write_manifest(self, text: str) -> None:
@@ -354,7 +362,8 @@ class Operator:
             self._node.await_shell(advice)
             self.ctl(self._node.shell(advice))
         self._node.shell("kubectl rollout status statefulset/coordd")
-        self.type("Scaling")
+        self.ctl("operator raft remove-peer coordd-4 coordd-3")
+        self._node.shell("kubectl scale statefulset coordd --replicas=3")
         self.replace("coordd-1", "statefulset/coordd")
         assert self.ctl("operator raft list-peers").count("coordd-") == SERVERS
 

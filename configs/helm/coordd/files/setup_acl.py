@@ -1,13 +1,16 @@
-"""Enable access control: setup_acl.py HOST,HOST,… DIRECTORY allow|deny
+"""Create the chart's tokens, and enable access control: setup_acl.py DIRECTORY [allow|deny CHECKSUM]
 
-The directory has the cluster's secret, the tokens, and their rules as NAME.json. Every step is idempotent, so the job can
-run after each upgrade, after it was interrupted, and on a cluster that was bootstrapped with these tokens. The image may
-be of any version since 0.2.0.
+The directory has the tokens, and their rules as NAME.json. COORD_SERVERS names the servers. Without a default policy the
+script only creates tokens. With one it also revokes the tokens whose Secrets were replaced, if CHECKSUM shows that the
+agents were started with their current token.
+
+Every step is idempotent, so the job can run after each upgrade, after it was interrupted, and on a cluster that was
+bootstrapped with these tokens. The image may be of any version since 0.2.0.
 """
 
 import contextlib
-import json
-import subprocess
+import hashlib
+import os
 import sys
 import time
 import uuid
@@ -17,9 +20,15 @@ from coordd.access.sealing import first_token, hash_of
 from coordd.client import Client, request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages.acl import AclConfigure
-from coordd.messages.command import AclPutPolicy, AclPutToken
+from coordd.messages.command import AclDeleteToken, AclPutPolicy, AclPutToken
+from coordd.messages.query import ListTokens, ResolveToken
 
-DEADLINE_S, RETRY_S = 240, 1
+DEADLINE_S, TOKENS_DEADLINE_S, RETRY_S = 240, 15, 1
+
+
+def connect(servers: str, token_file: Path | None = None) -> Client:
+    token = {"COORD_TOKEN": token_file.read_text().strip()} if token_file else {}
+    return Client.from_environment({"COORD_SERVERS": servers, **token})
 
 
 def configure(client: Client, directory: Path, default: str) -> None:
@@ -28,36 +37,59 @@ def configure(client: Client, directory: Path, default: str) -> None:
         client.ask(request_types.write(AclPutPolicy(policy, rules.read_text())))
         with contextlib.suppress(ConflictError):  # a token has this secret already
             client.ask(request_types.write(AclPutToken(str(uuid.uuid4()), hash_of(secret), (policy,), policy, False)))
-    client.ask(request_types.write(AclConfigure(default)))
+    if default:
+        client.ask(request_types.write(AclConfigure(default)))
 
 
 def set_up(servers: str, directory: Path, default: str) -> None:
     """Raises: DeniedError if the cluster has another management token, or any CoorddError while it is unavailable."""
     management = (directory / "management").read_text().strip()
-    with Client.from_environment({"COORD_SERVERS": servers}) as client:
+    with connect(servers) as client:
         # The agents' token comes first, so that they are never denied. Setting the default turns access control on.
         with contextlib.suppress(DeniedError):
             configure(client, directory, default)
+            if not default:
+                return  # the first management token would turn it on too
         with contextlib.suppress(DeniedError):
             client.ask(request_types.write(first_token(str(uuid.uuid4()), management, "helm-management")))
-    with Client.from_environment({"COORD_SERVERS": servers, "COORD_TOKEN": management}) as client:
+    with connect(servers, directory / "management") as client:
         configure(client, directory, default)
 
 
-def main(hosts: str, directory: str, default: str) -> None:
-    keygen = ["coordctl", "keygen", "cluster", "--secret-file", f"{directory}/cluster", "--output", "json"]
-    key = json.loads(subprocess.check_output(keygen))["cluster_key"]
-    servers = ",".join(f"{host}:8312@{key}" for host in hosts.split(","))
-    deadline = time.monotonic() + DEADLINE_S
+def revoke_replaced(servers: str, directory: Path, checksum: str) -> None:
+    """Delete the chart's tokens that no Secret has any longer."""
+    agents_are_current = hashlib.sha256((directory / "agent").read_bytes().strip()).hexdigest()[:8] == checksum
+    for rules in sorted(directory.glob("*.json")):
+        policy = f"helm-{rules.stem}"
+        with connect(servers, rules.with_suffix("")) as holder:
+            current = holder.read(ResolveToken()).value.accessor
+        with connect(servers, directory / "management") as client:
+            for token in client.read(ListTokens()).value.tokens:
+                if (token.description, token.policies) != (policy, (policy,)) or token.accessor == current:
+                    continue
+                if rules.stem == "agent" and not agents_are_current:
+                    advice = f"restart the agents, and run `coordctl acl token delete {token.accessor}`"
+                    sys.stderr.write(f"warning: a previous token of the agents is still valid: {advice}\n")
+                else:
+                    client.ask(request_types.write(AclDeleteToken(token.accessor)))
+
+
+def main(directory: str, default: str = "", checksum: str = "") -> None:
+    servers = os.environ["COORD_SERVERS"]
+    deadline = time.monotonic() + (DEADLINE_S if default else TOKENS_DEADLINE_S)
     while True:
         try:
-            return set_up(servers, Path(directory), default)
+            set_up(servers, Path(directory), default)
+            if default:
+                revoke_replaced(servers, Path(directory), checksum)
+            return
         except DeniedError as error:
             sys.exit(f"{error}; put a management token of this cluster into the Secret RELEASE-management")
         except CoorddError as error:
-            if time.monotonic() > deadline:
-                sys.exit(f"can't enable access control: {error}")
             sys.stderr.write(f"waiting for the servers: {error}\n")
+            if time.monotonic() > deadline:
+                # Without servers, this may be an installation by Argo CD, or the upgrade that repairs them.
+                sys.exit(f"can't enable access control: {error}" if default else 0)
             time.sleep(RETRY_S)
 
 

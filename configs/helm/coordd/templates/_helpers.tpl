@@ -1,53 +1,94 @@
-{{/* The servers' host names, separated by commas. */}}
-{{- define "coordd.join" -}}
-{{- $names := list -}}
-{{- range until (int .Values.servers.replicas) -}}
-{{- $names = append $names (printf "%s-%d.%s" $.Release.Name . $.Release.Name) -}}
+{{/*
+Fill in the defaults of missing values, and validate all values. Every template begins with this, because
+`helm upgrade --reuse-values` keeps the previous chart's defaults, which lack the newer values.
+*/}}
+{{- define "coordd.prepare" -}}
+{{- $values := .Values -}}
+{{- range $key, $default := .Files.Get "files/defaults.yaml" | fromYaml -}}
+  {{- if not (hasKey $values $key) -}}
+    {{- $_ := set $values $key $default -}}
+  {{- else if kindIs "map" $default -}}
+    {{- /* Helm removes a key that is set to null, which is how users clear these. */ -}}
+    {{- range $field, $value := omit $default "resources" "tolerations" "agentClients" -}}
+      {{- if not (hasKey (get $values $key) $field) }}{{ $_ := set (get $values $key) $field $value }}{{ end -}}
+    {{- end -}}
+  {{- end -}}
 {{- end -}}
-{{- join "," $names -}}
+{{- $name := include "coordd.name" . -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) -}}
+  {{- fail (printf "invalid release name or name override %q: expected at most 52 letters, digits and hyphens, starting with a letter" $name) -}}
+{{- else if not $values.image -}}
+  {{- fail "image is required: set it to the image that you have built and pushed, with its tag" -}}
+{{- else if and $values.acl.enabled (not $values.agents.useToken) -}}
+  {{- fail "acl.enabled requires agents.useToken" -}}
+{{- else if and $values.backup.enabled (not $values.backup.existingClaim) -}}
+  {{- fail "backup.enabled requires backup.existingClaim: the name of a PersistentVolumeClaim for the files" -}}
+{{- else if and $values.tls.verifyClients (not $values.tls.secretName) -}}
+  {{- fail "tls.verifyClients requires tls.secretName" -}}
+{{- else if and $values.tls.verifyClients $values.prometheus.enabled (not $values.prometheus.tlsConfig) -}}
+  {{- fail "tls.verifyClients with prometheus.enabled requires a client certificate in prometheus.tlsConfig" -}}
+{{- end -}}
 {{- end -}}
 
-{{- define "coordd.serverSettings" -}}
-cluster_name = {{ quote .Values.clusterName }}
-expect = {{ int .Values.servers.replicas }}
-join = ["{{ include "coordd.join" . | replace "," "\", \"" }}"]
-secret_file = "/secret/cluster"
-data_dir = "/data"
+{{/* The name of the servers' objects, and the prefix of all others. */}}
+{{- define "coordd.name" -}}
+{{- .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") -}}
 {{- end -}}
 
-{{/* The tokens besides the management token, separated by spaces. Each has a Secret, and rules in files/NAME.json. */}}
-{{- define "coordd.tokens" -}}
-agent{{ if .Values.prometheus.enabled }} metrics{{ end }}
+{{/* Labels or annotations, from a list of maps of which the first wins. Kubernetes takes only strings. */}}
+{{- define "coordd.strings" -}}
+{{- $strings := dict -}}
+{{- range reverse . -}}
+  {{- range $key, $value := . }}{{ $_ := set $strings $key (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end -}}
+{{- end -}}
+{{- toJson $strings -}}
 {{- end -}}
 
-{{/* The sources of a projected volume with each token's secret and rules. */}}
-{{- define "coordd.tokenSources" -}}
-{{- $name := .Release.Name -}}
-{{- $tokens := include "coordd.tokens" . | splitList " " -}}
-{{- range prepend $tokens "management" }}
-- secret: {name: {{ $name }}-{{ . }}, items: [{key: token, path: {{ . }}}], optional: {{ not $.Values.acl.enabled }}}
+{{/* The `labels` and `annotations` of an object or a pod. Takes `root`, and lists of maps as `labels` and `annotations`. */}}
+{{- define "coordd.labelsAndAnnotations" -}}
+{{- $standard := dict "app.kubernetes.io/name" "coordd" "app.kubernetes.io/instance" .root.Release.Name -}}
+labels:
+  {{- concat .labels (list .root.Values.commonLabels $standard) | include "coordd.strings" | fromJson | toYaml | nindent 2 }}
+{{- with include "coordd.strings" .annotations | fromJson }}
+annotations:
+  {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- range $tokens }}
-- configMap: {name: {{ $name }}, items: [{key: {{ . }}.json, path: {{ . }}.json}]}
+{{- end -}}
+
+{{/* An object's `metadata`. Takes `root` and `name`, and optionally `labels` and `annotations`. */}}
+{{- define "coordd.metadata" -}}
+metadata:
+  name: {{ .name }}
+  {{- include "coordd.labelsAndAnnotations" (dict "root" .root "labels" (list .labels) "annotations" (list .annotations .root.Values.commonAnnotations)) | nindent 2 }}
+{{- end -}}
+
+{{/*
+A pod's `metadata`, and the fields of its `spec` that all pods share. Takes `root`, the label `app`, the `values` of the
+servers, agents or jobs, and optionally `annotations`.
+*/}}
+{{- define "coordd.pod" -}}
+metadata:
+  {{- include "coordd.labelsAndAnnotations" (dict "root" .root "labels" (list (dict "app" .app) .values.podLabels) "annotations" (list .annotations .values.podAnnotations)) | nindent 2 }}
+spec:
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+  {{- range $field, $value := pick .values "nodeSelector" "tolerations" "priorityClassName" | merge (pick .root.Values "imagePullSecrets") }}
+  {{- with $value }}
+  {{ $field }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
+{{- end -}}
+
+{{- define "coordd.image" -}}
+image: {{ .Values.image }}
+{{- with .Values.imagePullPolicy }}
+imagePullPolicy: {{ . }}
 {{- end }}
 {{- end -}}
 
-{{/* The servers' variables, as JSON. An older image ignores an unknown variable, but refuses an unknown key in its file. */}}
-{{- define "coordd.serverVariables" -}}
-{{- $variables := dict -}}
-{{- if .Values.servers.upgradeHold -}}
-{{- $_ := set $variables "COORDD_UPGRADE_HOLD" true -}}
-{{- end -}}
-{{- if .Values.acl.enabled -}}
-{{- $tokens := list -}}
-{{- range include "coordd.tokens" . | splitList " " -}}
-{{- $tokens = append $tokens (printf "name=helm-%s token_file=/tokens/%s rules_file=/tokens/%s.json" . . .) -}}
-{{- end -}}
-{{- $_ := set $variables "COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE" "/tokens/management" -}}
-{{- $_ := set $variables "COORDD_INITIAL_ACL_DEFAULT_POLICY" .Values.acl.defaultPolicy -}}
-{{- $_ := set $variables "COORDD_INITIAL_ACL_TOKENS" (join ", " $tokens) -}}
-{{- end -}}
-{{- merge (dict) .Values.servers.env $variables | toJson -}}
+{{- define "coordd.containerSecurity" -}}
+{readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 {{- end -}}
 
 {{/* A container's `env` entries, from a map. Helm reads numbers as floats, which `toString` would print as 1e+06. */}}
@@ -57,23 +98,7 @@ agent{{ if .Values.prometheus.enabled }} metrics{{ end }}
 {{- end }}
 {{- end -}}
 
-{{/* The fields that all pods share. Takes the root context and the values of the servers or the agents. */}}
-{{- define "coordd.pod" -}}
-{{- $root := index . 0 -}}
-{{- $values := index . 1 -}}
-automountServiceAccountToken: false
-enableServiceLinks: false
-{{- with $root.Values.imagePullSecrets }}
-imagePullSecrets: {{ toJson . }}
-{{- end }}
-{{- with $values.nodeSelector }}
-nodeSelector: {{ toJson . }}
-{{- end }}
-{{- with $values.tolerations }}
-tolerations: {{ toJson . }}
-{{- end }}
-{{- end -}}
-
-{{- define "coordd.containerSecurity" -}}
-{readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+{{/* The cluster's key as the value of a variable, in which Kubernetes would expand $$ and $(NAME). */}}
+{{- define "coordd.clusterKey" -}}
+{{- .Values.clusterKey | replace "$" "$$" -}}
 {{- end -}}

@@ -1,42 +1,26 @@
-{{- if .Values.acl.enabled }}
-{{- if not .Values.agents.useToken }}
-{{- fail "acl.enabled requires agents.useToken" }}
+{{- /*
+The hook `tokens` creates the tokens before an upgrade, because the agents need theirs to become ready, and `--wait`
+waits for that. The hook `acl` turns access control on, and revokes replaced tokens, once the agents are upgraded.
+*/ -}}
+{{- define "coordd.hookTokens" }}
+- name: tokens
+  projected:
+    defaultMode: 0440
+    sources:
+      {{- include "coordd.tokenSources" (list . false) | trim | nindent 6 }}
+      {{- /* The rules come from the pod's annotations, because the ConfigMap is outdated before an upgrade. */}}
+      {{- range $file, $_ := include "coordd.rules" . | fromJson }}
+      - downwardAPI: {items: [{path: {{ $file }}, fieldRef: {fieldPath: "metadata.annotations['{{ $file }}']"}}]}
+      {{- end }}
 {{- end }}
-{{- $name := .Release.Name }}
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ $name }}-acl
-  annotations:
-    helm.sh/hook: post-install,post-upgrade,post-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  backoffLimit: 1
-  template:
-    metadata: {labels: {app: {{ $name }}-acl}}
-    spec:
-      {{- include "coordd.pod" (list . .Values.servers) | nindent 6 }}
-      restartPolicy: Never
-      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, seccompProfile: {type: RuntimeDefault}}
-      containers:
-        - name: acl
-          image: {{ .Values.image }}
-          command:
-            - python3
-            - -c
-            - |
-              {{- .Files.Get "files/setup_acl.py" | trim | nindent 14 }}
-          args: [{{ include "coordd.join" . | quote }}, /tokens, {{ .Values.acl.defaultPolicy }}]
-          securityContext: {{ include "coordd.containerSecurity" . }}
-          resources:
-            requests: {cpu: 50m, memory: 128Mi}
-            limits: {memory: 256Mi}
-          volumeMounts: [{name: tokens, mountPath: /tokens, readOnly: true}]
-      volumes:
-        - name: tokens
-          projected:
-            defaultMode: 0440
-            sources:
-              - secret: {name: {{ $name }}, items: [{key: cluster, path: cluster}]}
-              {{- include "coordd.tokenSources" . | trim | nindent 14 }}
+
+{{- include "coordd.prepare" . }}
+{{- if and .Values.acl.enabled (not .Values.servers.stopped) }}
+{{- $shared := dict "root" . "weight" 2 "retries" 1 "mounts" (list "tokens") "volumes" (include "coordd.hookTokens" .) }}
+{{- $_ := set $shared "annotations" (include "coordd.rules" . | fromJson) }}
+{{- $script := list "python3" "-c" (.Files.Get "files/setup_acl.py") "/tokens" }}
+{{- $finish := concat $script (list .Values.acl.defaultPolicy (include "coordd.agentTokenChecksum" .)) }}
+{{ include "coordd.hook" (merge (dict "role" "tokens" "events" "pre-upgrade,pre-rollback" "command" $script) $shared) }}
+---
+{{ include "coordd.hook" (merge (dict "role" "acl" "events" "post-install,post-upgrade,post-rollback" "command" $finish) $shared) }}
 {{- end }}

@@ -1,99 +1,118 @@
-{{- $name := .Release.Name }}
-{{- $agents := .Values.agents }}
-# The service for pods: the agent of their own node.
-apiVersion: v1
-kind: Service
-metadata: {name: {{ $name }}-agent}
-spec:
-  internalTrafficPolicy: Local
-  selector: {app: {{ $name }}-agent}
-  ports:
-    - {name: http, port: 8500, targetPort: http}
-    - {name: dns, port: 53, targetPort: dns, protocol: UDP}
-    - {name: dns-tcp, port: 53, targetPort: dns-tcp}
----
-# The service for the cluster's DNS: any agent, because its pods may run on a node without one.
-apiVersion: v1
-kind: Service
-metadata: {name: {{ $name }}-dns}
-spec:
-  selector: {app: {{ $name }}-agent}
-  ports:
-    - {name: dns, port: 53, targetPort: dns, protocol: UDP}
-    - {name: dns-tcp, port: 53, targetPort: dns-tcp}
-{{- if .Values.prometheus.enabled }}
----
-# The service for Prometheus: all agents.
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ $name }}-agents
-  labels: {app: {{ $name }}-agents}
-spec:
-  clusterIP: None
-  selector: {app: {{ $name }}-agent}
-  ports: [{name: http, port: 8500}]
+{{- include "coordd.prepare" . }}
+{{- $name := include "coordd.name" . }}
+{{- $agents := deepCopy .Values.agents }}
+{{- $tls := .Values.tls }}
+{{- $isDaemonSet := eq $agents.kind "DaemonSet" }}
+{{- $isHttpsOnly := and $tls.secretName $tls.httpsOnly }}
+{{- $annotations := dict "kubectl.kubernetes.io/default-container" "agent" }}
+{{- with include "coordd.agentTokenChecksum" . }}
+{{- $_ := set $annotations "checksum/token" . }}
 {{- end }}
----
-apiVersion: apps/v1
-kind: DaemonSet
-metadata: {name: {{ $name }}-agent}
+{{- if not $isDaemonSet }}
+{{- /* With this toleration, a pod that a drain evicts could return to the cordoned node. */}}
+{{- $_ := set $agents "tolerations" (without ($agents.tolerations | default list) (dict "operator" "Exists" "effect" "NoSchedule")) }}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+{{ include "coordd.metadata" (dict "root" . "name" (print $name "-agent")) }}
 spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: {{ $name }}-agent}}
+---
+{{- end }}
+apiVersion: apps/v1
+kind: {{ $agents.kind }}
+{{ include "coordd.metadata" (dict "root" . "name" (print $name "-agent")) }}
+spec:
+  {{- if not $isDaemonSet }}
+  replicas: {{ int $agents.replicas }}
+  strategy: {rollingUpdate: {maxUnavailable: 0, maxSurge: 1}}
+  {{- end }}
   selector: {matchLabels: {app: {{ $name }}-agent}}
   template:
-    metadata: {labels: {app: {{ $name }}-agent}, annotations: {kubectl.kubernetes.io/default-container: agent}}
-    spec:
-      {{- include "coordd.pod" (list . $agents) | nindent 6 }}
-      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, seccompProfile: {type: RuntimeDefault}}
+    {{- include "coordd.pod" (dict "root" . "app" (print $name "-agent") "values" $agents "annotations" $annotations) | nindent 4 }}
+      {{- if $isDaemonSet }}
       initContainers:
         - name: own-data # a directory of the node belongs to root
-          image: {{ .Values.image }}
+          {{- include "coordd.image" . | nindent 10 }}
           command: [sh, -c, "chown 8310:8310 /data && chmod 700 /data"]
           securityContext:
             {runAsUser: 0, runAsNonRoot: false, readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}}
           volumeMounts: [{name: data, mountPath: /data}]
+      {{- else }}
+      topologySpreadConstraints:
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app: {{ $name }}-agent}}}
+      {{- end }}
       containers:
         - name: agent
-          image: {{ .Values.image }}
+          {{- include "coordd.image" . | nindent 10 }}
           command: [coordd-agent]
           env:
-            - {name: COORDD_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: COORDD_AGENT_JOIN, value: {{ include "coordd.join" . | quote }}}
-            - {name: COORDD_AGENT_SECRET_FILE, value: /secret/cluster}
-            {{- if $agents.useToken }}
-            - {name: COORDD_AGENT_TOKEN_FILE, value: /token/token}
-            {{- end }}
-            # The host names that pods of other namespaces use.
+            - {name: COORDD_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: {{ $isDaemonSet | ternary "spec.nodeName" "metadata.name" }}}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            {{- $host := print $name "-agent.$(NAMESPACE)" }}
-            {{- $hosts := list $host (print $host ".svc") (print $host ".svc." .Values.clusterDomain) }}
-            {{- if .Values.prometheus.enabled }}
-            {{- $hosts = append $hosts (print $name "-agents.$(NAMESPACE).svc") }}
-            {{- end }}
-            {{- with $agents.env.COORDD_AGENT_HTTP_HOSTS }}
-            {{- $hosts = append $hosts . }}
-            {{- end }}
-            - {name: COORDD_AGENT_HTTP_HOSTS, value: {{ join "," $hosts | quote }}}
-            {{- with omit $agents.env "COORDD_AGENT_HTTP_HOSTS" }}
-            {{- include "coordd.env" . | trim | nindent 12 }}
-            {{- end }}
+            {{- include "coordd.agentVariables" . | fromJson | include "coordd.env" | trim | nindent 12 }}
           ports:
+            {{- if not $isHttpsOnly }}
             - {name: http, containerPort: 8500}
+            {{- end }}
+            {{- if $tls.secretName }}
+            - {name: https, containerPort: 8501}
+            {{- end }}
+            {{- if .Values.etcd.enabled }}
+            - {name: etcd, containerPort: 2379}
+            {{- end }}
             - {name: dns, containerPort: 8600, protocol: UDP}
             - {name: dns-tcp, containerPort: 8600}
-          livenessProbe: {tcpSocket: {port: http}, periodSeconds: 10, failureThreshold: 6}
+          livenessProbe: {tcpSocket: {port: {{ if $isHttpsOnly }}https{{ else }}http{{ end }}}, periodSeconds: 10, failureThreshold: 6}
           # Ready once the node is registered, and from then on even while no server is reachable.
+          {{- if $isHttpsOnly }}
+          readinessProbe:
+            periodSeconds: 5
+            timeoutSeconds: 5
+            exec: # over loopback, because the kubelet has no client certificate
+              command:
+                - bash
+                - -c
+                - exec 3<>/dev/tcp/127.0.0.1/8500 && printf 'GET /v1/coordd/ready HTTP/1.0\r\nHost:localhost\r\n\r\n' >&3 && grep -q ' 200 OK' <&3
+          {{- else }}
           readinessProbe: {httpGet: {path: /v1/coordd/ready, port: http}, periodSeconds: 5, timeoutSeconds: 2}
+          {{- end }}
+          {{- if not $isDaemonSet }}
+          # The services stop sending requests first. The next pod has another name, so this node would stay as failed.
+          lifecycle: {preStop: {exec: {command: [sh, -c, "sleep 5; coordctl {{ if $agents.useToken }}--token-file /token/token {{ end }}leave"]}}}
+          {{- end }}
           securityContext: {{ include "coordd.containerSecurity" . }}
           resources:
             {{- toYaml $agents.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
             - {name: token, mountPath: /token, readOnly: true}
+            {{- if not .Values.clusterKey }}
+            - {name: secret, mountPath: /secret, readOnly: true}
+            {{- end }}
+            {{- if $tls.secretName }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- end }}
+            {{- with $agents.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        {{- if $isDaemonSet }}
         # Services registered at the agent, and its token: they outlive the pod.
         - {name: data, hostPath: {path: {{ $agents.hostPath | default (printf "/var/lib/coordd-agent.%s.%s" .Release.Namespace $name) }}, type: DirectoryOrCreate}}
-        - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
+        {{- else }}
+        - {name: data, emptyDir: {}}
+        {{- end }}
+        # For `coordctl backup restore -`.
+        - {name: tmp, emptyDir: {}}
         # The agents' token: docs/kubernetes.md
         - {name: token, secret: {secretName: {{ $name }}-agent, defaultMode: 0440, optional: {{ not $agents.useToken }}}}
+        {{- if not .Values.clusterKey }}
+        - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
+        {{- end }}
+        {{- with $tls.secretName }}
+        - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+        {{- end }}
+        {{- with $agents.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}

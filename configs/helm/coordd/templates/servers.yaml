@@ -1,12 +1,11 @@
 {{- /* Kubernetes refuses changes to selectors and volumeClaimTemplates, so they must stay as released. */ -}}
-{{- $name := .Release.Name }}
-{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) }}
-{{- fail (printf "invalid release name %q: expected at most 52 letters, digits and hyphens, starting with a letter" $name) }}
-{{- end }}
+{{- include "coordd.prepare" . }}
+{{- $name := include "coordd.name" . }}
+{{- $metadata := include "coordd.metadata" (dict "root" . "name" $name) }}
 {{- $servers := .Values.servers }}
 apiVersion: v1
 kind: Service
-metadata: {name: {{ $name }}}
+{{ $metadata }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # no server is ready before all have found each other
@@ -18,40 +17,37 @@ spec:
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: {{ $name }}}
+{{ $metadata }}
 data:
   server.toml: |
     {{- include "coordd.serverSettings" . | nindent 4 }}
-  {{- range include "coordd.tokens" . | splitList " " }}
-  {{ . }}.json: {{ printf "files/%s.json" . | $.Files.Get | trim | squote }}
+    {{- include "coordd.bootstrapSettings" . | nindent 4 }}
+  {{- range $file, $rules := include "coordd.rules" . | fromJson }}
+  {{ $file }}: {{ squote $rules }}
   {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: {{ $name }}}
+{{ $metadata }}
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: {{ $name }}}}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: {{ $name }}}
+{{ $metadata }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ int $servers.replicas }}
   podManagementPolicy: Parallel # no server is ready before all have found each other
   selector: {matchLabels: {app: {{ $name }}}}
   template:
-    metadata:
-      labels: {app: {{ $name }}}
-      annotations: {checksum/settings: {{ include "coordd.serverSettings" . | sha256sum | trunc 16 | quote }}}
-    spec:
-      {{- include "coordd.pod" (list . $servers) | nindent 6 }}
+    {{- $annotations := dict "checksum/settings" (include "coordd.serverSettings" . | sha256sum | trunc 16) }}
+    {{- include "coordd.pod" (dict "root" . "app" $name "values" $servers "annotations" $annotations) | nindent 4 }}
       terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
       # One server on each node, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
       topologySpreadConstraints:
-        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: {{ $servers.whenUnsatisfiable }}, labelSelector: {matchLabels: {app: {{ $name }}}}}
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: {{ $servers.whenUnsatisfiable }}, nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: {{ $name }}}}}
       affinity:
         podAntiAffinity:
           {{- if eq $servers.antiAffinity "required" }}
@@ -62,8 +58,12 @@ spec:
             - {weight: 100, podAffinityTerm: {topologyKey: topology.kubernetes.io/zone, labelSelector: {matchLabels: {app: {{ $name }}}}}}
       containers:
         - name: coordd
-          image: {{ .Values.image }}
+          {{- include "coordd.image" . | nindent 10 }}
+          {{- if $servers.stopped }}
+          command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
+          {{- else }}
           command: [coordd, --config, /etc/coordd/server.toml]
+          {{- end }}
           {{- with include "coordd.serverVariables" . | fromJson }}
           env:
             {{- include "coordd.env" . | trim | nindent 12 }}
@@ -73,10 +73,12 @@ spec:
             - {name: client, containerPort: 8311}
             - {name: meeting, containerPort: 8312}
             - {name: health, containerPort: 8313}
-          # A server with a large state verifies it before it answers.
+          {{- if not $servers.stopped }}
+          # A server with a large state verifies it before it answers, and may convert it after an upgrade.
           startupProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 2, failureThreshold: 900}
           livenessProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /ready, port: health}, periodSeconds: 2, timeoutSeconds: 2}
+          {{- end }}
           securityContext: {{ include "coordd.containerSecurity" . }}
           resources:
             {{- toYaml $servers.resources | nindent 12 }}
@@ -85,6 +87,9 @@ spec:
             - {name: settings, mountPath: /etc/coordd, readOnly: true}
             - {name: secret, mountPath: /secret, readOnly: true}
             - {name: tokens, mountPath: /tokens, readOnly: true}
+            {{- with $servers.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - {name: settings, configMap: {name: {{ $name }}}}
         - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
@@ -93,7 +98,13 @@ spec:
           projected:
             defaultMode: 0440
             sources:
-              {{- include "coordd.tokenSources" . | replace "optional: false" "optional: true" | trim | nindent 14 }}
+              {{- include "coordd.tokenSources" (list . true) | trim | nindent 14 }}
+              {{- range $file, $_ := include "coordd.rules" . | fromJson }}
+              - configMap: {name: {{ $name }}, items: [{key: {{ $file }}, path: {{ $file }}}], optional: true}
+              {{- end }}
+        {{- with $servers.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -1,0 +1,97 @@
+"""Refuse an upgrade that could cost the quorum: check_upgrade.py SERVICE.NAMESPACE.svc.DOMAIN REPLICAS
+
+A rollout stops one server at a time, whatever the state of the others. The check needs COORD_SERVERS and no token: the
+list of servers is public, and each server's /ready says whether it is healthy. The image may be of any version since
+0.2.0.
+"""
+
+import http.client
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+
+from coordd.client import Client
+from coordd.errors import CoorddError
+from coordd.types import server_name
+
+DEADLINE_S, RETRY_S, PROBE_S = 20, 1, 2
+HEALTH_PORT = 8313
+OVERRIDE = "If this upgrade is the repair, repeat it with --no-hooks, or with upgradeCheck.enabled=false."
+
+
+def judge(voters: Sequence[str], problems: dict[str, str]) -> str:
+    """Return why a rollout is unsafe, or "". `problems` has the unhealthy servers by name."""
+    unhealthy = [f"{name} {problems[name]}" for name in voters if name in problems]
+    healthy, quorum = len(voters) - len(unhealthy), len(voters) // 2 + 1
+    if not unhealthy or healthy > quorum:
+        return ""
+    return f"{healthy} of {len(voters)} voters are healthy, and a quorum is {quorum}: {'; '.join(unhealthy)}"
+
+
+def probe(host: str, port: int = HEALTH_PORT) -> str:
+    """Return why a server is not ready, or ""."""
+    try:
+        with closing(http.client.HTTPConnection(host, port, timeout=PROBE_S)) as connection:
+            connection.request("GET", "/ready")
+            response = connection.getresponse()
+            reason = response.read(200).decode(errors="replace").strip()
+            return "" if response.status == http.client.OK else f"is not ready ({reason})"
+    except (OSError, http.client.HTTPException) as error:
+        return f"does not respond ({error})"
+
+
+def find_obstacle(client: Client, pods: Sequence[str], probe_pod: Callable[[str], str]) -> str:
+    """Return why a rollout is unsafe now, or "". `pods` are the servers' names after the upgrade."""
+    try:
+        cluster = client.servers()
+    except CoorddError as error:
+        return f"no server responds, or clusterKey or the cluster's secret is not the servers' ({error})"
+    if not cluster.cluster_id:
+        return "the servers belong to no cluster yet"
+    names = [server_name(server.id) for server in cluster.servers]
+    voters = [name for name, server in zip(names, cluster.servers, strict=True) if server.voter]
+    problems = {}
+    for name in voters:
+        if name not in pods:
+            problems[name] = "has no pod with this servers.replicas, so first run `coordctl operator raft remove-peer`"
+        elif names.count(name) > 1:  # the pod answers for the new member
+            problems[name] = "is being replaced"
+        elif problem := probe_pod(name):
+            problems[name] = problem
+    return judge(voters, problems)
+
+
+def has_no_pods(host: str) -> bool:
+    """Return whether DNS says that the headless service has no addresses. A failure of DNS is no such answer."""
+    errors = []
+    for name in (f"{host}.", host.partition(".")[0]):  # the short name resolves even if clusterDomain is wrong
+        try:
+            socket.getaddrinfo(name, None)
+        except socket.gaierror as error:
+            errors.append(error.errno)
+        else:
+            return False
+    return errors[0] in (socket.EAI_NONAME, socket.EAI_NODATA)
+
+
+def main(host: str, replicas: str) -> None:
+    # Argo CD also runs this hook before the installation.
+    if has_no_pods(host):
+        return
+    service = host.partition(".")[0]
+    pods = [f"{service}-{ordinal}" for ordinal in range(int(replicas))]
+    deadline = time.monotonic() + DEADLINE_S
+    while True:
+        with Client.from_environment() as client:
+            obstacle = find_obstacle(client, pods, lambda pod: probe(f"{pod}.{service}"))
+        if not obstacle:
+            return
+        if time.monotonic() > deadline:
+            sys.exit(f"upgrade refused: {obstacle}. {OVERRIDE}")
+        time.sleep(RETRY_S)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,34 @@
+{{/* The servers' settings that need a restart. `expect` and `join` don't: only a starting server needs their new values. */}}
+{{- define "coordd.serverSettings" -}}
+cluster_name = {{ quote .Values.clusterName }}
+secret_file = "/secret/cluster"
+data_dir = "/data"
+{{- end -}}
+
+{{- define "coordd.bootstrapSettings" -}}
+{{- $name := include "coordd.name" . -}}
+{{- $hosts := list -}}
+{{- range until (int .Values.servers.replicas) -}}
+{{- $hosts = append $hosts (printf "%s-%d.%s" $name . $name | quote) -}}
+{{- end -}}
+expect = {{ len $hosts }}
+join = [{{ join ", " $hosts }}]
+{{- end -}}
+
+{{/* The servers' variables, as JSON. An older image ignores an unknown variable, but refuses an unknown key in its file. */}}
+{{- define "coordd.serverVariables" -}}
+{{- $variables := dict -}}
+{{- if .Values.servers.upgradeHold -}}
+{{- $_ := set $variables "COORDD_UPGRADE_HOLD" true -}}
+{{- end -}}
+{{- if .Values.acl.enabled -}}
+{{- $tokens := list -}}
+{{- range include "coordd.tokens" . | splitList " " -}}
+{{- $tokens = append $tokens (printf "name=helm-%s token_file=/tokens/%s rules_file=/tokens/%s.json" . . .) -}}
+{{- end -}}
+{{- $_ := set $variables "COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE" "/tokens/management" -}}
+{{- $_ := set $variables "COORDD_INITIAL_ACL_DEFAULT_POLICY" .Values.acl.defaultPolicy -}}
+{{- $_ := set $variables "COORDD_INITIAL_ACL_TOKENS" (join ", " $tokens) -}}
+{{- end -}}
+{{- merge (dict) (.Values.servers.env | default dict) $variables | toJson -}}
+{{- end -}}
