@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 import msgspec
-from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import ClusterHealth, HealthRequest, Info, InfoRequest, ServerInfo
@@ -22,7 +21,7 @@ from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.metrics import labelled
 from coordd_agent.metrics.api_requests import CONSUL_REQUESTS, ETCD_REQUESTS
-from coordd_agent.metrics.exposition import Values, describe, exposition
+from coordd_agent.metrics.exposition import CONTENT_TYPE, Values, describe, exposition
 
 MAX_SERVICES = 10_000
 _MAX_UNLISTED = 16
@@ -37,7 +36,7 @@ _PUBLIC = ("servers_connected", "cache_expired", "cluster_refused")
 
 
 def _text(content: bytes) -> Answer:
-    return Answer(content, content_type=CONTENT_TYPE_LATEST)
+    return Answer(content, content_type=CONTENT_TYPE)
 
 
 def _metrics(request: Request) -> Answer:

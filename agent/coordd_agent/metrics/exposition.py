@@ -15,6 +15,9 @@ from coordd_agent.metrics.definitions import TABLES, Metric
 Values = Mapping[str, str | int | float | bool | Histogram]
 Labels = dict[str, str]
 
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+"""The version that every scraper reads. `CONTENT_TYPE_LATEST` changes with `prometheus_client`."""
+
 _BY_KEY = {prefix: {metric.key: metric for metric in table} for prefix, table in TABLES.items()}
 _LIMIT = "limit_refusals."
 

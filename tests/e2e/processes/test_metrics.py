@@ -1,5 +1,6 @@
 """The metrics of real servers and agents are declared, and follow Prometheus' conventions."""
 
+import re
 import subprocess
 import urllib.request
 from collections.abc import Iterator
@@ -82,6 +83,21 @@ def test_processes_and_the_state_file_are_measured(running: tuple[ServerCluster,
         assert min(servers[f"process_{metric}", name], agent[f"process_{metric}", ()]) > 0
     assert servers["coordd_keys", name] == 40
     assert 0 < servers["coordd_state_used_bytes", name] <= servers["coordd_state_bytes", name]
+
+
+@pytest.mark.parametrize(
+    "path", ["/metrics", "/metrics/servers", "/metrics/services", "/v1/agent/metrics?format=prometheus"]
+)
+def test_metrics_have_text_format_0_0_4(running: tuple[ServerCluster, AgentProcess], path: str) -> None:
+    """Unlike 1.0.0, this version allows no quoted names of metrics or labels."""
+    with urllib.request.urlopen(running[1].http + path, timeout=TIMEOUT_S) as response:
+        assert response.headers["Content-Type"] == "text/plain; version=0.0.4; charset=utf-8"
+    name, label = r"[a-zA-Z_:][a-zA-Z0-9_:]*", r'[a-zA-Z_][a-zA-Z0-9_]*="([^"\\]|\\[\\"n])*"'
+    comment = rf"# HELP {name} ([^\\]|\\[\\n])*|# TYPE {name} (counter|gauge|histogram)"
+    sample = rf"{name}(\{{{label}(,{label})*\}})? (NaN|[-+.e0-9]+)"
+    *lines, rest = scrape(running[1], path).split("\n")
+    assert [line for line in lines if not re.fullmatch(f"{comment}|{sample}", line)] == []
+    assert rest == ""
 
 
 @pytest.mark.needs("promtool")

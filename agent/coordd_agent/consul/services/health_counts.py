@@ -7,8 +7,6 @@ import asyncio
 import contextlib
 from collections import Counter
 
-from prometheus_client.exposition import CONTENT_TYPE_LATEST
-
 from coordd.client.request_types import expect
 from coordd.errors import BusyError, DeniedError, NoLeaderError, TimedOutError
 from coordd.messages.client import ReadResult
@@ -18,6 +16,7 @@ from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Request
 from coordd_agent.consul.parameters import ReadOptions
 from coordd_agent.consul.services.selection import instances_of
+from coordd_agent.metrics.exposition import CONTENT_TYPE
 from coordd_agent.metrics.labelled import service_health
 
 MAX_LEGACY_SERVICES = 200
@@ -37,7 +36,7 @@ async def _services(request: Request) -> Answer:
     result = await _freshest(cluster)
     listed = expect(result.value, ServiceNames)
     counts = listed.counts or await _counts_from_legacy_server(cluster, [name for name, _ in listed.services])
-    return Answer(service_health(counts, result.age_ms / 1000), content_type=CONTENT_TYPE_LATEST)
+    return Answer(service_health(counts, result.age_ms / 1000), content_type=CONTENT_TYPE)
 
 
 async def _freshest(cluster: Caller) -> ReadResult:

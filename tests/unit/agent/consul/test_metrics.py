@@ -30,7 +30,7 @@ SAMPLES = {
 async def test_agent_metrics(consul: ConsulApi) -> None:
     for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
         response = await consul.get(path)
-        assert response.headers["content-type"].startswith("text/plain; version=")
+        assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
         assert {key: value for key, value in samples(response.text).items() if "_api_" not in key[0]} == SAMPLES
     shown = (await consul.get("/v1/agent/metrics")).json
     assert {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}} in shown["Gauges"]
