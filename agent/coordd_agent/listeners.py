@@ -95,6 +95,7 @@ class Listeners:
         if self._certificates is not None:
             metrics.certificates = self._certificates
             parts.start(self._certificates.remind())
+            parts.start(self._certificates.watch())
         async with contextlib.AsyncExitStack() as stack:
             load = DnsLoad()
             for pair in self._dns_sockets:

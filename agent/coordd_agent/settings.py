@@ -246,10 +246,12 @@ class TlsSettings:
 
     address: str = setting("address of the HTTPS server; off if empty", default="", form=OPTIONAL_ADDRESS)
     more_addresses: tuple[str, ...] = setting("additional addresses to listen on", default=(), form=ADDRESS)
-    cert_file: Path | None = setting("server certificate, with its chain; reloaded on SIGHUP", default=None)
-    key_file: Path | None = setting("private key of that certificate", default=None)
+    cert_file: Path | None = setting("server certificate, with its chain; read again when it changes", default=None)
+    key_file: Path | None = setting("private key of that certificate; read again when it changes", default=None)
     client_ca_file: Path | None = setting(
-        "CAs that must have signed a client's certificate; if unset, no client certificate is required", default=None
+        "CAs that must have signed a client's certificate; if unset, no client certificate is required; read again "
+        "when it changes",
+        default=None,
     )
 
 

@@ -58,7 +58,7 @@ async def test_certificate_is_monitored_and_reloaded(
     caplog.clear()
     with caplog.at_level(logging.WARNING):
         await asyncio.sleep(11)
-    assert caplog.text.count("replace it, and send SIGHUP") == 2
+    assert caplog.text.count("replace its file") == 2
     before = await metric(host, "certificate_expires_ms")
 
     host.settings = dataclasses.replace(host.settings, http=settings("new", 3045))

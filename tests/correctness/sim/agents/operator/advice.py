@@ -192,6 +192,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^refusing the cluster \w+, which .* or restore a backup directly at the new servers": nothing,
     r"^the leader at \S+ can't be reached: \S+ forwards requests to it": nothing,
     r"^(catalog not up to date|heartbeat rejected|client registration|subscriptions (may be|are current))": nothing,
+    r"^the previous TLS files stay in use until this is fixed": nothing,
     r"^the cluster was bootstrapped again: switching to": nothing,
     r"^only servers of another cluster respond .*: start this cluster's servers, or": nothing,
     r"^\[\[servers\]\] names a different cluster; discarding": nothing,
