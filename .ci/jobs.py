@@ -143,6 +143,7 @@ JOBS = (
         "rm -rf build/release; git clone -q . build/release; make -C build/release release;"
         " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
         "pytest -q -m extended --ignore tests/e2e/large --ignore tests/e2e/neighbours --ignore tests/unit/raft",
+        packages="lintian man-db",
     ),
     extended("upgrade", "a rolling upgrade from the last release, under load", "python -m tests.e2e.upgrades.rolling"),
     extended("transfers", "transactions across Raft groups, under faults", "python -m tests.e2e.groups.bank"),

@@ -9,37 +9,56 @@ own installation. dpkg replaces the files that it owns, so no program runs from 
     /usr/bin/coordd                 a symbolic link to the launcher
 
 The launchers are files and not links into a build, because `coordctl install-units` writes their resolved path.
+
+Two builds of one commit are identical: dependencies come from the lock file, and all dates are the commit's.
 """
 
+import email.utils
+import gzip
 import hashlib
+import math
+import os
 import platform
 import re
 import shutil
 import sys
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 
 from package_version import ROOT
-from release.tools import PYPROJECT, BuildError, Tools, require, run
+from release import licences, man, manual
+from release.tools import PYPROJECT, BuildError, Tools, require, run, source_date
 
 HOME = "usr/lib/coordd"
+DOC = "usr/share/doc/coordd"
+MAINTAINER = "The coordd authors <maintainers@coordd.invalid>"
+"""Debian requires an address. The project has none, so this one is in a reserved domain."""
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
 TEMPLATES = Path(__file__).with_name("debian")
 SCRIPTS = ("postinst", "prerm", "postrm")
 NEEDRESTART = "etc/needrestart/conf.d/coordd.conf"
 FILES = {
-    "LICENSE": "usr/share/doc/coordd/copyright",
     "configs/agent.toml": "usr/share/coordd/agent.toml",
     "configs/coordctl.toml": "usr/share/coordd/coordctl.toml",
     "configs/grafana.json": "usr/share/coordd/grafana.json",
     "configs/prometheus-rules.yml": "usr/share/coordd/prometheus-rules.yml",
     "configs/server.toml": "usr/share/coordd/server.toml",
     "configs/services.d/web.toml": "usr/share/coordd/services.d/web.toml",
+    "release/debian/lintian-overrides": "usr/share/lintian/overrides/coordd",
     "release/debian/needrestart.conf": NEEDRESTART,
     "systemd/coordd.sysusers": "usr/lib/sysusers.d/coordd.conf",
     "systemd/coordd.tmpfiles": "usr/lib/tmpfiles.d/coordd.conf",
 }
 """The examples are not in /usr/share/doc, which minimal images exclude."""
+UNITS = {
+    "coordd.service": f"man:coordd(8) file:/{DOC}/docs/cluster.md",
+    "coordd-agent.service": f"man:coordd-agent(8) file:/{DOC}/docs/agents.md",
+    "coordd-backup.service": f"man:coordctl-backup-save(1) file:/{DOC}/docs/backup.md",
+    "coordd-backup.timer": f"man:coordctl-backup-save(1) file:/{DOC}/docs/backup.md",
+    "coordd-backup-log.service": f"man:coordctl-backup-follow(1) file:/{DOC}/docs/backup.md",
+}
+"""The `Documentation=` of each unit. The files in systemd/ have none, because pip installs no documentation."""
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/coordctl",
     "fish": "usr/share/fish/vendor_completions.d/coordctl.fish",
@@ -63,21 +82,29 @@ def build(tools: Tools, wheel: Path, directory: Path) -> Path:
     """Build the package of a wheel in a new directory, and return its path."""
     tree, version = directory / "tree", wheel.name.split("-")[1]
     environment = tree / HOME / "package"
+    timestamp = source_date()
+    date = datetime.fromtimestamp(timestamp, UTC)
     site_packages = _create_environment(tools, wheel, environment)
+    _compile(environment, site_packages, timestamp)
     build_name = f"{version}-{_digest(site_packages)}"
     _add_launchers(tree, environment, build_name)
     _add_files(tree, environment)
     fields = {
         "ARCHITECTURE": run("dpkg", "--print-architecture").strip(),
         "BUILD": build_name,
+        "DATE": email.utils.format_datetime(date),
+        "FUNCTIONS": (TEMPLATES / "functions.sh").read_text(encoding="utf-8"),
+        "MAINTAINER": MAINTAINER,
         "PYTHON": PYTHON,
-        "SIZE": run("du", "--summarize", "--apparent-size", "--block-size=1K", tree).split()[0],
         "VERSION": debian_version(version, platform.freedesktop_os_release()),
     }
-    _add_control_files(tree, fields)
+    _add_documentation(tree, site_packages, fields)
+    for name, source in man.pages(man.help_texts(environment / "bin"), version, date.date().isoformat()):
+        _write(tree / "usr/share/man" / f"{name}.gz", _compress(source))
+    _add_control_files(tree, {**fields, "SIZE": str(_installed_size(tree))})
     package = directory / f"coordd_{fields['VERSION']}_{fields['ARCHITECTURE']}.deb"
     run("chmod", "--recursive", "u+w,go=rX,a-s", tree)
-    run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--build", tree, package)
+    run("env", f"SOURCE_DATE_EPOCH={timestamp}", "dpkg-deb", "--root-owner-group", "-Zxz", "-z2", "-b", tree, package)
     return package
 
 
@@ -91,12 +118,25 @@ def _create_environment(tools: Tools, wheel: Path, environment: Path) -> Path:
         shutil.rmtree(site_packages / unused)
     for origin in site_packages.glob("*.dist-info/direct_url.json"):
         origin.unlink()
+    # The hashes of the deleted files depend on the build's temporary directory.
+    for record in site_packages.glob("*.dist-info/RECORD"):
+        rows = record.read_text(encoding="utf-8").splitlines(keepends=True)
+        _write(record, "".join(row for row in rows if not re.match(r"\.\./|[^,]*/direct_url\.json,", row)))
     _write(environment / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
     (environment / "bin").mkdir()
     (environment / "bin" / "python").symlink_to(f"/usr/bin/{PYTHON}")
-    # The daemons can't write compiled files.
-    run(sys.executable, "-I", "-m", "compileall", "-q", "-j", "0", "-s", environment, site_packages)
     return site_packages
+
+
+def _compile(environment: Path, site_packages: Path, timestamp: int) -> None:
+    """Give all modules the same mode and time, and compile them, because the daemons can't write compiled files."""
+    for path in site_packages.rglob("*"):
+        if path.is_file():
+            path.chmod(0o644)
+            os.utime(path, (timestamp, timestamp))
+    # With SOURCE_DATE_EPOCH, the default would be to hash each source file at each import.
+    options = ("-q", "-j", "0", "--invalidation-mode=timestamp")
+    run(sys.executable, "-I", "-m", "compileall", *options, "-s", environment, site_packages)
 
 
 def _digest(site_packages: Path) -> str:
@@ -120,10 +160,24 @@ def _add_files(tree: Path, environment: Path) -> None:
     for unit in (ROOT / "systemd").iterdir():
         if unit.suffix in (".service", ".timer"):
             text = unit.read_text(encoding="utf-8").replace("/usr/local/bin/", "/usr/bin/")
+            text = re.sub(r"(?m)^Description=.*\n", rf"\g<0>Documentation={UNITS[unit.name]}\n", text)
             _write(tree / "usr/lib/systemd/system" / unit.name, text)
     for shell, target in COMPLETIONS.items():
         script = run(environment / "bin" / "python", "-I", "-B", environment / "bin" / "coordctl", "completion", shell)
         _write(tree / target, script)
+
+
+def _add_documentation(tree: Path, site_packages: Path, fields: Mapping[str, str]) -> None:
+    for path, content in manual.files(ROOT).items():
+        _write(tree / DOC / path, content)
+    _write(tree / DOC / "copyright", licences.copyright_file(tree, site_packages))
+    _write(tree / DOC / "changelog.Debian.gz", _compress(_fill("changelog", fields)))
+    _write(tree / DOC / "changelog.gz", _compress((ROOT / "CHANGELOG.md").read_text(encoding="utf-8")))
+
+
+def _installed_size(tree: Path) -> int:
+    """Return the size in KiB. Unlike the result of `du`, it does not depend on the file system."""
+    return sum(1 if path.is_dir() else math.ceil(path.lstat().st_size / 1024) for path in tree.rglob("*"))
 
 
 def _add_control_files(tree: Path, fields: Mapping[str, str]) -> None:
@@ -135,11 +189,18 @@ def _add_control_files(tree: Path, fields: Mapping[str, str]) -> None:
     _write(tree / "DEBIAN" / "md5sums", "".join(sums))
     _write(tree / "DEBIAN" / "conffiles", f"/{NEEDRESTART}\n")
     for name in ("control", *SCRIPTS):
-        text = re.sub(r"@([A-Z]+)@", lambda match: fields[match[1]], (TEMPLATES / name).read_text(encoding="utf-8"))
-        _write(tree / "DEBIAN" / name, text, 0o755 if name in SCRIPTS else 0o644)
+        _write(tree / "DEBIAN" / name, _fill(name, fields), 0o755 if name in SCRIPTS else 0o644)
 
 
-def _write(path: Path, text: str, mode: int = 0o644) -> None:
+def _fill(template: str, fields: Mapping[str, str]) -> str:
+    return re.sub(r"@([A-Z]+)@", lambda match: fields[match[1]], (TEMPLATES / template).read_text(encoding="utf-8"))
+
+
+def _compress(text: str) -> bytes:
+    return gzip.compress(text.encode(), mtime=0)
+
+
+def _write(path: Path, content: str | bytes, mode: int = 0o644) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text, encoding="utf-8")
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
     path.chmod(mode)

@@ -1,5 +1,7 @@
 """The external programs of a build."""
 
+import contextlib
+import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +12,8 @@ from package_version import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 LOCK_FILE = ROOT / "requirements.lock"
+DATE_WITHOUT_GIT = 1_767_225_600
+"""2026-01-01, as a Unix time."""
 
 
 class BuildError(Exception):
@@ -27,6 +31,19 @@ def run(*command: str | Path) -> str:
     if done.returncode:
         raise BuildError(f"{' '.join(map(str, command))} exited with {done.returncode}\n{done.stdout}".rstrip())
     return done.stdout
+
+
+def source_date() -> int:
+    """Return the Unix time for all dates in a package: SOURCE_DATE_EPOCH if it is set, or the time of the commit."""
+    if given := os.environ.get("SOURCE_DATE_EPOCH"):
+        if not given.isdecimal():
+            raise BuildError(f"invalid SOURCE_DATE_EPOCH {given!r}: expected seconds since 1970")
+        return int(given)
+    if (ROOT / ".git").exists() and shutil.which("git"):
+        # git refuses to read a clone of another user. The version then has no commit count either.
+        with contextlib.suppress(BuildError):
+            return int(run("git", "log", "-1", "--no-show-signature", "--format=%ct"))
+    return DATE_WITHOUT_GIT
 
 
 class Tools:

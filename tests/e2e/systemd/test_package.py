@@ -38,7 +38,7 @@ def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a minimal installation of this machine's distribution, with the two builds in /srv."""
     root, clone = tmp_path_factory.mktemp("debian"), tmp_path_factory.mktemp("clone")
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    include = "--include=iproute2,procps,python3,systemd"
+    include = "--include=ca-certificates,iproute2,procps,python3,systemd"
     subprocess.run(["mmdebstrap", "--quiet", "--variant=minbase", include, suite, root], check=True)
     copy_sources(clone)
     for commits in (OLD, NEW):
