@@ -157,6 +157,21 @@ def test_install_units_names_no_build(site: Hosts) -> None:
     assert "ExecStart=/usr/lib/coordd/bin/coordd " in units
 
 
+def test_units_stay_enabled_through_removal_and_reinstallation(site: Hosts) -> None:
+    """An upgrade of the distribution removes the package together with its Python."""
+    h1 = site["h1"]
+    h1.shell("systemctl enable coordd-backup.timer")
+    apt(h1, "apt remove --yes coordd")
+    assert running(h1) == []
+    apt(h1, blocks()[0][1])
+    assert running(h1) == []
+    states = h1.shell("systemctl is-enabled coordd-agent coordd-backup.timer coordd coordd-backup-log || true")
+    assert states.split() == ["enabled", "enabled", "disabled", "disabled"]
+    assert "coordd-agent.service" in h1.shell("systemctl show -P Wants multi-user.target")
+    h1.shell("systemctl start coordd-agent")
+    wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "web to be found")
+
+
 def test_removal_stops_the_daemons_and_keeps_data_and_keys(site: Hosts) -> None:
     checksums = CHECKSUMS.format("/etc/coordd /var/lib/coordd*")
     for host in site.values():
@@ -190,7 +205,9 @@ def test_switch_from_pip_keeps_the_server_and_its_data(debian: Path, programs: P
         pid = main_pid(host)
         assert "coordd.service overrides" in apt(host, "apt install ./coordd_*.deb")
         apt(host, "apt remove --yes coordd")
+        apt(host, "apt purge --yes coordd")
         assert main_pid(host) == pid, "the package leaves another installation's units alone"
+        host.shell("systemctl is-enabled coordd")
         assert "overrides" not in apt(host, f"set -e\n{first_block('packages.md', 'Switch from pip')}")
         assert main_pid(host) == pid
         host.shell("hash -r; systemctl restart coordd; rm -r /opt/coordd; systemctl is-enabled coordd")
