@@ -10,12 +10,16 @@ a directory (`backups/clusters.py`): each counts, removes and restores only its 
 
 import os
 import re
+import shutil
+import stat
+import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple, TextIO
 
 from coordd import limits
 from coordd.backups import synced_file
@@ -24,7 +28,7 @@ from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC
 from coordd.backups.with_groups import Backup, missing_groups, read_backup, save
 from coordd.errors import CoorddError, InvalidError
-from coordd.limits.reader import as_regular_file
+from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_replaceable
 from coordd_cli.backups.clusters import Origin, cluster_of
@@ -34,6 +38,7 @@ from coordd_cli.connect import Link
 from coordd_cli.files import replace_with, temporary_for
 
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
+STDIN, STDOUT = "standard input", "standard output"
 _PARTIAL = ".partial"
 _ABANDONED_S = 24 * 3600.0
 """A temporary file that is older than this was left by a save that was killed."""
@@ -45,10 +50,11 @@ class _Saved(NamedTuple):
     errors: Mapping[str, CoorddError]
     """Why groups are missing, by name."""
 
-    def require_complete(self) -> None:
-        if self.errors:
-            reasons = "; ".join(f"{group}: {error}" for group, error in self.errors.items())
-            raise CoorddError(f"{self.file} lacks the keys of some groups ({reasons})")
+
+def _require_complete(name: Path | str, errors: Mapping[str, CoorddError]) -> None:
+    if errors:
+        reasons = "; ".join(f"{group}: {error}" for group, error in errors.items())
+        raise CoorddError(f"{name} lacks the keys of some groups ({reasons})")
 
 
 def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
@@ -61,8 +67,27 @@ def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
         return file.with_name(file.name + _PARTIAL) if missing_groups(meta) and is_replaceable(file) else file
 
     saved = _save(link, file, name, stale=stale)
-    saved.require_complete()
+    _require_complete(saved.file, saved.errors)
     return saved.meta
+
+
+def save_to_stdout(link: Link, *, stale: bool = False) -> Meta:
+    """Write the cluster's state to standard output, once it is verified. Raises: CoorddError."""
+    descriptor = _redirected(sys.stdout, STDOUT)
+    _require_temporary_directory()
+    with wrap_os_errors("a temporary file can't be written"), synced_file.temporary() as temporary:
+        with connected(link) as ask:
+            meta, errors = save(ask, temporary, stale=stale, whole=True, for_rollback=True)
+        with ExitStack() as stack:
+            _read(temporary, "the temporary file", stack)
+        temporary.seek(0)
+        with wrap_os_errors(f"{STDOUT} can't be written"), open(descriptor, "wb", closefd=False) as out:
+            shutil.copyfileobj(temporary, out)
+            out.flush()
+            if stat.S_ISREG(os.fstat(descriptor).st_mode):
+                os.fsync(descriptor)
+    _require_complete(f"the backup on {STDOUT}", errors)
+    return meta
 
 
 def require_directory(directory: Path) -> None:
@@ -87,7 +112,7 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
     saved = _save(link, directory / "state", name, stale=stale, owner=directory)
     if keep:
         _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster))
-    saved.require_complete()
+    _require_complete(saved.file, saved.errors)
     return saved.file, saved.meta
 
 
@@ -103,16 +128,44 @@ def opened(file: Path) -> Iterator[Backup]:
     """Open a backup. Raises: CoorddError if it is not complete."""
     if is_directory(file):
         raise UsageError(f"{file} is a directory: name a file in it, or a point in time with --at")
+    _require_temporary_directory()
     with wrap_os_errors(f"{file} can't be read"), ExitStack() as stack:
         seekable = stack.enter_context(as_regular_file(file, limits.BACKUP, GZIP_MAGIC))
-        source = stack.enter_context(seekable.open("rb"))
-        with name_invalid(file):
-            backup = read_backup(source, stack)
-        yield backup
+        yield _read(stack.enter_context(seekable.open("rb")), file, stack)
 
 
 @contextmanager
-def name_invalid(file: Path) -> Iterator[None]:
+def opened_stdin() -> Iterator[Backup]:
+    """Like `opened`, for standard input. /dev/stdin can't be opened if it is a socket or another user's pipe."""
+    _redirected(sys.stdin, STDIN)
+    _require_temporary_directory()
+    with wrap_os_errors(f"{STDIN} can't be copied to {tempfile.gettempdir()}"), ExitStack() as stack:
+        copy = stack.enter_context(seekable_copy(sys.stdin.buffer, limits.BACKUP, STDIN, GZIP_MAGIC))
+        yield _read(copy, STDIN, stack)
+
+
+def _read(source: IO[bytes], name: Path | str, stack: ExitStack) -> Backup:
+    with name_invalid(name):
+        return read_backup(source, stack)
+
+
+def _redirected(stream: TextIO | None, name: str) -> int:
+    """Return the descriptor of a standard stream. Raises: UsageError if it is closed or a terminal."""
+    if stream is None or stream.isatty():
+        state = "closed" if stream is None else "a terminal"
+        raise UsageError(f"{name} is {state}: redirect it, or name a file; use `kubectl exec` without -t")
+    return stream.fileno()
+
+
+def _require_temporary_directory() -> None:
+    try:
+        tempfile.gettempdir()
+    except FileNotFoundError as error:
+        raise CoorddError("no temporary directory is writable: set TMPDIR to one with room for the state") from error
+
+
+@contextmanager
+def name_invalid(file: Path | str) -> Iterator[None]:
     try:
         yield
     except InvalidError as error:

@@ -2,12 +2,14 @@
 same, for users of Consul."""
 
 import time
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from datetime import time as clock_time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from typer.models import TyperPath
 
 from coordd.errors import CoorddError, NotFoundError
 from coordd.processes.terminal import print_bytes
@@ -25,7 +27,10 @@ backup = noun("Back up and restore the cluster's state.")
 snapshot = noun("The same as `backup`, under Consul's names.")
 
 
-File = Annotated[Path, typer.Argument(help="The backup file.")]
+# These are strings, because a `Path` does not tell `./-` from `-`.
+_PATH = TyperPath(allow_dash=True)
+File = Annotated[str, typer.Argument(click_type=_PATH, help="The backup file, or `-` for standard input.")]
+Target = Annotated[str, typer.Argument(click_type=_PATH, help="The backup file, or `-` for standard output.")]
 At = Annotated[
     str,
     typer.Option(
@@ -46,7 +51,7 @@ _PAUSE_S = 1.0
 @command
 def save(
     call: Call,
-    file: File,
+    file: Target,
     stale: Annotated[bool, typer.Option("--stale", help="Let any server answer, even if there is no leader.")] = False,
     keep: Annotated[
         int,
@@ -55,15 +60,18 @@ def save(
 ) -> None:
     """Save a snapshot of the current state. The file is verified before it gets its final name. It contains
     secrets, so only you can read it."""
-    from coordd_cli.backups.files import save_as, save_in
+    from coordd_cli.backups.files import save_as, save_in, save_to_stdout
     from coordd_cli.files import is_output
 
+    path = Path(file)
     if keep:
-        file, meta = save_in(call.link, file, keep, stale=stale)
+        path, meta = save_in(call.link, _directory(file, "--keep"), keep, stale=stale)
+    elif file == "-":
+        meta = save_to_stdout(call.link, stale=stale)
     else:
-        meta = save_as(call.link, file, stale=stale)
-    if not is_output(file):  # the message would be appended to the backup
-        call.render.done(f"{file}: the state at index {meta.index}", **_facts(file, meta))
+        meta = save_as(call.link, path, stale=stale)
+    if file != "-" and not is_output(path):  # the message would be appended to the backup
+        call.render.done(f"{path}: the state at index {meta.index}", **_facts(path, meta))
 
 
 @backup.command("check")
@@ -71,15 +79,13 @@ def save(
 @command
 def check(call: Call, file: File) -> None:
     """Verify a backup and summarize its contents. Exit code 1 if it lacks the keys of a Raft group."""
-    from coordd_cli.backups.files import opened
-
-    with opened(file) as archive:
+    with _opened(call, file) as archive:
         meta, groups = (
             archive.first.meta,
             {name: group.meta.rows.get("kv", 0) for name, group in archive.groups.items()},
         )
         missing = archive.missing()
-    facts = _facts(file, meta)
+    facts = _facts(Path(file), meta)
     if not call.render.json:
         del facts["rows"]
         facts |= {f"rows of {name}": count for name, count in sorted(meta.rows.items())}
@@ -111,13 +117,11 @@ def restore(
     With --prefix, only keys are written: locks are kept, and so are keys created after the backup.
     """
     from coordd.backups import with_groups
-    from coordd_cli.backups.files import opened
     from coordd_cli.backups.groups import connected
-    from coordd_cli.backups.moments import opened_at
 
     if dry_run and prefix is None:
         raise UsageError("--dry-run requires --prefix; use '' for all keys")
-    with opened_at(call, file, _moment(at), cluster) if at else opened(file) as archive:
+    with _opened(call, file, at, cluster) as archive:
         if missing := archive.missing(prefix or ""):
             call.render.note(_partial_message(file, missing))
         if prefix is not None:
@@ -125,7 +129,7 @@ def restore(
             return
         with connected(call.link) as ask:
             index, left = with_groups.restore(ask, archive)
-    call.render.done(f"{file}: restored, index {index}", file=str(file), index=index)
+    call.render.done(f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index)
     if left:
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 
@@ -185,23 +189,41 @@ def show(
 ) -> None:
     """Print a key's value from a backup, byte for byte. Exit code 3 if the key does not exist."""
     from coordd.backups.with_groups import owners
-    from coordd_cli.backups.files import opened
-    from coordd_cli.backups.moments import opened_at
 
     *kinds, key = words
     if kinds not in ([], ["kv"]):
         raise UsageError(f"one key can be shown, not {' '.join(words)!r}")
-    with opened_at(call, file, _moment(at), cluster) if at else opened(file) as archive:
+    with _opened(call, file, at, cluster) as archive:
         if (owner := owners(archive.first.meta.groups)(key)) in archive.missing():
             raise CoorddError(_partial_message(file, [owner]))
         value = next((pair.value for pair in archive.all_keys() if pair.key == key), None)
     if value is None:
-        raise NotFoundError(f"there is no key {key!r} in {file}")
+        raise NotFoundError(f"there is no key {key!r} in {_name(file)}")
     print_bytes(value)
 
 
-def _partial_message(file: Path, groups: list[str]) -> str:
-    return f"{file} is a partial backup: it lacks the keys of group {', '.join(groups)}"
+def _opened(call: Call, file: str, at: str = "", cluster: str = "") -> "AbstractContextManager[Backup]":
+    from coordd_cli.backups.files import opened, opened_stdin
+
+    if at:
+        from coordd_cli.backups.moments import opened_at
+
+        return opened_at(call, _directory(file, "--at"), _moment(at), cluster)
+    return opened_stdin() if file == "-" else opened(Path(file))
+
+
+def _directory(file: str, option: str) -> Path:
+    if file == "-":
+        raise UsageError(f"{option} requires a directory, not `-`")
+    return Path(file)
+
+
+def _name(file: str) -> str:
+    return "standard input" if file == "-" else str(Path(file))
+
+
+def _partial_message(file: str, groups: list[str]) -> str:
+    return f"{_name(file)} is a partial backup: it lacks the keys of group {', '.join(groups)}"
 
 
 def _moment(text: str) -> "Moment":

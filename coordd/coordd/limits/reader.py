@@ -12,6 +12,7 @@ import select
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
@@ -67,17 +68,26 @@ def as_regular_file(path: Path, limit: Limit, magic: bytes = b"") -> Iterator[Pa
     if stat.S_ISREG(path.stat().st_mode):
         yield path
         return
-    with path.open("rb") as file, _temporary_file() as copy:
-        copy.write(start := file.read(len(magic)))
-        if start == magic:
-            copy.writelines(_pieces(file, limit, path, len(start)))
-        copy.seek(0)
+    with path.open("rb") as file, seekable_copy(file, limit, path, magic) as copy:
         yield Path(f"/dev/fd/{copy.fileno()}")
 
 
-def _pieces(stream: IO[bytes], limit: Limit, name: object, size: int = 0) -> Iterator[bytes]:
+@contextmanager
+def seekable_copy(stream: IO[bytes], limit: Limit, name: object, magic: bytes = b"") -> Iterator[IO[bytes]]:
+    """Yield a temporary file with the rest of a stream, as `as_regular_file` makes it. Raises: OSError."""
+    with _temporary_file() as copy:
+        copy.write(start := b"".join(islice(_pieces(stream, limit, name, piece_bytes=1), len(magic))))
+        if start == magic:
+            copy.writelines(_pieces(stream, limit, name, len(start)))
+        copy.seek(0)
+        yield copy
+
+
+def _pieces(
+    stream: IO[bytes], limit: Limit, name: object, size: int = 0, piece_bytes: int = _PIECE_BYTES
+) -> Iterator[bytes]:
     read: Callable[[int], bytes | None] = stream.read
-    while (piece := read(wanted := min(_PIECE_BYTES, limit.size + 1 - size))) != b"":
+    while (piece := read(wanted := min(piece_bytes, limit.size + 1 - size))) != b"":
         if piece is None:  # a parent process may leave standard input non-blocking
             select.select([stream], [], [])
             continue
