@@ -9,7 +9,7 @@ import io
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import IO, Any, TypeAlias, TypeVar
 
 from coordd import limits
@@ -27,6 +27,8 @@ Send: TypeAlias = Callable[[Body, float], Coroutine[Any, Any, ReplyBody]]
 
 _STEP_S = 30.0
 _workers = ThreadPoolExecutor(4, "backup")
+_recordings: set[asyncio.Task[None]] = set()
+"""The event loop keeps only weak references to tasks."""
 
 
 async def save(send: Send, out: IO[bytes], *, stale: bool = False) -> Meta:
@@ -36,6 +38,19 @@ async def save(send: Send, out: IO[bytes], *, stale: bool = False) -> Meta:
     if saved.errors:
         raise NoLeaderError(f"the snapshot would lack the keys of some groups ({saved.reasons})")
     return saved.meta
+
+
+def record(send: Send, meta: Meta) -> None:
+    """Report a backup to the cluster, once its last byte is sent. This runs in the background, so
+    that it neither delays the response nor is cancelled when the client disconnects."""
+
+    async def run(request: ClientRequest[Any]) -> None:
+        with suppress(CoorddError):
+            await send(request.body, request.total_timeout(_STEP_S))
+
+    if request := with_groups.record_request(meta):
+        _recordings.add(task := asyncio.create_task(run(request)))
+        task.add_done_callback(_recordings.discard)
 
 
 async def restore(send: Send, content: bytes) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import tempfile
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import IO
@@ -27,13 +27,16 @@ async def _save(request: Request) -> Answer:
         packed.seek(0)
         stack.pop_all()  # the file is closed when it has been sent
     headers = {"X-Consul-Index": str(meta.index), "X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
-    return Answer(_pieces(packed), content_type="application/x-gzip", headers=headers)
+    record = partial(backups.record, partial(_send, request), meta)
+    return Answer(_pieces(packed, record), content_type="application/x-gzip", headers=headers)
 
 
-async def _pieces(packed: IO[bytes]) -> AsyncGenerator[bytes]:
+async def _pieces(packed: IO[bytes], on_sent: Callable[[], None]) -> AsyncGenerator[bytes]:
     with packed:
         while piece := await asyncio.to_thread(packed.read, _PIECE):
             yield piece
+    yield b""  # the connection waits here until its send buffer has drained
+    on_sent()
 
 
 async def _restore(request: Request) -> Answer:

@@ -201,9 +201,11 @@ async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIt
         # Send at least two chunks, because clients keep reading only while `remaining_bytes` is
         # above 0.
         size = min(_CHUNK_BYTES, remaining // 2)
-        while chunk := await asyncio.to_thread(packed.read, size):
+        # No read follows the last chunk, because a client may cancel the call as soon as it has that.
+        while remaining and (chunk := await asyncio.to_thread(packed.read, size)):
             remaining -= len(chunk)
             yield wire.SnapshotResponse(remaining_bytes=remaining, blob=chunk)
+    backups.record(send, meta)
 
 
 def _finish_snapshot(packed: IO[bytes], feature_level: int) -> int:

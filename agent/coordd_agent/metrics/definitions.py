@@ -157,6 +157,14 @@ _STORAGE = (
     _gauge("snapshot_install_seconds", "seconds", "Time to install the last snapshot."),
     _former_gauge("scrubs", "Complete reads of the state file that found no damage."),
     _gauge("scrub_age_seconds", "seconds", "Time since the state was last verified, by a scrub or when it was opened."),
+    _gauge(
+        "backup_age_seconds",
+        "seconds",
+        "Time since the last complete backup, or without one since the cluster reached feature level 15.",
+    ),
+    _gauge(
+        "has_backup", "boolean", "Whether the cluster has recorded a complete backup. Absent below feature level 15."
+    ),
     Metric("state_digest", "text", "", "Checksum of the state, equal on all servers at the same index."),
     _former_gauge("digests_compared", "Comparisons of the state's digest with another server's."),
     _former_gauge("digests_differed", "Comparisons in which another server's state differed."),

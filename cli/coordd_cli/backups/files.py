@@ -26,7 +26,7 @@ from coordd.backups import synced_file
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC
-from coordd.backups.with_groups import Backup, missing_groups, read_backup, save
+from coordd.backups.with_groups import Backup, missing_groups, read_backup, record_request, save
 from coordd.errors import CoorddError, InvalidError
 from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
@@ -36,6 +36,7 @@ from coordd_cli.backups.groups import connected
 from coordd_cli.call import UsageError
 from coordd_cli.connect import Link
 from coordd_cli.files import replace_with, temporary_for
+from coordd_cli.render import Renderer
 
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
 STDIN, STDOUT = "standard input", "standard output"
@@ -114,6 +115,22 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
         _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster))
     _require_complete(saved.file, saved.errors)
     return saved.file, saved.meta
+
+
+def record(link: Link, render: Renderer, meta: Meta, *, stale: bool = False) -> None:
+    """Report a complete backup to the cluster. A failure is only a warning."""
+    try:
+        if request := record_request(meta, stale=stale):
+            link.client.ask(request)
+    except CoorddError as error:
+        render.note(f"the backup is complete, but the metric backup_age_seconds may not show it: {error}")
+
+
+def is_discarded(file: Path | int) -> bool:
+    """Return whether a path or a descriptor is /dev/null."""
+    with suppress(OSError):
+        return os.path.samestat(os.stat(file), os.stat(os.devnull))
+    return False
 
 
 def kept_in(directory: Path) -> list[Path]:

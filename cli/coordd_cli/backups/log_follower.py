@@ -19,7 +19,7 @@ from coordd.messages.groups import GroupInfo
 from coordd.processes.file_access import exists
 from coordd.types import Index
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_in
-from coordd_cli.backups.files import kept_in, save_in
+from coordd_cli.backups.files import kept_in, record, save_in
 from coordd_cli.backups.groups import places
 from coordd_cli.connect import Link
 from coordd_cli.render import Renderer
@@ -155,7 +155,8 @@ class LogFollower:
         """Take a new backup and start a log next to it. The cluster id is fetched first, so that
         the first entries reveal it if another cluster replaces this one in between."""
         self._cluster = fetch_origin(self._link)
-        backup, _ = save_in(self._first, self._directory)
+        backup, meta = save_in(self._first, self._directory)
+        record(self._first, self._render, meta)
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")

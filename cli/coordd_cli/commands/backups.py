@@ -1,6 +1,7 @@
 """`coordctl backup`: save the cluster's state as a file, and restore it. `coordctl snapshot` is the
 same, for users of Consul."""
 
+import sys
 import time
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
@@ -60,7 +61,7 @@ def save(
 ) -> None:
     """Save a snapshot of the current state. The file is verified before it gets its final name. It contains
     secrets, so only you can read it."""
-    from coordd_cli.backups.files import save_as, save_in, save_to_stdout
+    from coordd_cli.backups.files import is_discarded, record, save_as, save_in, save_to_stdout
     from coordd_cli.files import is_output
 
     path = Path(file)
@@ -70,6 +71,8 @@ def save(
         meta = save_to_stdout(call.link, stale=stale)
     else:
         meta = save_as(call.link, path, stale=stale)
+    if not is_discarded(sys.stdout.fileno() if file == "-" else path):
+        record(call.link, call.render, meta, stale=stale)
     if file != "-" and not is_output(path):  # the message would be appended to the backup
         call.render.done(f"{path}: the state at index {meta.index}", **_facts(path, meta))
 

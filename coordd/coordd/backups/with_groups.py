@@ -52,7 +52,7 @@ from coordd.errors import (
 )
 from coordd.limits.limit import Limit
 from coordd.messages import levels
-from coordd.messages.archive import ArchiveInfo, FinishRestore, SaveRequest, StateChunk
+from coordd.messages.archive import ArchiveInfo, FinishRestore, RecordBackup, SaveRequest, StateChunk
 from coordd.messages.client import Consistency, Servers, ServersRequest
 from coordd.messages.command import Command
 from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups
@@ -67,6 +67,8 @@ _SAVE_PAUSE_S = 20.0
 """How long a pause of commits outlasts a caller that dies. A save starts over if its pause lapses."""
 _RESTORE_PAUSE_S = _STEP_S + archives.CHUNK_S
 """Covers a renewal and the root cluster's switch, after which a lapse can't be detected."""
+_RECORD_S, _RECORD_STALE_S = 2.0, 0.5
+"""How long a saved backup waits to be recorded. A stale save is often made without a leader."""
 _ATTEMPTS = 3
 _NO_SHARD_MAP = "the servers did not report their groups: try again"
 
@@ -260,6 +262,14 @@ def save(
             return attempt(_file_opener(stack, directory), may_retry=True)
     with ExitStack() as stack:
         return attempt(_file_opener(stack, directory), may_retry=False)
+
+
+def record_request(meta: Meta, *, stale: bool = False) -> ClientRequest[Any] | None:
+    """Return the request that resets the metric `backup_age_seconds`, or None if the cluster lacks
+    it. Send it only after a complete backup is stored. Its failure must not fail the backup."""
+    if meta.feature_level < levels.BACKUP_AGE:
+        return None
+    return request_types.write(RecordBackup(), numbered=False, timeout=_RECORD_STALE_S if stale else _RECORD_S)
 
 
 def _file_opener(stack: ExitStack, directory: Path | None) -> Callable[[], IO[bytes]]:

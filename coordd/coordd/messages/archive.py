@@ -11,7 +11,7 @@ so no program between the two servers needs to know the schema.
 
 from typing import Annotated, Any, TypeAlias
 
-from coordd.messages.shapes import CommandOfLevel2, Row, Wire
+from coordd.messages.shapes import CommandOfLevel2, CommandOfLevel15, Row, Wire
 from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
 
@@ -86,6 +86,10 @@ class LogPiece(Wire, frozen=True, tag="lp"):
     complete_at: int | None = None
     """If `entries` is empty: the Unix nanoseconds, by the leader's clock, before which no later entry
     was acknowledged. 0 if the leader can't confirm that, and None from an older server."""
+
+
+class RecordBackup(CommandOfLevel15, frozen=True, tag="rk"):
+    """Record that a complete backup has been stored, at the time of this entry."""
 
 
 class BeginRestore(CommandOfLevel2, frozen=True, tag="rb"):

@@ -412,6 +412,7 @@ Command: TypeAlias = (
     | two_phase.ForgetCommits
     | two_phase.PauseCommits
     | two_phase.ResumeCommits
+    | archive.RecordBackup
 )
 
 

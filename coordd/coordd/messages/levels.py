@@ -123,6 +123,7 @@ LARGE_POLICIES = Feature(
     15, "A policy may be [larger](reference/limits.md), and a token's policies have a total limit."
 )
 SERVER_STATUSES = Feature(15, "DNS and Consul's API show [each server's health](server-health.md).")
+BACKUP_AGE = Feature(15, "The cluster records [the time of its last backup](backup.md#monitor-backups).")
 
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""

@@ -23,7 +23,7 @@ from coordd.messages.refusals import Refused
 from coordd.state import groups, levels, settings
 from coordd.state.access import acl, enrolment, permissions, roles
 from coordd.state.access.permissions import ACL_WRITE, INTERNAL, OPERATOR_WRITE, Needs, Permissions, nothing
-from coordd.state.backups import restore
+from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters, mirror
 from coordd.state.dedup import Clients
 from coordd.state.events import events, timeline
@@ -96,6 +96,7 @@ _ROWS = (
     Kind(archive.RestoreRows, restore.add, ACL_WRITE),
     Kind(archive.FinishRestore, restore.finish, ACL_WRITE),
     Kind(archive.ClearRestore, restore.clear, ACL_WRITE, frees_space=True),
+    Kind(archive.RecordBackup, last_backup.record, ACL_WRITE, frees_space=True),  # it overwrites one small row
     Kind(c.AclBootstrap, acl.start, nothing),  # a repeat is refused with a clearer error than a denial
     Kind(c.AclPutPolicy, acl.put_policy, ACL_WRITE),
     Kind(c.AclDeletePolicy, acl.delete_policy, ACL_WRITE, frees_space=True),

@@ -18,7 +18,7 @@ from coordd.state.access import invalidation, permission_changes
 from coordd.state.access.acl import next_expiry
 from coordd.state.access.authorizers import has_expired, rules_of
 from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
-from coordd.state.backups import restore
+from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.indexes import NODE_IS_ALIVE
@@ -217,6 +217,9 @@ class LeaderQueries:
 
     def is_colocated_with(self, cluster: str) -> bool:
         return groups.is_colocated(self._rows, cluster)
+
+    def last_backup(self) -> last_backup.LastBackup | None:
+        return last_backup.get(self._rows)
 
     @property
     def acl_enabled(self) -> bool:

@@ -5,6 +5,7 @@ from coordd.errors import UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import Done, RaiseFeatureLevel
 from coordd.state.access.acl import keep_password_salt
+from coordd.state.backups import last_backup
 from coordd.state.keys import held_keys
 from coordd.state.locks import claims as lock_claims
 from coordd.state.rows import Rows
@@ -24,6 +25,7 @@ def raise_level(rows: Rows, command: RaiseFeatureLevel) -> Done:
     if command.level >= levels.FIFO_ETCD_CLAIMS and rows.key_history.count:
         lock_claims.close_free_locks(rows)
     held_keys.recount(rows)
+    last_backup.initialize(rows)
     return Done(rows.index)
 
 

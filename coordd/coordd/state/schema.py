@@ -331,6 +331,13 @@ class ServerStatusRow(NamedTuple):
     modify_index: int
 
 
+class LastBackupRow(NamedTuple):
+    id: str
+    time: int
+    is_backup: int
+    """0 until the first backup (`backups/last_backup.py`)."""
+
+
 class DatacenterRow(NamedTuple):
     """A joined datacenter. It is not archived: a different cluster must join on its own."""
 
@@ -494,6 +501,7 @@ class Tables:
     deleted_ranges: Annotated[Table[DeletedRangeRow], Facts(since=13)]
     held_keys: Annotated[Table[HeldKeysRow], Facts(since=13)]
     server_statuses: Annotated[Table[ServerStatusRow], Facts(since=15)]
+    last_backup: Annotated[Table[LastBackupRow], Facts(since=15)]
 
 
 class Declared(NamedTuple):

@@ -154,7 +154,10 @@ def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
         for key in ("app/a", "m/a"):
             run("kv", "put", key, "1")
         run("group", "add", "g", "--prefix", "m/")
+        save_without_the_group(nightly)
+        assert not cluster.metrics(cluster.leader())["has_backup"]
         run("backup", "save", nightly)
+        wait_for(lambda: cluster.metrics(cluster.leader())["has_backup"], "the record of the backup")
         run("backup", "save", "--keep", "1", directory)
         complete, (kept,) = nightly.read_bytes(), directory.iterdir()
 

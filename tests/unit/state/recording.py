@@ -24,7 +24,7 @@ from coordd.messages import acl as a
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import levels, two_phase
-from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
+from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RecordBackup, RestoreRows
 from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.command import Failure
 from coordd.messages.coordinate import Coordinate
@@ -751,6 +751,7 @@ STORY += [  # from level 15 on, servers have a status
     c.SetServerStatus(SERVERS[2].id, "passing"),
     c.SetServerStatus(ServerId("stranger#0"), "warning"),
 ]
+STORY += [RecordBackup()]  # from level 15 on, backups are recorded
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),

@@ -55,7 +55,7 @@ def test_recorded_log_has_every_command_with_success_and_failure(level: int) -> 
                 pass
     kinds = {kind.__name__ for kind, introduced in levels.INTRODUCED.items() if introduced <= level}
     assert set(outcomes) == kinds
-    always_done = {"KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
+    always_done = {"RecordBackup", "KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
     always_done |= {"AclRemovePolicy", "AclRemoveRole", "AclRemoveMethod", "AclRemoveBindingRule", "ForgetAside"}
     always_done.add("ForgetCommits")
     if level == levels.FIRST:

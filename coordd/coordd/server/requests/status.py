@@ -16,7 +16,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.log_reader import LogReader
-from coordd.server.runtime.metrics import state_metrics
+from coordd.server.runtime.metrics import backup_metrics, state_metrics
 from coordd.server.runtime.state_memo import StateMemo
 from coordd.types import Member, ServerId
 from coordd.version import version
@@ -192,6 +192,7 @@ class Overview:
         metrics |= self._log.metrics()
         metrics |= self._deps.metrics()
         metrics |= state_metrics(node.machine, int(metrics.get("state_bytes", 0)))
+        metrics |= backup_metrics(node.machine, self._deps.wall())
         histograms = {name: latency.histogram() for name, latency in self._deps.server_metrics.durations.items()}
         return wire.Info(metrics, self._peers(now), self._history.samples(now) if history else (), histograms)
 

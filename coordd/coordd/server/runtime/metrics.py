@@ -107,6 +107,14 @@ def state_metrics(machine: StateView, file_bytes: int) -> dict[str, int]:
     return metrics
 
 
+def backup_metrics(machine: StateView, wall: float) -> dict[str, int | bool]:
+    """Return the age of the last backup at the Unix time `wall`, or nothing if the state has none."""
+    with contextlib.suppress(StorageError):
+        if (last := machine.last_backup()) is not None:
+            return {"backup_age_seconds": max(0, int(wall - last.time / 1e9)), "has_backup": last.exists}
+    return {}
+
+
 class IterationTimer:
     """Measures the CPU time of loop iterations. `cpu_clock` returns the seconds used so far."""
 

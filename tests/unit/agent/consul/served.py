@@ -14,6 +14,7 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.locality import Location
+from coordd_agent.cluster import backups
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
@@ -179,6 +180,7 @@ class ConsulApi:
         reply = await await_reply(self.application.answer(incoming))
         if not isinstance(reply.body, bytes):
             reply.body = b"".join([piece async for piece in reply.body])
+            await asyncio.gather(*backups._recordings)  # or a snapshot's write would land in a later request
         return _response(reply)
 
     async def get(self, target: str, **headers: str) -> Response:

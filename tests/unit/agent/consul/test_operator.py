@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, Servers, TransferRequest
 from coordd.messages.command import KvPut, Register, ServiceDefinition
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.proxy import accept_membership_changes
@@ -138,9 +139,11 @@ async def test_default_autopilot_configuration_has_an_index_for_cas(consul: Cons
 @pytest.mark.usefixtures("real_io")
 async def test_snapshot_is_saved_and_restored(consul: ConsulApi) -> None:
     consul.cluster.state.done(KvPut("a", b"1"))
+    index = consul.cluster.state.index
     saved = await consul.get("/v1/snapshot")
     assert (saved.status, saved.headers["content-type"], saved.body[:2]) == (200, "application/x-gzip", b"\x1f\x8b")
-    assert saved.index == consul.cluster.state.index
+    await eventually(lambda: (last := consul.cluster.state.machine.last_backup()) and last.exists)
+    assert saved.index == index
     consul.cluster.state.done(KvPut("a", b"2"))
     restored = await consul.put("/v1/snapshot", saved.body)
     assert (restored.status, restored.body) == (200, b"")

@@ -3,7 +3,7 @@
 import gzip
 import hashlib
 import io
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
 import pytest
@@ -14,6 +14,7 @@ from coordd.errors import InvalidError
 from coordd.messages.client import Servers, ServerState
 from coordd_agent.etcd import members
 from coordd_agent.etcd.caller import Caller
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.fixtures import StartCluster
 
@@ -36,13 +37,32 @@ async def test_status_reports_bytes_in_use_if_known(etcd: EtcdApi, reported: int
     assert (status.dbSize, status.dbSizeInUse) == (4096, expected)
 
 
-async def save_snapshot(etcd: EtcdApi) -> bytes:
+def snapshot_responses(etcd: EtcdApi) -> AsyncGenerator[Any]:
     async def request() -> AsyncIterator[Any]:
         yield None
 
-    await etcd.call("Put", key=b"a")
     (method,) = (method for method in members.METHODS if method.name.endswith("/Snapshot"))
-    return b"".join([response.blob async for response in method.run(Caller(etcd.backend, ""), request())])
+    return method.run(Caller(etcd.backend, ""), request())
+
+
+async def save_snapshot(etcd: EtcdApi) -> bytes:
+    await etcd.call("Put", key=b"a")
+    return b"".join([response.blob async for response in snapshot_responses(etcd)])
+
+
+@pytest.mark.usefixtures("real_io")
+async def test_snapshot_is_recorded_only_after_its_last_chunk(etcd: EtcdApi) -> None:
+    def is_recorded() -> bool:
+        last = etcd.cluster.state.machine.last_backup()
+        return last is not None and last.exists
+
+    responses = snapshot_responses(etcd)
+    await anext(responses)
+    await responses.aclose()
+    await etcd.call("Put", key=b"a")  # a record would have been applied before this
+    assert not is_recorded()
+    await save_snapshot(etcd)
+    await eventually(is_recorded)
 
 
 @pytest.mark.usefixtures("real_io")

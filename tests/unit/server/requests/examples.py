@@ -124,6 +124,7 @@ COMMANDS: dict[type, c.Command] = {
         two_phase.ForgetCommits("metrics", ("t",)),
         two_phase.PauseCommits("backup", 1),
         two_phase.ResumeCommits("backup"),
+        archive.RecordBackup(),
     )
 }
 BODIES: dict[type, tuple[Body, str]] = {

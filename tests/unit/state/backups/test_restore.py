@@ -68,6 +68,7 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) 
     cluster_bound = {
         "admission",
         "server_statuses",
+        "last_backup",
         "datacenters",
         "invitations",
         "copies",

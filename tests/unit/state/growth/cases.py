@@ -268,6 +268,7 @@ COMMANDS: list[c.Command | Case] = [
     c.NoteLeader(TERM, "a", 5),
     c.NoteLeaderMove("", "b", "a has a slow disk"),
     c.SetServerStatus(ServerId("b#2"), "critical"),
+    archive.RecordBackup(),
     c.BringPast(1, (Before(5, "node", "n0", "registered", "n0"),)),
     PutPreparedQuery(uuid(999), PreparedQuery("common", "new"), owner="token-7"),
     PutPreparedQuery("new", PreparedQuery("common", "new-", template=True)),
