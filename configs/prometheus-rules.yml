@@ -332,6 +332,17 @@ groups:
           description: "Damage to its file may go unnoticed. Look for `scrub failed` in its log."
           runbook_url: docs/troubleshooting.md#a-scrub-is-overdue
 
+      # Daily backups have two hours to spare. `min` ignores a server that lags.
+      - alert: CoorddBackupOverdue
+        expr: min without (instance, name) (coordd_backup_age_seconds) > 26 * 3600
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup has completed for {{ $value | humanizeDuration }}"
+          description: "See the log of the job that runs `coordctl backup save`, or set one up."
+          runbook_url: docs/troubleshooting.md#a-backup-is-overdue
+
       - alert: CoorddDigestsDiffer
         expr: |
           max without (instance, name) (increase(coordd_digests_differed_total[1h])) > 0
@@ -457,6 +468,22 @@ groups:
           summary: "The agent {{ $labels.instance }} has stale views"
           description: "Its DNS answers, cached reads or watches miss changes. `coordctl info` on its host shows their age."
           runbook_url: docs/troubleshooting.md#stale-views
+
+      # Each route is judged by itself, so that cached reads don't hide failing writes. The routes that are left out
+      # answer 503 for an unhealthy service or agent, or Unknown for every error, including a client's own.
+      - alert: CoorddAgentRequestsFail
+        expr: |
+          sum without (api, route) (
+            rate(coordd_agent_api_errors_total{route!~"GET /v1/(agent/health/service/.*|coordd/ready)|(Election|Lock|Watch)/.*"}[5m]) > 0.1
+            > 0.05 * sum without (code) (rate(coordd_agent_api_requests_total[5m]))
+          )
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent {{ $labels.instance }} fails {{ $value | humanize }} requests per second"
+          description: "`coordd_agent_api_requests_total` shows their routes and status codes."
+          runbook_url: docs/troubleshooting.md#requests-to-an-agent-fail
 
       - alert: CoorddCertificateExpires
         expr: coordd_agent_certificate_expires_seconds < 30 * 86400

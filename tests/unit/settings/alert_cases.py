@@ -43,6 +43,7 @@ _SERVER: dict[str, Value] = {
     "coordd_state_damaged_at_start": 0,
     "coordd_entries_forgotten": 0,
     "coordd_scrub_age_seconds": 86_400,
+    "coordd_backup_age_seconds": 25 * 3600,
     "coordd_digests_differed_total": 0,
     "coordd_datacenters_cut": 0,
     "coordd_datacenter_round_trip_seconds": 0.1,
@@ -55,7 +56,20 @@ _AUTOPILOT = on(
     "a", {"coordd_autopilot_healthy": 1, "coordd_autopilot_failure_tolerance": 1, "coordd_autopilot_standbys": 0}
 )
 SERVERS = on("abc", _SERVER) | on("a", {_LEADER: 1}) | on("bc", {_FOLLOWER: 1}) | _AUTOPILOT
+
+
+def _requests(route: str, code: str, count: int, errors: int, ok: int = 0) -> dict[str, Value]:
+    """Return the requests per minute to a route. A plus sign stands for the space after the method."""
+    return {
+        f"coordd_agent_api_requests_total route={route} code=200": ok,
+        f"coordd_agent_api_requests_total route={route} code={code}": count,
+        f"coordd_agent_api_errors_total route={route}": errors,
+    }
+
+
+_PUT = "PUT+/v1/kv/{key}"
 HEALTHY = SERVERS | {
+    **_requests("GET+/v1/kv/{key}", "404", 600, 0, ok=60_000),
     "up job=coordd-servers": 1,
     "up job=coordd-agent": 1,
     "up job=coordd-services": 1,
@@ -170,6 +184,9 @@ CASES = {
     "old-data": Case(on("b", {"coordd_entries_forgotten": 7, "coordd_uptime_seconds": 60}), ("CoorddOldData name=b",)),
     "damaged-long-ago": Case(on("b", {"coordd_state_damaged_at_start": 1, "coordd_entries_forgotten": 7})),
     "scrub-overdue": Case(on("b", {"coordd_scrub_age_seconds": 2 * 86_400}), ("CoorddScrubOverdue name=b",)),
+    "backup-overdue": Case(on("abc", {"coordd_backup_age_seconds": 27 * 3600}), ("CoorddBackupOverdue",)),
+    "lagging-server-missed-a-backup": Case(on("c", {"coordd_backup_age_seconds": 49 * 3600})),
+    "backups-are-not-recorded-yet": Case(on("abc", {"coordd_backup_age_seconds": None})),
     "digests-differ": Case(on("abc", {"coordd_digests_differed_total": _once(1)}), ("CoorddDigestsDiffer",)),
     "datacenter-lost": Case(
         _followers_report("lost_datacenters=dc2") | on("bc", {"coordd_datacenters_cut": 1}) | _MIRROR_FAILS,
@@ -188,6 +205,18 @@ CASES = {
     ),
     "views-stale": Case({"coordd_agent_views_oldest_seconds": 45}, ("CoorddAgentViewsStale instance",)),
     "cache-expired": Case({"coordd_agent_cache_expired": 1}, ("CoorddAgentViewsStale instance",)),
+    "writes-fail-among-many-reads": Case(
+        _requests(_PUT, "500", 30, 30, ok=30) | _requests("KV/Put", "Unavailable", 30, 30),
+        ("CoorddAgentRequestsFail instance",),
+    ),
+    "small-share-fails": Case(_requests(_PUT, "500", 60, 60, ok=6000)),
+    "rare-request-fails": Case(_requests(_PUT, "500", 2, 2)),
+    "requests-are-denied": Case(_requests(_PUT, "403", 600, 0)),
+    "errors-are-regular-answers": Case(
+        _requests("GET+/v1/agent/health/service/name/{name}", "503", 60, 60)
+        | _requests("GET+/v1/coordd/ready", "503", 60, 60)
+        | _requests("Election/Leader", "Unknown", 60, 60)
+    ),
     "certificate-expires": Case(
         {"coordd_agent_certificate_expires_seconds": 29 * 86400}, ("CoorddCertificateExpires instance",)
     ),

@@ -35,7 +35,7 @@ ALWAYS = ("up", "coordd_up", "coordd_info", "coordd_agent_servers_connected")
 
 def parse(text: str) -> tuple[str, dict[str, str]]:
     name, *pairs = text.split()
-    return name, {label: value for label, _, value in (pair.partition("=") for pair in pairs)}
+    return name, {label: value.replace("+/", " /") for label, _, value in (pair.partition("=") for pair in pairs)}
 
 
 def selector(name: str, labels: Mapping[str, str]) -> str:
@@ -172,6 +172,19 @@ def test_new_cluster_id_after_a_long_outage_fires_for_an_hour(tmp_path: Path) ->
     alert = [name | {"cluster": "new"}]
     checks = [firing(290, [], name), firing(300, alert, name), firing(350, alert, name), firing(380, [], name)]
     promtool_test(tmp_path, series, checks, "10m")
+
+
+@pytest.mark.needs("promtool")
+def test_daily_backups_raise_no_alert_and_a_missed_one_does(tmp_path: Path) -> None:
+    """There is a sample every hour."""
+    day = "0+3600x23 "
+    series = leader_series("daily", {"coordd_backup_age_seconds": f"{day} 0+3600x25 {day}"})
+    series += leader_series("never", {"coordd_backup_age_seconds": "0+3600x72"})
+    series += leader_series("missed", {"coordd_backup_age_seconds": f"0+3600x47 {day}"})
+    name = {"alertname": "CoorddBackupOverdue"}
+    never, missed = (name | {"cluster": cluster} for cluster in ("never", "missed"))
+    checks = [firing(26 * 60, [], name), firing(28 * 60, [never, missed], name), firing(50 * 60, [never], name)]
+    promtool_test(tmp_path, series, checks, "1h")
 
 
 def test_each_rule_has_a_case_with_the_labels_that_its_annotations_use() -> None:
