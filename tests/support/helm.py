@@ -7,6 +7,8 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 CHART = Path(__file__).parents[2] / "configs" / "helm" / "coordd"
 
 
@@ -19,6 +21,37 @@ def render(*values: str, release: str = "coordd", chart: Path = CHART) -> list[s
         raise ValueError(done.stderr)
     documents = re.split(r"^---\n# Source: .*\n", done.stdout, flags=re.MULTILINE)
     return [f"{document.strip()}\n" for document in documents if document.strip()]
+
+
+def objects(*values: str, release: str = "coordd", chart: Path = CHART) -> dict[str, Any]:
+    """Return the chart's objects by KIND/NAME, which must be unique. The name of a Job lacks its hash."""
+    result = {}
+    for document in render(*values, release=release, chart=chart):
+        rendered = yaml.safe_load(document)
+        kind, name = rendered["kind"], rendered["metadata"]["name"]
+        key = f"{kind}/{name.rpartition('-')[0] if kind == 'Job' else name}"
+        assert key not in result, key
+        result[key] = rendered
+    return result
+
+
+def pods(rendered: dict[str, Any]) -> dict[str, Any]:
+    """Return the pod templates of these objects."""
+    specs = {key: value.get("spec", {}) for key, value in rendered.items()}
+    specs = {key: spec["jobTemplate"]["spec"] if "jobTemplate" in spec else spec for key, spec in specs.items()}
+    return {key: spec["template"] for key, spec in specs.items() if "template" in spec}
+
+
+def variables(pod: dict[str, Any]) -> dict[str, str]:
+    """Return the variables of a pod's container as Kubernetes expands them, with `default` for each field of the pod."""
+    result: dict[str, str] = {}
+    for entry in pod["spec"]["containers"][0].get("env", ()):
+        result[entry["name"]] = re.sub(
+            r"\$\$|\$\((\w+)\)",
+            lambda match: result.get(match[1], match[0]) if match[1] else "$",
+            entry.get("value", "default"),
+        )
+    return result
 
 
 def server_settings(manifest: str) -> dict[str, Any]:

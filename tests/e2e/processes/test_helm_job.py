@@ -1,8 +1,10 @@
-"""The Helm chart's access control on real servers: their rendered settings, and the job."""
+"""The Helm chart on real servers: their rendered settings, and the scripts of its hooks."""
 
+import hashlib
 import re
 import runpy
 import shutil
+import socket
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -24,7 +26,10 @@ from tests.support.ports import own_ports
 from tests.support.released import is_in_history, unpack
 from tests.support.waiting import TIMEOUT_S
 
-set_up = runpy.run_path(str(CHART / "files" / "setup_acl.py"))["set_up"]
+SETUP_ACL, CHECK_UPGRADE = (
+    runpy.run_path(str(CHART / "files" / name)) for name in ("setup_acl.py", "check_upgrade.py")
+)
+set_up = SETUP_ACL["set_up"]
 NAMES = ("management", "agent", "metrics")
 LAST_RELEASE_WITHOUT_INITIAL_ACL = "a5af06c4"
 
@@ -114,3 +119,95 @@ def test_older_image_ignores_the_initial_tokens_and_is_closed_by_the_job(tmp_pat
         set_up(servers, tmp_path, "deny")
         with pytest.raises(DeniedError):
             anonymous.kv_put("a", "2")
+
+
+def test_tokens_before_an_upgrade_leave_access_control_as_it_is(tmp_path: Path) -> None:
+    add_tokens(tmp_path, "management", "agent")
+    with Cluster() as cluster:
+        servers = cluster.environment["COORD_SERVERS"]
+        set_up(servers, tmp_path, "")
+        run_coordctl(cluster, "kv", "put", "a", "1")
+        set_up(servers, tmp_path, "deny")
+        add_tokens(tmp_path, "agent")
+        set_up(servers, tmp_path, "")
+        run_coordctl(cluster, "--token-file", tmp_path / "agent", "services", "list")
+        assert "denied" in coordctl(cluster, "kv", "put", "a", "2").stderr
+
+
+def test_replaced_token_is_revoked_once_the_agents_have_the_new_one(tmp_path: Path) -> None:
+    add_tokens(tmp_path, *NAMES)
+    with Cluster() as cluster:
+        servers = cluster.environment["COORD_SERVERS"]
+        set_up(servers, tmp_path, "deny")
+        as_manager = ("--token-file", tmp_path / "management", "acl", "token")
+        run_coordctl(cluster, *as_manager, "create", "--policy", "helm-agent")  # the operator's own
+
+        def revoke(agents_token: bytes) -> list[int]:
+            SETUP_ACL["revoke_replaced"](servers, tmp_path, hashlib.sha256(agents_token).hexdigest()[:8])
+            with connect(servers, tmp_path / "management") as manager:
+                descriptions = [token.description for token in manager.read(ListTokens()).value.tokens]
+            return [descriptions.count(text) for text in ("helm-agent", "helm-metrics", "")]
+
+        old = (tmp_path / "agent").read_bytes()
+        add_tokens(tmp_path, "agent", "metrics")
+        set_up(servers, tmp_path, "deny")
+        assert revoke(old) == [2, 1, 1]
+        assert revoke((tmp_path / "agent").read_bytes()) == [1, 1, 1]
+        for name in NAMES:
+            run_coordctl(cluster, "--token-file", tmp_path / name, "services", "list")
+
+
+@pytest.mark.parametrize(
+    ("voters", "unhealthy", "is_refused"),
+    [
+        (1, 0, False),
+        (1, 1, True),
+        (2, 0, False),
+        (3, 0, False),
+        (3, 1, True),
+        (4, 1, True),
+        (5, 1, False),
+        (5, 2, True),
+    ],
+)
+def test_upgrade_is_refused_with_an_unhealthy_voter_and_no_tolerance(
+    voters: int, unhealthy: int, is_refused: bool
+) -> None:
+    names = [f"coordd-{number}" for number in range(voters)]
+    assert bool(CHECK_UPGRADE["judge"](names, dict.fromkeys(names[:unhealthy], "is down"))) == is_refused
+
+
+@pytest.mark.needs("helm")
+def test_upgrade_check_needs_no_token(tmp_path: Path) -> None:
+    add_tokens(tmp_path, *NAMES)
+    pods, find_obstacle = ["coordd-0", "coordd-1", "coordd-2"], CHECK_UPGRADE["find_obstacle"]
+    with rendered_servers(tmp_path, 3) as servers, connect(servers) as anonymous:
+        with pytest.raises(DeniedError):
+            anonymous.kv_put("a", "1")
+        assert find_obstacle(anonymous, pods, lambda _: "") == ""
+        assert "coordd-2 has no pod" in find_obstacle(anonymous, pods[:2], lambda _: "")
+        (closed,) = own_ports(1)
+        down = find_obstacle(
+            anonymous, pods, lambda pod: CHECK_UPGRADE["probe"]("127.0.0.1", closed) * (pod == pods[0])
+        )
+        assert down.startswith("2 of 3 voters are healthy, and a quorum is 2: coordd-0 does not respond")
+
+
+@pytest.mark.parametrize(
+    ("full", "short", "expected"),
+    [
+        (socket.EAI_NONAME, socket.EAI_AGAIN, True),
+        (socket.EAI_AGAIN, socket.EAI_AGAIN, False),
+        (socket.EAI_NONAME, 0, False),
+        (0, 0, False),
+    ],
+)
+def test_upgrade_check_passes_without_pods_but_not_without_dns(
+    full: int, short: int, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resolve(name: str, _port: None) -> None:
+        if error := {"coordd.default.svc.cluster.local.": full, "coordd": short}[name]:
+            raise socket.gaierror(error, "")
+
+    monkeypatch.setattr("socket.getaddrinfo", resolve)
+    assert CHECK_UPGRADE["has_no_pods"]("coordd.default.svc.cluster.local") == expected

@@ -1,18 +1,35 @@
-"""What the Helm chart renders. tests/compat/clients/helm.py installs it."""
+"""What the Helm chart renders. tests/compat/clients/helm installs it."""
 
 import re
+import shutil
+import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
-from coordd.settings.environment import SERVER, load_settings
-from tests.support.helm import render, server_settings
+from coordd.settings.environment import AGENT, SERVER, load_settings, unknown_variables
+from coordd_agent.settings import AgentSettings
+from tests.support.helm import CHART, objects, pods, render, server_settings, variables
+from tests.support.released import LAST_RELEASE, is_in_history
 from tests.unit.settings.examples import CONFIGS
 
 pytestmark = pytest.mark.needs("helm")
-EVERYTHING = ("acl.enabled=true", "prometheus.enabled=true")
+EVERYTHING = (
+    "acl.enabled=true",
+    "prometheus.enabled=true",
+    "backup.enabled=true",
+    "backup.existingClaim=files",
+    "etcd.enabled=true",
+    "networkPolicy.enabled=true",
+)
+DEPLOYMENT, TLS = "agents.kind=Deployment", "tls.secretName=certificate"
+KEY = "{$$(NAMESPACE)$(NAMESPACE)*&<>[]}@%#:!^/"
+"""A key with everything that Helm, YAML or Kubernetes could interpret."""
+WITH_KEY = f"--set-literal=clusterKey={KEY}"
 
 
 def of_kind(kind: str, documents: list[str]) -> list[str]:
@@ -24,13 +41,165 @@ def test_mounted_secrets_are_generated_outside_the_release() -> None:
     secrets = of_kind("Secret", documents)
     used = re.findall(r"(?:secretName:|secret: \{name:|credentials: \{name:) ([\w-]+)", "".join(documents))
     assert set(used) == set(re.findall(r"^  name: (.+)", "".join(secrets), re.MULTILINE))
-    assert all('helm.sh/hook: "pre-install,pre-upgrade"' in secret for secret in secrets)
+    assert all("helm.sh/hook: pre-install,pre-upgrade" in secret for secret in secrets)
 
 
-def test_releases_share_no_object_or_directory() -> None:
-    text = "".join(render(*EVERYTHING, "prometheus.rules=false", release="blue"))
-    assert not re.findall(r"(?:metadata: \{name|secretName|serviceName|app|^  name): coordd.*", text, re.MULTILINE)
-    assert "path: /var/lib/coordd-agent.default.blue," in text
+@pytest.mark.parametrize(
+    ("values", "name"), [((), "blue"), (("nameOverride=kv",), "blue-kv"), (("fullnameOverride=kv",), "kv")]
+)
+def test_releases_share_no_object_or_directory(values: tuple[str, ...], name: str) -> None:
+    rendered = objects(*EVERYTHING, "prometheus.rules=false", *values, release="blue")
+    assert all(key.partition("/")[2].startswith(name) for key in rendered)
+    assert all(pod["metadata"]["labels"]["app"].startswith(name) for pod in pods(rendered).values())
+    text = yaml.safe_dump(rendered)
+    assert f"path: /var/lib/coordd-agent.default.{name}\n" in text
+    assert values == () or not re.findall(r"(?<!instance: )blue(?!-kv).*", text)
+
+
+def test_longest_name_fits_every_object() -> None:
+    for rendered in objects(*EVERYTHING, release="a" * 52).values():
+        assert len(rendered["metadata"]["name"]) <= (52 if rendered["kind"] == "CronJob" else 63)
+
+
+def test_subchart_can_be_renamed_and_switched_off(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts" / "coordd")
+    dependency = {"name": "coordd", "version": "*", "condition": "coordd.enabled"}
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    values = ("global.region=eu", "coordd.image=i", "coordd.fullnameOverride=kv", "coordd.acl.enabled=true")
+    rendered = objects(*values, "coordd.enabled=true", release="shop", chart=tmp_path)
+    assert rendered.keys() == objects("acl.enabled=true", release="kv").keys()
+    assert not objects(*values, "coordd.enabled=false", release="shop", chart=tmp_path)
+
+
+@pytest.mark.skipif(not is_in_history(), reason="needs the project's history")
+def test_released_values_suffice(tmp_path: Path) -> None:
+    """`helm upgrade --reuse-values` replaces the chart's defaults with those of the installed chart."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    released = ["git", "show", f"{LAST_RELEASE}:./values.yaml"]
+    (chart / "values.yaml").write_bytes(subprocess.check_output(released, cwd=CHART))
+    for values in ((), (*EVERYTHING, DEPLOYMENT, TLS)):
+        assert objects(*values, "secrets.create=false", chart=chart) == objects(*values, "secrets.create=false")
+
+
+def test_number_of_servers_is_no_part_of_their_pods_or_the_agents() -> None:
+    three, five = (pods(objects("secrets.create=false", f"servers.replicas={count}")) for count in (3, 5))
+    assert {key for key in three if three[key] != five[key]} == {"Job/coordd-check"}
+
+
+def test_changed_job_has_another_name() -> None:
+    def names(image: str) -> set[str]:
+        rendered = objects("acl.enabled=true", "secrets.create=false", f"image={image}")
+        return {job["metadata"]["name"] for key, job in rendered.items() if key.startswith("Job/")}
+
+    assert len(names("a")) == 3
+    assert names("a") == names("a")
+    assert not names("a") & names("b")
+
+
+def test_stopped_servers_have_no_probe_and_no_hook() -> None:
+    rendered = objects(*EVERYTHING, "servers.stopped=true")
+    assert not [key for key in rendered if key.startswith("Job/")]
+    assert not re.findall("Probe|--config", str(rendered["StatefulSet/coordd"]))
+
+
+def test_only_servers_mount_the_secret_of_a_given_key() -> None:
+    rendered = objects(*EVERYTHING, WITH_KEY)
+    assert "Secret/coordd" not in rendered
+    for key, pod in pods(rendered).items():
+        assert ("'secretName': 'coordd'" in str(pod)) == (key == "StatefulSet/coordd"), key
+        if key not in ("StatefulSet/coordd", "CronJob/coordd-files"):
+            assert [value for name, value in variables(pod).items() if name.endswith("CLUSTER_KEY")] == [KEY]
+
+
+def test_deployment_meets_the_restricted_standard() -> None:
+    for key, pod in pods(objects(*EVERYTHING, DEPLOYMENT, TLS)).items():
+        spec = pod["spec"]
+        kinds = {kind for volume in spec["volumes"] for kind in volume} - {"name"}
+        assert kinds <= {"configMap", "emptyDir", "persistentVolumeClaim", "projected", "secret"}, key
+        assert spec["securityContext"]["runAsNonRoot"]
+        assert not spec.keys() & {"initContainers", "tolerations"}
+        assert spec["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+
+
+@pytest.mark.parametrize(
+    ("values", "ports"),
+    [
+        ((), {8500, 2379}),
+        ((TLS,), {8501, 2379}),
+        ((TLS, DEPLOYMENT, WITH_KEY, "tls.verifyClients=true", "prometheus.enabled=false"), {8501, 2379}),
+        ((TLS, "agents.env.COORDD_AGENT_HTTP_ADDRESS=0.0.0.0:8500"), {8501, 2379}),
+        ((TLS, "tls.httpsOnly=false"), {8500, 8501, 2379}),
+    ],
+)
+def test_services_have_exactly_the_ports_that_agents_open(values: tuple[str, ...], ports: set[int]) -> None:
+    rendered = objects(*EVERYTHING, *values)
+    (pod,) = (pod for key, pod in pods(rendered).items() if key.endswith("/coordd-agent"))
+    environment = {"COORDD_AGENT_HTTP_ADDRESS": "0.0.0.0:8500"} | variables(pod)  # the image's
+    assert unknown_variables(AgentSettings, AGENT, environment) == []
+    assert {int(value[8:]) for value in environment.values() if value.startswith("0.0.0.0:")} == ports
+    assert ("COORDD_AGENT_ETCD_TLS" in environment) == (TLS in values)
+    declared = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
+    services = rendered["Service/coordd-agent"]["spec"]["ports"] + rendered["Service/coordd-etcd"]["spec"]["ports"]
+    assert {declared[port["targetPort"]] for port in services} == {*ports, 8600}
+
+
+def test_metadata_and_volumes_reach_all_objects_and_pods() -> None:
+    shared = "{0}.priorityClassName=high,{0}.podLabels.team=1,{0}.podLabels.app=x,{0}.podAnnotations.inject=false"
+    volumes = "{0}.extraVolumes[0].name=more,{0}.extraVolumeMounts[0].name=more"
+    rendered = objects(
+        *EVERYTHING,
+        "commonLabels.owner=ops,commonAnnotations.note=a: b,imagePullPolicy=Always,imagePullSecrets[0].name=pull",
+        *(shared.format(part) for part in ("servers", "agents", "jobs")),
+        *(volumes.format(part) for part in ("servers", "agents")),
+    )
+    for metadata in (value["metadata"] for value in rendered.values()):
+        assert (metadata["labels"]["owner"], metadata["annotations"]["note"]) == ("ops", "a: b")
+    for key, pod in pods(rendered).items():
+        labels, spec, (container,) = pod["metadata"]["labels"], pod["spec"], pod["spec"]["containers"]
+        assert (labels["owner"], labels["team"], labels["app"]) == ("ops", "1", key.partition("/")[2])
+        assert pod["metadata"]["annotations"]["inject"] == "false"
+        assert (spec["priorityClassName"], spec["imagePullSecrets"]) == ("high", [{"name": "pull"}])
+        assert container["imagePullPolicy"] == "Always"
+        if "Job" not in key:
+            assert {"name": "more"} in spec["volumes"]
+            assert {"name": "more"} in container["volumeMounts"]
+
+
+def admits(policy: dict[str, Any], app: str, port: int) -> bool:
+    """Return whether a NetworkPolicy admits a pod of its namespace."""
+
+    def selects(selector: dict[str, Any]) -> bool:
+        is_listed = all(app in expression["values"] for expression in selector.get("matchExpressions", ()))
+        return is_listed and selector.get("matchLabels", {}).get("app", app) == app
+
+    return any(
+        (not rule.get("from") or any(selects(peer["podSelector"]) for peer in rule["from"]))
+        and (not rule.get("ports") or port in [entry["port"] for entry in rule["ports"]])
+        for rule in policy["spec"]["ingress"]
+    )
+
+
+def test_network_policy_admits_the_charts_own_pods_and_the_listed_clients() -> None:
+    rendered = objects("networkPolicy.enabled=true")
+    servers, agents = rendered["NetworkPolicy/coordd"], rendered["NetworkPolicy/coordd-agent"]
+    apps = {pod["metadata"]["labels"]["app"] for pod in pods(objects(*EVERYTHING)).values()}
+    assert {app for app in {*apps, "shop"} if not admits(servers, app, 8312)} == {"coordd-files", "shop"}
+    assert all(admits(agents, "shop", port) for port in (8500, 8501, 2379, 8600))
+    listed = "networkPolicy.serverClients[0].podSelector.matchLabels.app=shop"
+    rendered = objects("networkPolicy.enabled=true", "--set-json=networkPolicy.agentClients=[]", listed)
+    assert admits(rendered["NetworkPolicy/coordd"], "shop", 8312)
+    assert [admits(rendered["NetworkPolicy/coordd-agent"], "shop", port) for port in (8500, 8600)] == [False, True]
+
+
+def test_target_labels_hide_no_label_of_a_metric() -> None:
+    of_operator = {"namespace", "service", "pod", "container", "endpoint"}
+    texts = [(CONFIGS / name).read_text(encoding="utf-8") for name in ("prometheus-rules.yml", "grafana.json")]
+    used = {label for label in of_operator if re.search(rf"labels\.{label}\b|by \([^)]*\b{label}\b", "".join(texts))}
+    assert "service" in used
+    for endpoint in objects(*EVERYTHING)["ServiceMonitor/coordd"]["spec"]["endpoints"]:
+        (dropped,) = (step["regex"] for step in endpoint["relabelings"] if step["action"] == "labeldrop")
+        assert used <= set(dropped.split("|"))
 
 
 @pytest.mark.parametrize("replicas", [1, 5])
@@ -65,8 +234,8 @@ def test_options_reach_the_pods() -> None:
 def test_initial_acl_names_only_mounted_files(values: tuple[str, ...]) -> None:
     documents = render(*values)
     (servers,), (config_map,) = of_kind("StatefulSet", documents), of_kind("ConfigMap", documents)
-    variables = dict(re.findall(r'name: (COORDD_\w+), value: "(.*)"', servers))
-    acl = load_settings(ServerSettings, CONFIGS / "server.toml", SERVER, variables).initial_acl
+    environment = dict(re.findall(r'name: (COORDD_\w+), value: "(.*)"', servers))
+    acl = load_settings(ServerSettings, CONFIGS / "server.toml", SERVER, environment).initial_acl
     assert acl is not None
     assert acl.default_policy == ("allow" if "acl.defaultPolicy=allow" in values else "deny")
     files = {
@@ -102,6 +271,12 @@ def test_prometheus_objects_have_all_alerts_and_their_jobs() -> None:
         (("acl.defaultPolicy=none",), "coordd", "defaultPolicy"),
         (("acl.enabled=true", "agents.useToken=false"), "coordd", "requires agents.useToken"),
         ((), "coordd.blue", "invalid release name"),
+        (("fullnameOverride=Blue",), "coordd", "invalid release name or name override"),
+        (("image=",), "coordd", "image is required"),
+        (("clusterKey=short",), "coordd", "clusterKey"),
+        (("backup.enabled=true",), "coordd", "requires backup.existingClaim"),
+        (("tls.verifyClients=true",), "coordd", "requires tls.secretName"),
+        ((TLS, "tls.verifyClients=true", "prometheus.enabled=true"), "coordd", "requires a client certificate"),
     ],
 )
 def test_invalid_values_are_refused(values: tuple[str, ...], release: str, message: str) -> None:

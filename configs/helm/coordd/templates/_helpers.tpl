@@ -8,8 +8,9 @@ Fill in the defaults of missing values, and validate all values. Every template 
   {{- if not (hasKey $values $key) -}}
     {{- $_ := set $values $key $default -}}
   {{- else if kindIs "map" $default -}}
-    {{- /* Helm removes a key that is set to null, which is how users clear these. */ -}}
-    {{- range $field, $value := omit $default "resources" "tolerations" "agentClients" -}}
+    {{- /* Every released chart has these, so a missing one was cleared with null. */ -}}
+    {{- if has $key (list "servers" "agents") }}{{ $default = omit $default "resources" "tolerations" }}{{ end -}}
+    {{- range $field, $value := $default -}}
       {{- if not (hasKey (get $values $key) $field) }}{{ $_ := set (get $values $key) $field $value }}{{ end -}}
     {{- end -}}
   {{- end -}}
