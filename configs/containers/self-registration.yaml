@@ -25,6 +25,7 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # With TLS: https://coordd-agent:8501, and COORD_HTTP_CA_FILE.
             - {name: COORD_HTTP, value: "http://coordd-agent:8500"}
+            - {name: COORD_AGENT, value: ""} # the image names a local socket, which would take precedence
             - {name: COORD_TOKEN_FILE, value: /token/token}
           command:
             - python3

@@ -1,6 +1,7 @@
 """The procedures of docs/kubernetes-recovery.md, while an anonymous client keeps trying to write."""
 
 import http.client
+import re
 
 from tests.compat.clients.deployment import START_TIMEOUT_S
 from tests.compat.clients.helm.applications import install_restricted
@@ -49,7 +50,7 @@ def restore_backup(release: Release) -> None:
     release.follow("Scheduled backups", 1)
     file = release.shell("kubectl logs job/first-backup | grep -o 'state-[^ ]*\\.snap' | head -n 1")
     metrics = release.request("GET", "/metrics/servers", release.variables["COORD_TOKEN"])[1]
-    assert "coordd_last_backup" in metrics
+    assert re.search(r"^coordd_has_backup\S* 1", metrics, re.MULTILINE), metrics
     release.follow("Keep the Secrets", 0)
 
     release.lose_volumes(*SERVERS)
