@@ -166,11 +166,10 @@ def _read(source: IO[bytes], name: Path | str, stack: ExitStack) -> Backup:
         return read_backup(source, stack)
 
 
-def _redirected(stream: TextIO | None, name: str) -> int:
-    """Return the descriptor of a standard stream. Raises: UsageError if it is closed or a terminal."""
-    if stream is None or stream.isatty():
-        state = "closed" if stream is None else "a terminal"
-        raise UsageError(f"{name} is {state}: redirect it, or name a file; use `kubectl exec` without -t")
+def _redirected(stream: TextIO, name: str) -> int:
+    """Return the descriptor of a standard stream. Raises: UsageError if it is a terminal."""
+    if stream.isatty():
+        raise UsageError(f"{name} is a terminal: redirect it, or name a file; use `kubectl exec` without -t")
     return stream.fileno()
 
 
