@@ -1,12 +1,13 @@
 """The metric `backup_age_seconds` on three servers that deny by default, with backups through an agent."""
 
+import os
 import subprocess
 import sys
 import urllib.request
 from pathlib import Path
 
 from tests.support.agents import AgentProcess, coordctl_output, run_coordctl
-from tests.support.cluster import ServerCluster
+from tests.support.cluster import ServerCluster, put
 from tests.support.launchers import shift_clock
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -72,6 +73,19 @@ def test_age_survives_restarts_and_restores_and_only_a_backup_resets_it(tmp_path
         with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
             response.read()
         wait_for_age(0, has_backup=True)
+
+
+def test_aborted_download_is_not_recorded(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 1) as cluster, AgentProcess(cluster, "h1") as agent:
+        cluster.bootstrap()
+        agent.start()
+        with cluster.client() as client:
+            for number in range(40):  # more than the sockets can buffer
+                put(client, f"key{number}", os.urandom(500_000))
+        with urllib.request.urlopen(f"{agent.http}/v1/snapshot", timeout=TIMEOUT_S) as response:
+            response.read(1000)
+        run_coordctl(cluster, "kv", "put", "later", "1", agent=agent)
+        assert not cluster.metrics(cluster.leader())["has_backup"]
 
 
 def test_stale_backup_without_a_leader_succeeds_with_a_warning(tmp_path: Path) -> None:

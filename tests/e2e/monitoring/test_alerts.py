@@ -8,6 +8,7 @@ import itertools
 import re
 import shutil
 import socket
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -259,6 +260,27 @@ def test_disk_is_slow_and_clock_is_wrong(site: Site) -> None:
     site.assert_outage(f"CoorddDiskSlow {slow.name}", f"CoorddClockWrong {ahead.name}", load=site.write)
     site.restart(slow)
     site.restart(ahead)
+    site.assert_resolved()
+
+
+def test_cluster_has_had_no_backup_for_two_days(site: Site, tmp_path: Path) -> None:
+    for server in site.cluster.servers:
+        server.stop()
+    for server in site.cluster.servers:
+        server.start([shift_clock(2 * 86_400)])
+    site.assert_outage("CoorddBackupOverdue")
+    run_coordctl(site.cluster, "backup", "save", tmp_path / "a.snap")
+    site.assert_resolved()
+
+
+def test_agent_fails_requests_while_another_one_only_refuses_them(site: Site) -> None:
+    def load() -> None:
+        for agent, path in zip(site.agents, ("/v1/kv/a?dc=unknown", "/v1/kv/missing"), strict=True):
+            with pytest.raises(urllib.error.HTTPError) as failure:
+                urllib.request.urlopen(agent.http + path, timeout=TIMEOUT_S)
+            failure.value.close()
+
+    site.assert_outage("CoorddAgentRequestsFail h1", load=load)
     site.assert_resolved()
 
 

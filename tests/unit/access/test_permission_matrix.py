@@ -57,6 +57,7 @@ async def test_verdict_ignores_wall_clock(api: ConsulApi, monkeypatch: pytest.Mo
 
 async def test_verdict_ignores_time_between_requests(api: ConsulApi) -> None:
     reads = [one for one in ENDPOINTS if one.method == "GET" and ("GET", one.path) not in permission_matrix.NOT_TRIED]
+    reads = [one for one in reads if one.path != "/v1/snapshot"]  # it is recorded, which raises the index
     before = [await permission_matrix.request(api, endpoint, "", "root") for endpoint in reads]
     await asyncio.sleep(60)
     changed = []

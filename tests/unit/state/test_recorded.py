@@ -55,9 +55,9 @@ def test_recorded_log_has_every_command_with_success_and_failure(level: int) -> 
                 pass
     kinds = {kind.__name__ for kind, introduced in levels.INTRODUCED.items() if introduced <= level}
     assert set(outcomes) == kinds
-    always_done = {"RecordBackup", "KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
+    always_done = {"KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
     always_done |= {"AclRemovePolicy", "AclRemoveRole", "AclRemoveMethod", "AclRemoveBindingRule", "ForgetAside"}
-    always_done.add("ForgetCommits")
+    always_done |= {"ForgetCommits", "RecordBackup"}
     if level == levels.FIRST:
         always_done.add("RaiseFeatureLevel")  # there is no level above
     assert {kind for kind, seen in outcomes.items() if len(seen) < 2} <= always_done
