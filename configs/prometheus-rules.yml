@@ -491,7 +491,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate for HTTPS of the agent {{ $labels.instance }} expires in less than 30 days"
-          description: "Replace it, and send SIGHUP to the agent. TLS handshakes fail once it has expired."
+          description: "Replace its file; the agent loads it within seconds. TLS handshakes fail once it has expired."
           runbook_url: docs/troubleshooting.md#a-certificate-expires
 
       - alert: CoorddServiceDown
