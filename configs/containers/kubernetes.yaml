@@ -172,9 +172,9 @@ spec:
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
       terminationGracePeriodSeconds: 30
-      # One server on each node, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
+      # The same number of servers on each node. Where only two nodes may run servers, use ScheduleAnyway.
       topologySpreadConstraints:
-        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: coordd}}}
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, nodeTaintsPolicy: Ignore, labelSelector: {matchLabels: {app: coordd}}}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:

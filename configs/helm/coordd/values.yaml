@@ -35,6 +35,10 @@ servers:
   antiAffinity: preferred
   # Where only two nodes may run servers, use ScheduleAnyway.
   whenUnsatisfiable: DoNotSchedule
+  # Whether the spread counts tainted nodes. With Ignore it does: a server waits for its drained node instead of joining
+  # another server, but more servers than nodes can't be scheduled if the control plane is tainted. With Honor it does not.
+  # If empty, a new installation with more than three servers gets Honor, and an existing one keeps its policy.
+  nodeTaintsPolicy: ""
   # Kubernetes can't change these two after the installation.
   storage: 4Gi
   storageClass: ""
@@ -100,7 +104,8 @@ acl:
   defaultPolicy: deny
 
 upgradeCheck:
-  # Refuse an upgrade that could cost the quorum. `helm upgrade --no-hooks` skips the check once.
+  # Refuse an upgrade that could cost the quorum. `helm upgrade --no-hooks` skips the check once, but also the Secrets,
+  # the tokens and the default policy: upgrade again afterwards.
   enabled: true
 
 backup:

@@ -19,6 +19,7 @@ from coordd.processes.children import clean_environment, write_toml
 from coordd.testing import Cluster
 from coordd.testing.programs import LocalProgram
 from coordd.transport.security import ClusterSecret
+from coordd.types import server_name
 from tests.support.agents import coordctl, run_coordctl
 from tests.support.helm import CHART, render, server_settings
 from tests.support.launchers import python_launcher
@@ -186,6 +187,7 @@ def test_upgrade_check_needs_no_token(tmp_path: Path) -> None:
             anonymous.kv_put("a", "1")
         assert find_obstacle(anonymous, pods, lambda _: "") == ""
         assert "coordd-2 has no pod" in find_obstacle(anonymous, pods[:2], lambda _: "")
+        assert find_obstacle(anonymous, [*pods, "coordd-3"], lambda pod: "waits" * (pod not in pods)) == ""
         (closed,) = own_ports(1)
         down = find_obstacle(
             anonymous, pods, lambda pod: CHECK_UPGRADE["probe"]("127.0.0.1", closed) * (pod == pods[0])
@@ -211,3 +213,24 @@ def test_upgrade_check_passes_without_pods_but_not_without_dns(
 
     monkeypatch.setattr("socket.getaddrinfo", resolve)
     assert CHECK_UPGRADE["has_no_pods"]("coordd.default.svc.cluster.local") == expected
+
+
+def test_upgrade_is_refused_while_a_server_waits_for_a_cluster_without_tolerance() -> None:
+    with Cluster() as cluster, connect(cluster.environment["COORD_SERVERS"]) as client:
+        (voter,) = (server_name(server.id) for server in client.servers().servers)
+        for problem, is_refused in (("is not ready", True), (CHECK_UPGRADE["NO_ADDRESS"], False)):
+            problems = {voter: "", "new": problem}
+            assert bool(CHECK_UPGRADE["find_obstacle"](client, list(problems), problems.get)) == is_refused
+
+
+def test_token_of_disabled_backups_is_revoked(tmp_path: Path) -> None:
+    add_tokens(tmp_path, *NAMES, "backup")
+    with Cluster() as cluster:
+        servers = cluster.environment["COORD_SERVERS"]
+        set_up(servers, tmp_path, "deny")
+        for is_enabled in (True, False):
+            if not is_enabled:
+                (tmp_path / "backup.json").unlink()
+            SETUP_ACL["revoke_replaced"](servers, tmp_path, "")
+            done = coordctl(cluster, "--token-file", str(tmp_path / "backup"), "acl", "token", "list")
+            assert (done.returncode == 0) == is_enabled

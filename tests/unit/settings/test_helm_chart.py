@@ -83,8 +83,28 @@ def test_released_values_suffice(tmp_path: Path) -> None:
 
 
 def test_number_of_servers_is_no_part_of_their_pods_or_the_agents() -> None:
-    three, five = (pods(objects("secrets.create=false", f"servers.replicas={count}")) for count in (3, 5))
+    three, five = (
+        pods(objects("secrets.create=false", f"servers.replicas={count}", "servers.nodeTaintsPolicy=Honor"))
+        for count in (3, 5)
+    )
     assert {key for key in three if three[key] != five[key]} == {"Job/coordd-check"}
+
+
+@pytest.mark.parametrize(("replicas", "policy"), [(3, "Ignore"), (5, "Honor")])
+def test_spread_skips_tainted_nodes_only_for_many_servers(replicas: int, policy: str) -> None:
+    pod = pods(objects(f"servers.replicas={replicas}"))["StatefulSet/coordd"]
+    assert [spread["nodeTaintsPolicy"] for spread in pod["spec"]["topologySpreadConstraints"]] == [policy]
+
+
+def test_hooks_before_a_sync_start_without_secrets() -> None:
+    for key, pod in pods(objects(*EVERYTHING)).items():
+        if key.startswith("Job/"):
+            assert set(re.findall(r"'optional': (\w+)", str(pod))) == {str(key != "Job/coordd-acl")}, key
+
+
+def test_further_initial_tokens_are_added_to_the_charts() -> None:
+    pod = pods(objects("acl.enabled=true", "servers.env.COORDD_INITIAL_ACL_TOKENS=name=own"))["StatefulSet/coordd"]
+    assert re.findall(r"name=([\w-]+)", variables(pod)["COORDD_INITIAL_ACL_TOKENS"]) == ["helm-agent", "own"]
 
 
 def test_changed_job_has_another_name() -> None:
@@ -272,6 +292,7 @@ def test_prometheus_objects_have_all_alerts_and_their_jobs() -> None:
         (("acl.enabled=true", "agents.useToken=false"), "coordd", "requires agents.useToken"),
         ((), "coordd.blue", "invalid release name"),
         (("fullnameOverride=Blue",), "coordd", "invalid release name or name override"),
+        ((), "on", "does not read it as a string"),
         (("image=",), "coordd", "image is required"),
         (("clusterKey=short",), "coordd", "clusterKey"),
         (("backup.enabled=true",), "coordd", "requires backup.existingClaim"),

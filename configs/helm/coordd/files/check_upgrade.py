@@ -13,21 +13,22 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 
 from coordd.client import Client
-from coordd.errors import CoorddError
+from coordd.errors import ConfigError, CoorddError
 from coordd.types import server_name
 
 DEADLINE_S, RETRY_S, PROBE_S = 20, 1, 2
 HEALTH_PORT = 8313
+NO_ADDRESS = "has no address"
 OVERRIDE = "If this upgrade is the repair, repeat it with --no-hooks, or with upgradeCheck.enabled=false."
 
 
 def judge(voters: Sequence[str], problems: dict[str, str]) -> str:
     """Return why a rollout is unsafe, or "". `problems` has the unhealthy servers by name."""
-    unhealthy = [f"{name} {problems[name]}" for name in voters if name in problems]
-    healthy, quorum = len(voters) - len(unhealthy), len(voters) // 2 + 1
-    if not unhealthy or healthy > quorum:
+    healthy, quorum = sum(name not in problems for name in voters), len(voters) // 2 + 1
+    if not problems or healthy > quorum:
         return ""
-    return f"{healthy} of {len(voters)} voters are healthy, and a quorum is {quorum}: {'; '.join(unhealthy)}"
+    reasons = "; ".join(f"{name} {problem}" for name, problem in sorted(problems.items()))
+    return f"{healthy} of {len(voters)} voters are healthy, and a quorum is {quorum}: {reasons}"
 
 
 def probe(host: str, port: int = HEALTH_PORT) -> str:
@@ -38,6 +39,8 @@ def probe(host: str, port: int = HEALTH_PORT) -> str:
             response = connection.getresponse()
             reason = response.read(200).decode(errors="replace").strip()
             return "" if response.status == http.client.OK else f"is not ready ({reason})"
+    except socket.gaierror:
+        return NO_ADDRESS
     except (OSError, http.client.HTTPException) as error:
         return f"does not respond ({error})"
 
@@ -59,6 +62,10 @@ def find_obstacle(client: Client, pods: Sequence[str], probe_pod: Callable[[str]
         elif names.count(name) > 1:  # the pod answers for the new member
             problems[name] = "is being replaced"
         elif problem := probe_pod(name):
+            problems[name] = problem
+    # A server that waits to be added would give the cluster its tolerance back. Pods that the upgrade adds don't exist.
+    for name in set(pods) - set(voters):
+        if (problem := probe_pod(name)) not in ("", NO_ADDRESS):
             problems[name] = problem
     return judge(voters, problems)
 
@@ -84,8 +91,11 @@ def main(host: str, replicas: str) -> None:
     pods = [f"{service}-{ordinal}" for ordinal in range(int(replicas))]
     deadline = time.monotonic() + DEADLINE_S
     while True:
-        with Client.from_environment() as client:
-            obstacle = find_obstacle(client, pods, lambda pod: probe(f"{pod}.{service}"))
+        try:
+            with Client.from_environment() as client:
+                obstacle = find_obstacle(client, pods, lambda pod: probe(f"{pod}.{service}"))
+        except ConfigError:
+            obstacle = f"the Secret {service} is missing"
         if not obstacle:
             return
         if time.monotonic() > deadline:

@@ -56,22 +56,26 @@ def set_up(servers: str, directory: Path, default: str) -> None:
         configure(client, directory, default)
 
 
+def accessor_of(servers: str, token_file: Path) -> str:
+    with connect(servers, token_file) as client:
+        return str(client.read(ResolveToken()).value.accessor)
+
+
 def revoke_replaced(servers: str, directory: Path, checksum: str) -> None:
-    """Delete the chart's tokens that no Secret has any longer."""
+    """Delete the chart's tokens whose Secrets were replaced, and that of the backups once they are disabled."""
     agents_are_current = hashlib.sha256((directory / "agent").read_bytes().strip()).hexdigest()[:8] == checksum
-    for rules in sorted(directory.glob("*.json")):
-        policy = f"helm-{rules.stem}"
-        with connect(servers, rules.with_suffix("")) as holder:
-            current = holder.read(ResolveToken()).value.accessor
-        with connect(servers, directory / "management") as client:
-            for token in client.read(ListTokens()).value.tokens:
-                if (token.description, token.policies) != (policy, (policy,)) or token.accessor == current:
-                    continue
-                if rules.stem == "agent" and not agents_are_current:
-                    advice = f"restart the agents, and run `coordctl acl token delete {token.accessor}`"
-                    sys.stderr.write(f"warning: a previous token of the agents is still valid: {advice}\n")
-                else:
-                    client.ask(request_types.write(AclDeleteToken(token.accessor)))
+    current = {"helm-backup": ""}  # it may change all tokens
+    current |= {f"helm-{rules.stem}": accessor_of(servers, rules.with_suffix("")) for rules in directory.glob("*.json")}
+    with connect(servers, directory / "management") as client:
+        for token in client.read(ListTokens()).value.tokens:
+            policy = token.description
+            if policy not in current or token.policies != (policy,) or token.accessor == current[policy]:
+                continue
+            if policy == "helm-agent" and not agents_are_current:
+                advice = f"restart the agents, and run `coordctl acl token delete {token.accessor}`"
+                sys.stderr.write(f"warning: a previous token of the agents is still valid: {advice}\n")
+            else:
+                client.ask(request_types.write(AclDeleteToken(token.accessor)))
 
 
 def main(directory: str, default: str = "", checksum: str = "") -> None:
@@ -85,10 +89,10 @@ def main(directory: str, default: str = "", checksum: str = "") -> None:
             return
         except DeniedError as error:
             sys.exit(f"{error}; put a management token of this cluster into the Secret RELEASE-management")
-        except CoorddError as error:
-            sys.stderr.write(f"waiting for the servers: {error}\n")
+        except (CoorddError, FileNotFoundError) as error:
+            sys.stderr.write(f"waiting for the servers and the Secrets: {error}\n")
             if time.monotonic() > deadline:
-                # Without servers, this may be an installation by Argo CD, or the upgrade that repairs them.
+                # Without them, this may be an installation by Argo CD, or the upgrade that repairs them.
                 sys.exit(f"can't enable access control: {error}" if default else 0)
             time.sleep(RETRY_S)
 

@@ -18,6 +18,8 @@ Fill in the defaults of missing values, and validate all values. Every template 
 {{- $name := include "coordd.name" . -}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) -}}
   {{- fail (printf "invalid release name or name override %q: expected at most 52 letters, digits and hyphens, starting with a letter" $name) -}}
+{{- else if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" $name -}}
+  {{- fail (printf "invalid release name or name override %q: YAML does not read it as a string" $name) -}}
 {{- else if not $values.image -}}
   {{- fail "image is required: set it to the image that you have built and pushed, with its tag" -}}
 {{- else if and $values.acl.enabled (not $values.agents.useToken) -}}

@@ -1,6 +1,7 @@
 {{/*
 The pod template of a job. Takes `root`, the job's `role`, and its `command`, which runs with COORD_SERVERS unless
-`isOffline` is set. Optional: `env`, `resources`, `annotations`, `mounts`, and `volumes` as YAML.
+`isOffline` is set. Optional: `env`, `resources`, `annotations`, `mounts`, `volumes` as YAML, and `isEarly` for a hook
+that may run before the Secrets exist, as when Argo CD creates them in the same sync.
 */}}
 {{- define "coordd.jobPod" -}}
 {{- $root := .root -}}
@@ -20,7 +21,7 @@ The pod template of a job. Takes `root`, the job's `role`, and its `command`, wh
         - -ec
         - |
           {{- if $needsSecret }}
-          CLUSTER_KEY=$(coordctl keygen cluster --secret-file /secret/cluster)
+          [ ! -e /secret/cluster ] || CLUSTER_KEY=$(coordctl keygen cluster --secret-file /secret/cluster)
           {{- end }}
           export COORD_SERVERS="{{ $name }}:8312@$CLUSTER_KEY"
           exec "$@"
@@ -48,7 +49,7 @@ The pod template of a job. Takes `root`, the job's `role`, and its `command`, wh
   volumes:
     - {name: tmp, emptyDir: {}}
     {{- if $needsSecret }}
-    - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
+    - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440, optional: {{ .isEarly | default false }}}}
     {{- end }}
     {{- with .volumes }}
     {{- trim . | nindent 4 }}
@@ -70,7 +71,8 @@ kind: Job
 {{ include "coordd.metadata" (dict "root" .root "name" $name "annotations" $annotations) }}
 spec:
   backoffLimit: {{ .retries }}
-  ttlSecondsAfterFinished: 3600
+  activeDeadlineSeconds: 900 # a job whose pod can't start would never finish, and so never be deleted
+  ttlSecondsAfterFinished: 300
   template:
     {{- $pod | nindent 4 }}
 {{- end -}}

@@ -15,9 +15,20 @@ expect = {{ len $hosts }}
 join = [{{ join ", " $hosts }}]
 {{- end -}}
 
+{{/* See values.yaml. An existing installation keeps its policy, because a change would restart the servers. */}}
+{{- define "coordd.nodeTaintsPolicy" -}}
+{{- $policy := gt (int .Values.servers.replicas) 3 | ternary "Honor" "Ignore" -}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "coordd.name" .) -}}
+{{- range dig "spec" "template" "spec" "topologySpreadConstraints" list $installed -}}
+{{- $policy = .nodeTaintsPolicy | default "Ignore" -}}
+{{- end -}}
+{{- .Values.servers.nodeTaintsPolicy | default $policy -}}
+{{- end -}}
+
 {{/* The servers' variables, as JSON. An older image ignores an unknown variable, but refuses an unknown key in its file. */}}
 {{- define "coordd.serverVariables" -}}
 {{- $variables := dict -}}
+{{- $own := deepCopy (.Values.servers.env | default dict) -}}
 {{- if .Values.servers.upgradeHold -}}
 {{- $_ := set $variables "COORDD_UPGRADE_HOLD" true -}}
 {{- end -}}
@@ -28,7 +39,7 @@ join = [{{ join ", " $hosts }}]
 {{- end -}}
 {{- $_ := set $variables "COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE" "/tokens/management" -}}
 {{- $_ := set $variables "COORDD_INITIAL_ACL_DEFAULT_POLICY" .Values.acl.defaultPolicy -}}
-{{- $_ := set $variables "COORDD_INITIAL_ACL_TOKENS" (join ", " $tokens) -}}
+{{- $_ := set $own "COORDD_INITIAL_ACL_TOKENS" (append $tokens $own.COORDD_INITIAL_ACL_TOKENS | compact | join ", ") -}}
 {{- end -}}
-{{- merge (dict) (.Values.servers.env | default dict) $variables | toJson -}}
+{{- merge $own $variables | toJson -}}
 {{- end -}}

@@ -45,9 +45,9 @@ spec:
     {{- $annotations := dict "checksum/settings" (include "coordd.serverSettings" . | sha256sum | trunc 16) }}
     {{- include "coordd.pod" (dict "root" . "app" $name "values" $servers "annotations" $annotations) | nindent 4 }}
       terminationGracePeriodSeconds: 30
-      # One server on each node, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
+      # The same number of servers on each node. Where only two nodes may run servers, use ScheduleAnyway.
       topologySpreadConstraints:
-        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: {{ $servers.whenUnsatisfiable }}, nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: {{ $name }}}}}
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: {{ $servers.whenUnsatisfiable }}, nodeTaintsPolicy: {{ include "coordd.nodeTaintsPolicy" . }}, labelSelector: {matchLabels: {app: {{ $name }}}}}
       affinity:
         podAntiAffinity:
           {{- if eq $servers.antiAffinity "required" }}

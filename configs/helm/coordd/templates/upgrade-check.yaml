@@ -4,5 +4,5 @@
 {{- $host := printf "%s.$(NAMESPACE).svc.%s" $name .Values.clusterDomain }}
 {{- $command := list "python3" "-c" (.Files.Get "files/check_upgrade.py") $host (int .Values.servers.replicas | toString) }}
 {{- /* It runs after the Secrets, which have the weight 0. */}}
-{{ include "coordd.hook" (dict "root" . "role" "check" "events" "pre-upgrade" "weight" 1 "retries" 0 "command" $command) }}
+{{ include "coordd.hook" (dict "root" . "role" "check" "events" "pre-upgrade" "weight" 1 "retries" 0 "isEarly" true "command" $command) }}
 {{- end }}

@@ -29,9 +29,11 @@ def _await_new_cluster(release: Release) -> None:
     release.await_status(http.client.NOT_FOUND, "GET", "/v1/kv/load/?keys", release.variables["COORD_TOKEN"])
 
 
-def _restore(release: Release, file: str) -> None:
+def _prepare_restore(release: Release, file: str) -> str:
+    """Return the commands that restore a file."""
     assert file in release.follow("Restore a backup", 0)
-    release.shell(f"FILE={file}\n{MANUAL['Restore a backup'][1]}")
+    release.variables["FILE"] = file
+    return MANUAL["Restore a backup"][1]
 
 
 def _assert_closed(anonymous: Writer) -> None:
@@ -54,24 +56,24 @@ def restore_backup(release: Release) -> None:
     release.follow("Keep the Secrets", 0)
 
     release.lose_volumes(*SERVERS)
+    release.variables["POD"] = SERVERS[0]
     _await_new_cluster(release)
     _assert_closed(anonymous)
     # The schedule itself, in the new cluster, with its initial token. It must not remove the old cluster's file.
     release.shell("upgrade --no-hooks --set backup.schedule='* * * * *' --set backup.keep=1")
     release.await_shell("kubectl get cronjob coordd-backup -o jsonpath='{.status.lastSuccessfulTime}' | grep -q .")
     release.shell("upgrade --no-hooks --set backup.schedule=@yearly")
-    _restore(release, file)
+    release.shell(_prepare_restore(release, file))
     writer.assert_no_loss("restored after the loss of all volumes")
     _await_agents(release)
 
     # A new installation with new Secrets: the restore invalidates all of them.
     release.shell("helm uninstall coordd --wait --cascade foreground; kubectl delete job --all")
-    release.shell("kubectl delete pvc -l app=coordd; kubectl delete -f coordd-secrets.yaml")
+    release.shell("kubectl delete pvc -l app=coordd; kubectl delete -f coordd-secrets.json")
     backups = " --set backup.enabled=true --set backup.existingClaim=coordd-backups --set backup.schedule=@yearly"
     release.install(MANUAL["Install in a restricted namespace"][0].rstrip() + backups)
-    _restore(release, file)
-    release.shell("kubectl delete pod -l app=coordd-agent --wait=false")
-    assert "Secret RELEASE-management" in release.fail("upgrade --wait")
+    assert "Secret RELEASE-management" in release.fail(_prepare_restore(release, file))
+    release.shell("kubectl delete pod -l app=coordd-agent --wait=false")  # these can't get ready without a token
     release.shell("kubectl delete secret coordd-management")
     release.shell(MANUAL["Keep the Secrets"][1], check=False)  # the other Secrets exist, and stay
     release.connect()
@@ -87,16 +89,17 @@ def recover_quorum(release: Release) -> None:
     anonymous, writer = release.start_writer(""), release.start_writer()
     writer.assert_no_loss("installed")
     writer.stop()
-    release.shell("ctl operator raft can-stop coordd-2 --wait 1m")  # so coordd-0 has all writes
-    release.lose_volumes(*SERVERS[1:])
+    release.shell("ctl operator raft can-stop coordd-2 --wait 1m")  # so coordd-1 has all writes
+    release.variables["POD"], lost = "coordd-1", ("coordd-0", "coordd-2")
+    release.lose_volumes(*lost)
 
     heading = "Recover from quorum loss"
     release.follow(heading, 0)
     survivor = release.follow(heading, 1).split()[-1]
     release.shell(f"SURVIVORS={survivor}\necho main | {MANUAL[heading][2]}")
     release.follow(heading, 3)
-    release.await_shell("kubectl wait --for=condition=Ready pod/coordd-0")
-    release.add_servers(*SERVERS[1:], ctl=SERVER_CTL)
+    release.await_shell("kubectl wait --for=condition=Ready pod/$POD")
+    release.add_servers(*lost, ctl=SERVER_CTL)
     _await_agents(release)
     writer.assert_no_loss("recovered from one volume")
     release.shell("upgrade --wait")

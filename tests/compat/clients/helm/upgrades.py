@@ -52,6 +52,7 @@ class Upgrades:
         release.follow("Rotate the secret", 1)
         self._accept_new_secrets()
         self.check("rotated the secret")
+        release.variables["REVISION"] = "1"
         release.follow("Roll back with Helm")
         self.check("rolled back", RELEASED_IMAGE)
         release.follow("Upgrade with Helm")
@@ -70,7 +71,6 @@ class Upgrades:
         release.follow("Rotate the secret", 0)
         self._accept_new_secrets()
         assert "upgrade refused: no server responds" in release.fail("upgrade --set servers.env.COORDD_LOG_FORMAT=json")
-        release.shell("helm rollback coordd --no-hooks")
         release.follow("Keep the secret from the agents")
         self.check("agents have only the key, also of a rotated secret")
 
