@@ -1,6 +1,7 @@
 """`coordctl backup`: save the cluster's state as a file, and restore it. `coordctl snapshot` is the
 same, for users of Consul."""
 
+import os
 import sys
 import time
 from contextlib import AbstractContextManager
@@ -10,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from typer.models import TyperPath
 
 from coordd.errors import CoorddError, NotFoundError
 from coordd.processes.terminal import print_bytes
@@ -28,10 +28,16 @@ backup = noun("Back up and restore the cluster's state.")
 snapshot = noun("The same as `backup`, under Consul's names.")
 
 
+def _readable(file: str) -> str:
+    """Refuse an unreadable file, as typer does for a `Path`."""
+    if file != "-" and os.access(file, os.F_OK) and not os.access(file, os.R_OK):
+        raise typer.BadParameter(f"Path {file!r} is not readable.")
+    return file
+
+
 # These are strings, because a `Path` does not tell `./-` from `-`.
-_PATH = TyperPath(allow_dash=True)
-File = Annotated[str, typer.Argument(click_type=_PATH, help="The backup file, or `-` for standard input.")]
-Target = Annotated[str, typer.Argument(click_type=_PATH, help="The backup file, or `-` for standard output.")]
+File = Annotated[str, typer.Argument(callback=_readable, help="The backup file, or `-` for standard input.")]
+Target = Annotated[str, typer.Argument(callback=_readable, help="The backup file, or `-` for standard output.")]
 At = Annotated[
     str,
     typer.Option(

@@ -68,7 +68,7 @@ Job, so the name has a hash of the pod: `helm template | kubectl apply` then cre
 {{- $_ := set $annotations "helm.sh/hook-output-log-policy" "hook-failed" -}}
 apiVersion: batch/v1
 kind: Job
-{{ include "coordd.metadata" (dict "root" .root "name" $name "annotations" $annotations) }}
+{{ include "coordd.metadata" (dict "root" .root "name" $name "labels" (dict "app" (printf "%s-%s" (include "coordd.name" .root) .role)) "annotations" $annotations) }}
 spec:
   backoffLimit: {{ .retries }}
   activeDeadlineSeconds: 900 # a job whose pod can't start would never finish, and so never be deleted
