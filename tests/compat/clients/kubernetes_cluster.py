@@ -60,7 +60,7 @@ NEEDS = (
 PROGRAMS = DIRECTORY / "kubernetes" / "bin"
 MANIFEST, SERVERS = ROOT / "configs" / "containers" / "kubernetes.yaml", 3
 IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:next", "localhost/coordd-pause:1"
-VOLUMES = 40
+VOLUMES = 50
 """A volume whose claim was deleted is not used again."""
 GROUP = "coordd-tests"
 """The control group of all pods."""

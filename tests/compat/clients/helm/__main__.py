@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.compat.clients.helm import applications, recovery, upgrades
+from tests.compat.clients.helm import applications, recovery, scheduling, upgrades
 from tests.compat.clients.helm.release import namespace
 from tests.compat.clients.kubernetes_cluster import Node, on_node
 
@@ -17,6 +17,7 @@ SCENARIOS = {
     "restricted": applications.use_restricted_namespace,
     "restore": recovery.restore_backup,
     "recover": recovery.recover_quorum,
+    "spread": scheduling.spread_servers,
 }
 
 
