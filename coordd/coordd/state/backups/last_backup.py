@@ -19,7 +19,7 @@ _ID = "last"
 
 class LastBackup(NamedTuple):
     time: int
-    """Unix nanoseconds, by the clock of the leader at that time."""
+    """Unix nanoseconds, by the leader's clock."""
     exists: bool
 
 
@@ -41,4 +41,14 @@ def get(rows: Rows) -> LastBackup | None:
         return None
     # A bootstrap raises the level in an entry without a time. The oldest row of `clock` is never dropped.
     time = row.time or rows.clock.scalar("min(since)", "", ())
-    return LastBackup(WallClock(rows)(time), bool(row.is_backup)) if time else None
+    return LastBackup(_date(rows, time), bool(row.is_backup)) if time else None
+
+
+def _date(rows: Rows, time: int) -> int:
+    """Convert a replicated time with the leader's offset at that time, or the newest offset if that is lower.
+
+    A clock that was ahead would otherwise hide missing backups until its date arrives. While the
+    replicated time catches up after an outage, this overstates the age by up to one percent.
+    """
+    wall, newest = WallClock(rows), rows.clock.scalar("max(since)")
+    return min(wall(time), time + wall(newest) - newest)

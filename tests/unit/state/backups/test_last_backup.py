@@ -46,6 +46,15 @@ def test_time_is_that_of_the_leaders_clock_at_the_backup() -> None:
         assert state.machine.last_backup() == LastBackup(3601 * SECOND, exists=True)
 
 
+def test_clock_that_was_ahead_at_the_backup_does_not_date_it_in_the_future() -> None:
+    with closing(StateHarness(level=levels.SUPPORTED)) as state:
+        state.done(NoteLeader(state.term, "a", 9000 * SECOND))
+        state.done(RecordBackup())
+        state.tick(1)
+        state.done(NoteLeader(state.term, "a", 0))
+        assert state.machine.last_backup() == LastBackup(SECOND, exists=True)
+
+
 def test_restore_changes_the_time_neither_in_the_same_nor_in_a_new_cluster(tmp_path: Path) -> None:
     with closing(StateHarness(str(tmp_path / "a.db"), level=levels.SUPPORTED)) as state:
         state.done(RecordBackup())
