@@ -149,7 +149,12 @@ def test_replaced_token_is_revoked_once_the_agents_have_the_new_one(tmp_path: Pa
                 descriptions = [token.description for token in manager.read(ListTokens()).value.tokens]
             return [descriptions.count(text) for text in ("helm-agent", "helm-metrics", "")]
 
-        old = (tmp_path / "agent").read_bytes()
+        old, accessor = (tmp_path / "agent").read_bytes(), SETUP_ACL["accessor_of"](servers, tmp_path / "agent")
+        run_coordctl(cluster, *as_manager, "update", accessor, "--policy", "helm-agent", "--policy", "helm-metrics")
+        for invalid in (b"", (tmp_path / "metrics").read_bytes()):
+            (tmp_path / "agent").write_bytes(invalid)
+            with pytest.raises(SystemExit, match="the Secret for helm-agent"):
+                revoke(invalid)
         add_tokens(tmp_path, "agent", "metrics")
         set_up(servers, tmp_path, "deny")
         assert revoke(old) == [2, 1, 1]
@@ -221,6 +226,7 @@ def test_upgrade_is_refused_while_a_server_waits_for_a_cluster_without_tolerance
         for problem, is_refused in (("is not ready", True), (CHECK_UPGRADE["NO_ADDRESS"], False)):
             problems = {voter: "", "new": problem}
             assert bool(CHECK_UPGRADE["find_obstacle"](client, list(problems), problems.get)) == is_refused
+            assert CHECK_UPGRADE["find_obstacle"](client, list(problems), problems.get, 2)  # its pod is Pending
 
 
 def test_token_of_disabled_backups_is_revoked(tmp_path: Path) -> None:

@@ -1,4 +1,6 @@
-"""Refuse an upgrade that could cost the quorum: check_upgrade.py SERVICE.NAMESPACE.svc.DOMAIN REPLICAS
+"""Refuse an upgrade that could cost the quorum: check_upgrade.py SERVICE.NAMESPACE.svc.DOMAIN REPLICAS INSTALLED
+
+REPLICAS is the number of servers after the upgrade, and INSTALLED that before it, or 0 if Helm can't look it up.
 
 A rollout stops one server at a time, whatever the state of the others. The check needs COORD_SERVERS and no token: the
 list of servers is public, and each server's /ready says whether it is healthy. The image may be of any version since
@@ -45,7 +47,7 @@ def probe(host: str, port: int = HEALTH_PORT) -> str:
         return f"does not respond ({error})"
 
 
-def find_obstacle(client: Client, pods: Sequence[str], probe_pod: Callable[[str], str]) -> str:
+def find_obstacle(client: Client, pods: Sequence[str], probe_pod: Callable[[str], str], installed: int = 0) -> str:
     """Return why a rollout is unsafe now, or "". `pods` are the servers' names after the upgrade."""
     try:
         cluster = client.servers()
@@ -65,7 +67,7 @@ def find_obstacle(client: Client, pods: Sequence[str], probe_pod: Callable[[str]
             problems[name] = problem
     # A server that waits to be added would give the cluster its tolerance back. Pods that the upgrade adds don't exist.
     for name in set(pods) - set(voters):
-        if (problem := probe_pod(name)) not in ("", NO_ADDRESS):
+        if (problem := probe_pod(name)) and (problem != NO_ADDRESS or name in pods[:installed]):
             problems[name] = problem
     return judge(voters, problems)
 
@@ -83,7 +85,7 @@ def has_no_pods(host: str) -> bool:
     return errors[0] in (socket.EAI_NONAME, socket.EAI_NODATA)
 
 
-def main(host: str, replicas: str) -> None:
+def main(host: str, replicas: str, installed: str) -> None:
     # Argo CD also runs this hook before the installation.
     if has_no_pods(host):
         return
@@ -93,9 +95,9 @@ def main(host: str, replicas: str) -> None:
     while True:
         try:
             with Client.from_environment() as client:
-                obstacle = find_obstacle(client, pods, lambda pod: probe(f"{pod}.{service}"))
-        except ConfigError:
-            obstacle = f"the Secret {service} is missing"
+                obstacle = find_obstacle(client, pods, lambda pod: probe(f"{pod}.{service}"), int(installed))
+        except ConfigError as error:
+            obstacle = f"the Secret {service} is missing, or clusterKey is invalid ({error})"
         if not obstacle:
             return
         if time.monotonic() > deadline:

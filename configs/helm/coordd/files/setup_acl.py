@@ -67,10 +67,14 @@ def revoke_replaced(servers: str, directory: Path, checksum: str) -> None:
     current = {"helm-backup": ""}  # it may change all tokens
     current |= {f"helm-{rules.stem}": accessor_of(servers, rules.with_suffix("")) for rules in directory.glob("*.json")}
     with connect(servers, directory / "management") as client:
-        for token in client.read(ListTokens()).value.tokens:
+        tokens = client.read(ListTokens()).value.tokens
+        owners = {token.accessor: token.description for token in tokens}
+        for token in tokens:
             policy = token.description
-            if policy not in current or token.policies != (policy,) or token.accessor == current[policy]:
+            if policy not in current or policy not in token.policies or token.accessor == current[policy]:
                 continue
+            if (directory / f"{policy.removeprefix('helm-')}.json").exists() and owners.get(current[policy]) != policy:
+                sys.exit(f"the Secret for {policy} is empty, or has another token's value: give it a new random value")
             if policy == "helm-agent" and not agents_are_current:
                 advice = f"restart the agents, and run `coordctl acl token delete {token.accessor}`"
                 sys.stderr.write(f"warning: a previous token of the agents is still valid: {advice}\n")
