@@ -469,7 +469,7 @@ groups:
           description: "Its DNS answers, cached reads or watches miss changes. `coordctl info` on its host shows their age."
           runbook_url: docs/troubleshooting.md#stale-views
 
-      # Each route is judged by itself, so that cached reads don't hide failing writes. The routes that are left out
+      # Each route is evaluated separately, so that cached reads don't hide failing writes. The routes that are left out
       # answer 503 for an unhealthy service or agent, or Unknown for every error, including a client's own.
       - alert: CoorddAgentRequestsFail
         expr: |

@@ -35,7 +35,7 @@ def _readable(file: str) -> str:
     return file
 
 
-# These are strings, because a `Path` does not tell `./-` from `-`.
+# These are strings, because a `Path` does not distinguish `./-` from `-`.
 File = Annotated[str, typer.Argument(callback=_readable, help="The backup file, or `-` for standard input.")]
 Target = Annotated[str, typer.Argument(callback=_readable, help="The backup file, or `-` for standard output.")]
 At = Annotated[

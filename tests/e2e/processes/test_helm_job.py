@@ -180,7 +180,7 @@ def test_upgrade_is_refused_with_an_unhealthy_voter_and_no_tolerance(
     voters: int, unhealthy: int, is_refused: bool
 ) -> None:
     names = [f"coordd-{number}" for number in range(voters)]
-    assert bool(CHECK_UPGRADE["judge"](names, dict.fromkeys(names[:unhealthy], "is down"))) == is_refused
+    assert bool(CHECK_UPGRADE["check_tolerance"](names, dict.fromkeys(names[:unhealthy], "is down"))) == is_refused
 
 
 @pytest.mark.needs("helm")

@@ -82,7 +82,7 @@ def test_released_values_suffice(tmp_path: Path) -> None:
         assert objects(*values, "secrets.create=false", chart=chart) == objects(*values, "secrets.create=false")
 
 
-def test_number_of_servers_is_no_part_of_their_pods_or_the_agents() -> None:
+def test_scaling_changes_no_server_or_agent_pod() -> None:
     three, five = (
         pods(objects("secrets.create=false", f"servers.replicas={count}", "servers.nodeTaintsPolicy=Honor"))
         for count in (3, 5)

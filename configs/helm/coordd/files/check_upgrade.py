@@ -24,7 +24,7 @@ NO_ADDRESS = "has no address"
 OVERRIDE = "If this upgrade is the repair, repeat it with --no-hooks, or with upgradeCheck.enabled=false."
 
 
-def judge(voters: Sequence[str], problems: dict[str, str]) -> str:
+def check_tolerance(voters: Sequence[str], problems: dict[str, str]) -> str:
     """Return why a rollout is unsafe, or "". `problems` has the unhealthy servers by name."""
     healthy, quorum = sum(name not in problems for name in voters), len(voters) // 2 + 1
     if not problems or healthy > quorum:
@@ -69,7 +69,7 @@ def find_obstacle(client: Client, pods: Sequence[str], probe_pod: Callable[[str]
     for name in set(pods) - set(voters):
         if (problem := probe_pod(name)) and (problem != NO_ADDRESS or name in pods[:installed]):
             problems[name] = problem
-    return judge(voters, problems)
+    return check_tolerance(voters, problems)
 
 
 def has_no_pods(host: str) -> bool:

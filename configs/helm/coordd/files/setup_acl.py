@@ -64,16 +64,16 @@ def accessor_of(servers: str, token_file: Path) -> str:
 def revoke_replaced(servers: str, directory: Path, checksum: str) -> None:
     """Delete the chart's tokens whose Secrets were replaced, and that of the backups once they are disabled."""
     agents_are_current = hashlib.sha256((directory / "agent").read_bytes().strip()).hexdigest()[:8] == checksum
-    current = {"helm-backup": ""}  # it may change all tokens
-    current |= {f"helm-{rules.stem}": accessor_of(servers, rules.with_suffix("")) for rules in directory.glob("*.json")}
+    current = {f"helm-{rules.stem}": accessor_of(servers, rules.with_suffix("")) for rules in directory.glob("*.json")}
+    managed = {*current, "helm-backup"}  # the backups' token may change all tokens
     with connect(servers, directory / "management") as client:
         tokens = client.read(ListTokens()).value.tokens
         owners = {token.accessor: token.description for token in tokens}
         for token in tokens:
             policy = token.description
-            if policy not in current or policy not in token.policies or token.accessor == current[policy]:
+            if policy not in managed or policy not in token.policies or token.accessor == current.get(policy):
                 continue
-            if (directory / f"{policy.removeprefix('helm-')}.json").exists() and owners.get(current[policy]) != policy:
+            if policy in current and owners.get(current[policy]) != policy:
                 sys.exit(f"the Secret for {policy} is empty, or has another token's value: give it a new random value")
             if policy == "helm-agent" and not agents_are_current:
                 advice = f"restart the agents, and run `coordctl acl token delete {token.accessor}`"

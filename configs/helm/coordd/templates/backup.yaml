@@ -24,7 +24,7 @@ spec:
       template:
         {{- include "coordd.jobPod" (dict "root" . "role" "backup" "command" $save "env" $env "resources" $backup.resources "mounts" (list "backups" "token") "volumes" (print $claim "\n" $token)) | nindent 8 }}
 ---
-# It never runs by itself. `kubectl create job --from` starts a pod in which the backups can be read.
+# It is never scheduled. `kubectl create job --from` starts a pod in which the backups can be read.
 apiVersion: batch/v1
 kind: CronJob
 {{ include "coordd.metadata" (dict "root" . "name" (printf "%s-files" (trunc 45 $name))) }}

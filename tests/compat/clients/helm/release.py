@@ -31,7 +31,7 @@ class Release:
         self.variables = node.environment
         self.writers: list[Writer] = []
         self.tls: ssl.SSLContext | None = None
-        self._address = ""
+        self.address = ""
 
     def shell(self, script: str, *, check: bool = True) -> str:
         return self.node.shell("\n".join((*_FUNCTIONS, script)), check=check)
@@ -57,20 +57,16 @@ class Release:
 
     def connect(self) -> None:
         """Find the agents' service, and the management token if there is one."""
-        self._address = self.shell("kubectl get service coordd-agent -o jsonpath='{.spec.clusterIP}'")
+        self.address = self.shell("kubectl get service coordd-agent -o jsonpath='{.spec.clusterIP}'")
         if self.shell("kubectl get secret coordd-management --ignore-not-found"):
             self.variables["COORD_TOKEN"] = self.shell(f'{READ_TOKEN}\necho "$COORD_TOKEN"')
-
-    @property
-    def address(self) -> str:
-        return self._address
 
     def request(self, method: str, path: str, token: str, body: str | None = None) -> tuple[int, str]:
         """Return the status and body of an agent's response. The status is 0 if there was no response."""
         connection = (
-            http.client.HTTPSConnection(self._address, 8501, timeout=10, context=self.tls)
+            http.client.HTTPSConnection(self.address, 8501, timeout=10, context=self.tls)
             if self.tls
-            else http.client.HTTPConnection(self._address, 8500, timeout=10)
+            else http.client.HTTPConnection(self.address, 8500, timeout=10)
         )
         with contextlib.closing(connection):
             try:
