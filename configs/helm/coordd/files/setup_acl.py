@@ -74,7 +74,8 @@ def revoke_replaced(servers: str, directory: Path, checksum: str) -> None:
             if policy not in managed or policy not in token.policies or token.accessor == current.get(policy):
                 continue
             if policy in current and owners.get(current[policy]) != policy:
-                sys.exit(f"the Secret for {policy} is empty, or has another token's value: give it a new random value")
+                advice = "give it a new random value, and upgrade again: replaced tokens may still be valid"
+                sys.exit(f"the Secret for {policy} is empty, or has another token's value; {advice}")
             if policy == "helm-agent" and not agents_are_current:
                 advice = f"restart the agents, and run `coordctl acl token delete {token.accessor}`"
                 sys.stderr.write(f"warning: a previous token of the agents is still valid: {advice}\n")
