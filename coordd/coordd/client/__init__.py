@@ -38,6 +38,7 @@ from coordd.client.recipes.elections import Leader
 from coordd.client.request_types import ClientRequest
 from coordd.messages.client import View
 from coordd.messages.command import Fence
+from coordd.messages.key_versions import KeyVersion
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import Health, HealthEntry, KvGet, KvList, KvPair, KvPairs, ServiceHealth
 
@@ -91,6 +92,7 @@ __all__ = [
     "HealthEntry",
     "HttpClient",
     "Job",
+    "KeyVersion",
     "KvCache",
     "KvGet",
     "KvList",

@@ -17,7 +17,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from coordd.messages import acl, archive, datacenter, groups, keyspace, mirror, two_phase
+from coordd.messages import acl, archive, datacenter, groups, key_versions, keyspace, mirror, two_phase
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import SetAutopilot
 from coordd.messages.coordinate import UpdateCoordinates as UpdateCoordinates
@@ -413,6 +413,9 @@ Command: TypeAlias = (
     | two_phase.PauseCommits
     | two_phase.ResumeCommits
     | archive.RecordBackup
+    | key_versions.EnableVersions
+    | key_versions.DisableVersions
+    | key_versions.PurgeVersions
 )
 
 

@@ -2,6 +2,7 @@
 
     0                               no operation: the first entry of a new leader
     1 | header | command            a command of a client, see `command.py`
+    1 | header | author | command   the same while keys have versions, from feature level 15 on
     2 | configuration               a change of the cluster's members
 
 The consensus core only looks at the first byte, and decodes configurations. The leader adds the
@@ -27,7 +28,10 @@ NOOP_ENTRY = bytes([NOOP])
 
 _HEADER = struct.Struct(">BqQQQ")
 COMMAND_BEGIN = _HEADER.size
-"""Offset of the command in its entry."""
+"""Offset of the command in its entry, or of its author."""
+_AUTHOR_MARK = b"\xc1"
+"""Encloses the author. No UTF-8 contains this byte and no msgpack begins with it, so a client's
+command can't supply an author."""
 _configuration_decoder = msgspec.msgpack.Decoder(Configuration)
 
 
@@ -43,21 +47,31 @@ class CommandHeader(msgspec.Struct, frozen=True):
     """The write's sequence number, from 1."""
     lowest: int
     """The client's lowest outstanding sequence number. Cached replies below it may be deleted."""
+    author: str = ""
+    """The accessor of the sender's token, for key versions."""
 
 
 pack_header: Callable[[int, int, int, int], bytes] = partial(_HEADER.pack, COMMAND)
-"""Encodes the fields of a `CommandHeader`. The entry is the result, followed by the command."""
+"""Encodes the numbers of a `CommandHeader`. The entry is the result, followed by author and command."""
+
+
+def pack_author(accessor: str) -> bytes:
+    return _AUTHOR_MARK + accessor.encode() + _AUTHOR_MARK if accessor else b""
 
 
 def encode_command(header: CommandHeader, command: bytes) -> bytes:
     """Return an entry with this header and an encoded command."""
-    return pack_header(header.state_time, header.client, header.number, header.lowest) + command
+    numbers = pack_header(header.state_time, header.client, header.number, header.lowest)
+    return numbers + pack_author(header.author) + command
 
 
 def decode_command(entry: bytes) -> tuple[CommandHeader, bytes]:
     """Split an entry of the kind COMMAND into header and command. Raises: struct.error."""
     _, state_time, client, number, lowest = _HEADER.unpack_from(entry)
-    return CommandHeader(state_time, client, number, lowest), entry[COMMAND_BEGIN:]
+    if entry[COMMAND_BEGIN : COMMAND_BEGIN + 1] != _AUTHOR_MARK:
+        return CommandHeader(state_time, client, number, lowest), entry[COMMAND_BEGIN:]
+    author, _, command = entry[COMMAND_BEGIN + 1 :].partition(_AUTHOR_MARK)
+    return CommandHeader(state_time, client, number, lowest, author.decode(errors="replace")), command
 
 
 def encode_configuration(configuration: Configuration) -> bytes:

@@ -4,7 +4,7 @@ here too. They have a defined order, so all servers answer alike at the same ind
 from typing import TypeAlias
 
 from coordd.messages import acl_query as acl
-from coordd.messages import keyspace, mirror
+from coordd.messages import key_versions, keyspace, mirror
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.command import Step
@@ -236,4 +236,6 @@ Query: TypeAlias = (
     | ListGroups
     | ListIntents
     | ReadPart
+    | key_versions.ListVersions
+    | key_versions.ListVersionedPrefixes
 )

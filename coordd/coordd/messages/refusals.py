@@ -142,6 +142,7 @@ class Invalid(Reason):
     TOO_MANY_TAGGED_ADDRESSES = "a service has at most {} tagged addresses"
     TOO_MANY_TAGS = "a service has at most {} tags"
     TOO_MANY_TIMELINE_FILTERS = "specify at most one of service, node, lock and key"
+    TOO_MANY_VERSIONED_PREFIXES = "at most {} prefixes can have versions; use a shorter prefix for several"
     TREE_TOO_LARGE = "more than {} keys have this prefix; delete them in smaller parts"
     TXN_COMPARES_TOO_MUCH = "more than {} MiB would be compared; use smaller ranges"
     TXN_DUPLICATE_KEY = "duplicate key in a transaction: {!a}"
@@ -164,6 +165,10 @@ class Invalid(Reason):
     UNREADABLE_TIMELINE_ROW = "a row of the timeline can't be read"
     UNREGISTERED_NODE = "node {!a} is not registered; give its address"
     VALUE_TOO_LARGE = "a value has at most {} bytes"
+    VERSIONED_PREFIX = "a prefix has at most {} bytes and no NUL"
+    VERSION_AGE_RANGE = "the maximum age of versions must be from 1 second to {} days"
+    VERSION_COUNT_RANGE = "invalid number of versions {}: expected {} to {}"
+    VERSION_SIZE_RANGE = "the maximum size of versions must be from {} to {} MiB"
     WEIGHT_RANGE = "weight {} is not between 0 and {}"
     WRITE_IN_QUERY = "an operation that writes must be sent as a command"
 
@@ -220,6 +225,7 @@ class Conflict(Reason):
     MISSING_CHUNKS = "the cluster has {} chunks of this restore, not {}"
     MOVES_HELD_KEY = "key {!a} belongs to a session or lease, which can't move"
     MOVES_MIRRORED_KEYS = "the keys under {!a} are mirrored with datacenter {}; unfollow them first"
+    MOVES_VERSIONED_KEYS = "keys under {!a} have versions, which Raft groups don't keep; turn them off first"
     MOVE_FROM_OWNER = "the keys belong to {}; move them from there"
     MOVE_OVERLAPS = "the prefix overlaps {!a}, which has already been moved"
     MOVE_UNFINISHED = "{} has not released the keys yet; try again"
@@ -274,6 +280,7 @@ class Conflict(Reason):
     UNFOLLOW_UNFINISHED = "unfollowing was interrupted; unfollow the prefix again"
     UNLOCK_FAILED = "failed to unlock key {}, lock isn't held, or is held by another session"
     UPGRADE_CONFLICT = "another session that shares lock {!a} already waits to upgrade it; release it"
+    VERSIONS_IN_GROUP = "keys under {!a} belong to {}, and Raft groups keep no versions"
     WAITS_IN_OTHER_MODE = "this session already waits for these locks in another mode; release them first"
     WAITS_IN_OTHER_REQUEST = "this session already waits for some of these locks in another request; release them first"
 
@@ -318,6 +325,7 @@ class NotFound(Reason):
     UNKNOWN_MIRROR = "there is no mirror of the prefix {!a}"
     UNKNOWN_QUERY = "Cannot modify non-existent prepared query: '{}'"
     UNKNOWN_RESTORE = "this restore is not in progress; another one may have replaced it"
+    UNKNOWN_VERSIONED_PREFIX = "versions were not enabled for exactly the prefix {!a}"
 
 
 class Moved(Reason):

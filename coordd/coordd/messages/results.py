@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal, TypeAlias
 
 from coordd.messages import acl_query as acl
-from coordd.messages import mirror
+from coordd.messages import key_versions, mirror
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import AutopilotInfo
 from coordd.messages.command import (
@@ -420,4 +420,6 @@ QueryResult: TypeAlias = (
     | mirror.Conflicts
     | Timeline
     | Groups
+    | key_versions.KeyVersions
+    | key_versions.VersionedPrefixes
 )

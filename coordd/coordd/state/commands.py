@@ -12,7 +12,17 @@ import msgspec
 
 from coordd.errors import invariant
 from coordd.messages import acl as access
-from coordd.messages import archive, autopilot, datacenter, event, keyspace, lock, prepared_query, two_phase
+from coordd.messages import (
+    archive,
+    autopilot,
+    datacenter,
+    event,
+    key_versions,
+    keyspace,
+    lock,
+    prepared_query,
+    two_phase,
+)
 from coordd.messages import command as c
 from coordd.messages import groups as group_messages
 from coordd.messages import mirror as copy_messages
@@ -28,6 +38,8 @@ from coordd.state.datacenters import datacenters, mirror
 from coordd.state.dedup import Clients
 from coordd.state.events import events, timeline
 from coordd.state.keys import commits, etcd_operations, intents, kv, mvcc, transactions
+from coordd.state.keys.versions import prefixes as versioned_prefixes
+from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import forced_release, locks, sessions
 from coordd.state.rows import Rows
 from coordd.state.services import catalog, health, prepared_queries, server_statuses
@@ -79,6 +91,9 @@ _ROWS = (
     Kind(keyspace.KvChange, etcd_operations.change, permissions.key_change, uses_keys=True),
     Kind(keyspace.SetHistory, mvcc.configure, permissions.set_history, frees_space=True),
     Kind(keyspace.CompactHistory, mvcc.compact, OPERATOR_WRITE, frees_space=True),
+    Kind(key_versions.EnableVersions, versioned_prefixes.enable, permissions.versions_configure, frees_space=True),
+    Kind(key_versions.DisableVersions, versioned_prefixes.disable, permissions.versions_configure, frees_space=True),
+    Kind(key_versions.PurgeVersions, version_retention.purge, permissions.versions_purge, frees_space=True),
     # This one frees space if its steps do.
     Kind(c.Transaction, transactions.apply, partial(permissions.transaction, of_change=_needed), uses_keys=True),
     Kind(c.RaiseFeatureLevel, levels.raise_level, INTERNAL),

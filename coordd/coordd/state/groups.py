@@ -34,6 +34,7 @@ from coordd.state.access.permissions import OPERATOR_WRITE, Permission, Permissi
 from coordd.state.datacenters.mirror_rules import overlapping
 from coordd.state.keys.mvcc import position as history_position
 from coordd.state.keys.ranges import keys_within
+from coordd.state.keys.versions import prefixes as versioned_prefixes
 from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import DatacenterRow, GroupRow, HomeRow
@@ -205,6 +206,8 @@ def move(rows: Rows, command: MoveKeys) -> Done:
         raise Refused(Conflict.KEYS_IN_ROOT, parent.cluster)
     if other := overlapping(prefix, (str(moved) for moved in rows.homes.column("prefix", "WHERE prefix <> ''"))):
         raise Refused(Conflict.MOVE_OVERLAPS, other[:64])
+    if versioned := versioned_prefixes.overlapping(rows, prefix):
+        raise Refused(Conflict.MOVES_VERSIONED_KEYS, versioned[0][:64])
     where, bounds, _ = keys_within(rows, prefix, prefix_end(prefix), rows.kv)
     if held := rows.kv.column("key", f"WHERE {where} AND session <> '' LIMIT 1", bounds):
         raise Refused(Conflict.MOVES_HELD_KEY, str(held[0])[:64])

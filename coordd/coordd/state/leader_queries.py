@@ -24,6 +24,7 @@ from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.indexes import NODE_IS_ALIVE
 from coordd.state.keys import retention
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
+from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
 from coordd.state.locks.sessions import SessionAlive
@@ -148,10 +149,14 @@ class LeaderQueries:
 
     def lock_deadlines(self) -> int | None:
         """Return the state time at which the next lock delay, waiter deadline, deferred session
-        invalidation or cleanup of the key history is due. An `ExpireClients` processes it."""
+        invalidation or cleanup of the key history or versions is due. An `ExpireClients` processes it."""
         if self.has_ending_sessions:
             return self.state_time
-        times = locks.next_due(self._rows), retention.next_cleanup(self._rows)
+        times = (
+            locks.next_due(self._rows),
+            retention.next_cleanup(self._rows),
+            version_retention.next_cleanup(self._rows),
+        )
         return min((time for time in times if time is not None), default=None)
 
     def lost_locks(self, among: Iterable[str]) -> tuple[LostLock, ...]:
@@ -198,6 +203,10 @@ class LeaderQueries:
 
     def datacenters(self) -> list[tuple[DatacenterRow, tuple[ServerElsewhere, ...]]]:
         return datacenters.joined(self._rows)
+
+    @property
+    def has_versions(self) -> bool:
+        return self._rows.versioned_prefixes.count > 0
 
     @property
     def has_groups(self) -> bool:

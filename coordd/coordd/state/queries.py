@@ -17,6 +17,7 @@ from coordd.messages.acl_query import ExplainTokens, ListAuthMethods, ListBindin
 from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.event import ListEvents
 from coordd.messages.groups import ListGroups
+from coordd.messages.key_versions import ListVersionedPrefixes, ListVersions
 from coordd.messages.keyspace import GetHistory, KvRead, ListKvEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks
 from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
@@ -37,6 +38,9 @@ from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import NOT_PASSING, OWNER
 from coordd.state.keys import etcd_operations, intents, kv, mvcc, transactions
+from coordd.state.keys.versions import history as version_history
+from coordd.state.keys.versions import prefixes as versioned_prefixes
+from coordd.state.keys.versions.store import TOPIC as VERSIONS
 from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
 from coordd.state.rows import Rows, from_json, to_json
@@ -505,6 +509,13 @@ _KINDS: dict[type, _Kind] = {
     ),
     ListAside: _Kind(mirror.conflicts, _on("copies"), whole, permissions.tree_read),
     GetHistory: _Kind(mvcc.information, lambda query: (("settings",), (KV_PREFIX, "")), whole, permissions.SOME_READ),
+    ListVersions: _Kind(
+        version_history.listed,
+        lambda query: ((VERSIONS,), (KV_PREFIX if query.recurse else KV, query.key), ("groups",)),
+        lambda query: (see("key"),),  # it counts the other keys of each change
+        permissions.versions_read,
+    ),
+    ListVersionedPrefixes: _Kind(versioned_prefixes.listed, _on(VERSIONS), lambda query: (see("key"),)),
     q.ListNodes: _Kind(_list_nodes, _on("nodes"), lambda query: (see("node"),)),
     q.NodeCatalog: _Kind(
         _node_catalog,

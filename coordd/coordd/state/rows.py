@@ -113,6 +113,14 @@ class Rows(Tables):
         """How many rows of the timeline this entry has added so far."""
         self.granted: dict[str, int] = {}
         """Locks that this command has granted, each with its last token."""
+        self.author = ""
+        """The accessor in the header of the command that is being applied. Deferred work has none."""
+        self.new_versions: dict[str, int] = {}
+        """The keys of which this command has recorded a version, each with its number."""
+        self.is_tree_deletion = False
+        """Whether this command is a `KvDeleteTree`."""
+        self.continued_change: Index = 0
+        """The change that a chunk of a recursive deletion continues, while it is applied."""
         self.configuration: Configuration | None = None
         """The cluster's servers, as the log has them so far."""
         self.next_due = NEVER
@@ -249,11 +257,19 @@ class Rows(Tables):
         """The keys that each write intent has locked."""
         return tuple(_decode_footprint(encoded) for (encoded,) in self.look("SELECT footprint FROM intents", ()))
 
+    @CachedAttribute
+    def versioned(self) -> tuple[str, ...]:
+        """The prefixes with versions, including disabled ones. Of those that match a key, the longest is first."""
+        return tuple(row.prefix for row in self.versioned_prefixes.select("ORDER BY prefix DESC"))
+
+    @CachedAttribute
+    def version_epoch(self) -> int:
+        return self.version_epochs.scalar("max(epoch)")
+
     def invalidate_prefix_caches(self) -> None:
-        """Invalidate the cached `copied`, `places` and `intent_footprints`."""
-        self.__dict__.pop("intent_footprints", None)
-        self.__dict__.pop("copied", None)
-        self.__dict__.pop("places", None)
+        """Invalidate the cached attributes."""
+        for name in ("intent_footprints", "copied", "places", "versioned", "version_epoch"):
+            self.__dict__.pop(name, None)
 
     def touch(self, kind: str, name: str = "") -> None:
         """Record that a topic changes with the entry that is being applied."""

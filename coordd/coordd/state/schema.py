@@ -28,6 +28,7 @@ from coordd.state.keys.schema import (
     KvDelayRow,
     KvRow,
 )
+from coordd.state.keys.versions import schema as versions
 
 SCHEMA_VERSION = 3
 
@@ -502,6 +503,10 @@ class Tables:
     held_keys: Annotated[Table[HeldKeysRow], Facts(since=13)]
     server_statuses: Annotated[Table[ServerStatusRow], Facts(since=15)]
     last_backup: Annotated[Table[LastBackupRow], Facts(since=15)]
+    versioned_prefixes: Annotated[Table[versions.VersionedPrefixRow], Facts(since=15, archived="state")]
+    key_versions: Annotated[Table[versions.KeyVersionRow], Facts(key=2, since=15, archived="state", has_rowid=True)]
+    key_changes: Annotated[Table[versions.KeyChangeRow], Facts(key=2, since=15, archived="state")]
+    version_epochs: Annotated[Table[versions.VersionEpochRow], Facts(since=15, archived="state")]
 
 
 class Declared(NamedTuple):

@@ -18,6 +18,7 @@ change to what it names.
     ("events",)   ("event", name)        any event; those of one name
     ("settings",)                        settings of the cluster
     ("servers",)                         the members and their statuses, from feature level 15 on
+    ("versions",)                        any version of a key, and the prefixes that have them
     ("timeline",)                        what has happened
     ("datacenters",)                     joined datacenters
     ("groups",)                          groups, and where keys live

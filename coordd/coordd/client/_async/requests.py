@@ -47,6 +47,7 @@ from coordd.messages.command import (
     Step,
     command_decoder,
 )
+from coordd.messages.key_versions import MAX_PAGE, KeyVersion, KeyVersions, ListVersions
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import (
     Health,
@@ -126,6 +127,22 @@ class AsyncRequests(ABC):
         query = KvList(as_str("prefix", prefix), keys_only=True, separator=as_str("separator", separator))
         result = await self.read(query, consistency=consistency)
         return request_types.expect(result.value, Keys).keys
+
+    async def kv_history(
+        self, key: str, *, recurse: bool = False, limit: int = 100, consistency: Consistency = "default"
+    ) -> tuple[KeyVersion, ...]:
+        """Return at most `limit` versions of a key, newest first, or with `recurse` those of all
+        readable keys with this prefix. Only keys under a prefix of `coordctl kv versions on` have
+        versions. A full restore appears as a version with the action `restore` and no key."""
+        key, recurse, limit = as_str("key", key), as_bool("recurse", recurse), as_int("limit", limit)
+        versions, after = list[KeyVersion](), ""
+        while len(versions) < limit:
+            query = ListVersions(key, recurse, previous=True, after=after, limit=min(MAX_PAGE, limit - len(versions)))
+            page = request_types.expect((await self.read(query, consistency=consistency)).value, KeyVersions)
+            versions += page.versions
+            if not (after := page.next):
+                break
+        return tuple(versions)
 
     async def kv_put(
         self,

@@ -13,6 +13,7 @@ from coordd.messages import acl, command, reasons
 from coordd.messages.client import Body
 from coordd.messages.command import Command, Transaction
 from coordd.messages.event import FireEvent
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import MAX_OPERATIONS, Choice, Compare, KvChange, KvRead, parts
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.prepared_query import PutPreparedQuery
@@ -49,6 +50,7 @@ _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
         acl.AclSetMethod,
         acl.AclSetBindingRule,
         acl.AclEnrol,
+        EnableVersions,
     )
 )
 """Commands that create objects which exist only in the root cluster."""
@@ -155,7 +157,9 @@ class Authority:
             if type(item) in _FROM_ROOT_CLUSTER and self._node.machine.two_phase.is_root_secret(token):
                 return GROUP_AUTHORIZER.accessor, GROUP_AUTHORIZER
             if type(item) in _ROOT_CLUSTER_ONLY:
-                raise MovedError("services, sessions, locks and tokens exist only in the root cluster: use its servers")
+                raise MovedError(
+                    "key versions, services, sessions, locks and tokens exist only in the root cluster: use its servers"
+                )
         accessor, authorizer = self.of(token)
         if not (authorizer.unrestricted and type(item) in _FREQUENT):
             if (first := _first_of_many(item)) is not None:

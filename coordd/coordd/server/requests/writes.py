@@ -2,7 +2,8 @@
 
 The leader checks the size of a write (`rpc/sizes.py`), authorizes it against its applied state, and
 only then parses its strings and fills in leader-only fields such as the time. An ordinary write, such
-as a key put, is logged with the client's bytes unchanged. All methods require a ready leader.
+as a key put, is logged with the client's bytes unchanged. While keys have versions, the leader
+puts the sender's accessor before them. All methods require a ready leader.
 """
 
 import math
@@ -16,6 +17,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.access.authorizer import Authorizer
+from coordd.access.builtin import ANONYMOUS
 from coordd.errors import BusyError, InvalidError, NotLeaderError, RequestError, invariant
 from coordd.messages import client as wire
 from coordd.messages import levels as features
@@ -42,9 +44,10 @@ from coordd.messages.command import (
     command_decoder,
     encode,
 )
-from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command, pack_header
+from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command, pack_author, pack_header
 from coordd.messages.footprint import footprint
 from coordd.messages.groups import AddGroup
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import KvChange
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.mirror import FollowKeys
@@ -90,6 +93,7 @@ class _Checked(NamedTuple):
     waiter: Waiter
     now: float
     before: Sequence[Command]
+    accessor: str
 
 
 class Writes:
@@ -122,6 +126,8 @@ class Writes:
         self._begun: dict[tuple[int, int], float] = {}
         """Deadlines of writes that need preceding commands, by client and sequence number. An entry
         is kept until its deadline."""
+        self._versions_term = 0
+        """The last term in which this leader proposed a command that may enable key versions."""
 
     def take(self, token: str, body: wire.Write, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         """Check a write and propose it. Returns None if it is answered after it was applied.
@@ -133,7 +139,7 @@ class Writes:
             raise InvalidError(f"unreadable command: {error}", reason=reasons.UNREADABLE_COMMAND) from error
         check_command(command, len(raw))
         if self._admit_ordinary(token, (command,)):
-            self._add(body, raw, waiter, now)
+            self._add(body, raw, waiter, now, author=self._author_of(token))
             return None
         return self._handle_special(token, body, command, waiter, now)
 
@@ -176,11 +182,30 @@ class Writes:
         client, lowest = batch.client, batch.lowest
         self._duties.client_heard(client, now)
         state_time = self._duties.state_time(now, self._wall())
+        author = self._author_of(batch.token)
         entries = [
-            pack_header(state_time, client, write.number, lowest) + write.command
+            pack_header(state_time, client, write.number, lowest) + author + write.command
             for write in batch.writes[: len(waiters)]
         ]
         self._proposals.add_all(entries, waiters)
+
+    def _needs_author(self) -> bool:
+        """Return whether keys may have versions when an entry that is proposed now is applied."""
+        return self._node.machine.has_versions or self._versions_term == self._node.raft.replica.term
+
+    def _author_of(self, token: str) -> bytes:
+        """Return the encoded author for the entries of a token that was just authorized."""
+        identity = self._node.machine.authorizer(token) if self._needs_author() else None
+        return b"" if identity is None else pack_author(identity[0] or ANONYMOUS)
+
+    def _add_checked(self, write: _Checked, *, marked: bool = False) -> None:
+        author = b""
+        if self._node.machine.feature_level >= features.KEY_VERSIONS:
+            if isinstance(write.command, EnableVersions | FinishRestore):
+                self._versions_term = self._node.raft.replica.term
+            if write.before or self._needs_author():  # versions may be enabled between its entries
+                author = pack_author(write.accessor or ANONYMOUS)
+        self._add(write.body, write.raw, write.waiter, write.now, write.before, author=author, marked=marked)
 
     def _handle_special(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False
@@ -230,7 +255,7 @@ class Writes:
         before = self._preceding(command, body, waiter, now)
         is_coordinated = self.coordinator.spans(requested) and self.coordinator.needs_group(command)
         propose = Writes._propose_across_groups if is_coordinated else special.propose
-        propose(self, _Checked(body, command, raw, waiter, now, before))
+        propose(self, _Checked(body, command, raw, waiter, now, before, accessor))
         return None
 
     def _propose_across_groups(self, write: _Checked) -> None:
@@ -252,7 +277,7 @@ class Writes:
             (self._directory / RESET_FILE).unlink()
 
     def _propose_plain(self, write: _Checked) -> None:
-        self._add(write.body, write.raw, write.waiter, write.now, write.before)
+        self._add_checked(write)
         for change in changes_of(write.command):
             if isinstance(change, Register):
                 self._duties.registered(change.node, write.now)
@@ -260,12 +285,12 @@ class Writes:
     def _propose_revocation(self, write: _Checked) -> None:
         """Propose a command that takes locks from their holders before their sessions expire."""
         waiter = write.waiter._replace(then=self._after_revocation(write.waiter))
-        self._add(write.body, write.raw, waiter, write.now, write.before)
+        self._add_checked(write._replace(waiter=waiter))
         self._duties.begin_revocation()
 
     def _propose_mirror(self, write: _Checked) -> None:
         """Propose `FollowKeys`. For a new mirror, first check that its source can be read."""
-        body, command, raw, waiter, now, _ = write
+        body, command, raw, waiter, now = write[:5]
         if isinstance(command, FollowKeys) and self._node.machine.begins_to_follow(command):
             forward = partial(self._gateway.forward_own, deadline=waiter.deadline, now=now)
             check_source(command, forward, partial(self._propose_checked_mirror, body, raw, waiter, now))
@@ -274,7 +299,7 @@ class Writes:
 
     def _propose_method(self, write: _Checked) -> None:
         """Propose `AclSetMethod` once its identity provider, if it has one, has been checked."""
-        body, command, _, waiter, arrived, _ = write
+        body, command, _, waiter, arrived = write[:5]
         assert isinstance(command, AclSetMethod)
 
         def attempt(now: float) -> None:
@@ -288,7 +313,7 @@ class Writes:
 
     def _propose_method_removal(self, write: _Checked) -> None:
         """Propose `AclRemoveMethod`, and refuse logins until it is applied: their tokens would survive it."""
-        self._add(write.body, write.raw, write.waiter, write.now, write.before, marked=True)
+        self._add_checked(write, marked=True)
 
     def _handle_confirmed(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
@@ -359,6 +384,7 @@ class Writes:
         now: float,
         before: Sequence[Command] = (),
         *,
+        author: bytes = b"",
         marked: bool = False,
     ) -> None:
         client, number, lowest = body.client, body.number, body.lowest
@@ -368,9 +394,9 @@ class Writes:
             self._duties.client_heard(client, now)
         state_time = self._duties.state_time(now, self._wall())
         self._proposals.add(
-            pack_header(state_time, client, number, lowest) + command,
+            pack_header(state_time, client, number, lowest) + author + command,
             waiter,
-            [_entry_without_client(state_time, encode(earlier)) for earlier in before] if before else (),
+            [_entry_without_client(state_time, author + encode(earlier)) for earlier in before] if before else (),
             marked=marked,
         )
 

@@ -16,7 +16,19 @@ import msgspec
 from coordd.access.authorizer import EVERYTHING, Access, Authorizer, Span
 from coordd.access.builtin import ANONYMOUS, GROUP
 from coordd.errors import DeniedError
-from coordd.messages import acl, acl_query, archive, client, command, keyspace, levels, lock, prepared_query, query
+from coordd.messages import (
+    acl,
+    acl_query,
+    archive,
+    client,
+    command,
+    key_versions,
+    keyspace,
+    levels,
+    lock,
+    prepared_query,
+    query,
+)
 from coordd.messages.command import Command
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.summary import MEMBER_CHANGES
@@ -213,6 +225,18 @@ def key_change(rows: Rows, item: keyspace.KvChange) -> Permissions:
 
 def range_read(rows: Rows, item: keyspace.ListKvEvents) -> Permissions:
     return (_of_range(rows, item.key, item.end, "read"),)
+
+
+def versions_configure(rows: Rows, item: key_versions.EnableVersions | key_versions.DisableVersions) -> Permissions:
+    return (OPERATOR_WRITE.permission, *tree_write(rows, item))
+
+
+def versions_purge(rows: Rows, item: key_versions.PurgeVersions) -> Permissions:
+    return (OPERATOR_WRITE.permission, *key_write(rows, item))
+
+
+def versions_read(rows: Rows, item: key_versions.ListVersions) -> Permissions:
+    return () if item.recurse else key_read(rows, item)
 
 
 def timeline_read(rows: Rows, item: ListTimeline) -> Permissions:

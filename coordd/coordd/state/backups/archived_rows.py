@@ -19,6 +19,7 @@ from coordd.messages.archive import Portion
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.command import CheckStatus, FieldValue, SessionBehavior
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.key_versions import Action
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.timeline import MAX_ROWS, Before, BringPast
@@ -52,6 +53,7 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
     "auth_methods": {"config": _json(dict[str, msgspec.Raw])},
     "binding_rules": {"bind_type": _one_of(BindType)},
     "checks": {"status": _one_of(CheckStatus)},
+    "key_versions": {"action": _one_of(Action)},
     "later_fields": {"fields": _json(dict[str, FieldValue])},
     "nodes": {"meta": _MAP, "tagged_addresses": _MAP},
     "policies": {"rules": parse_rules},

@@ -42,6 +42,7 @@ from coordd.state.backups import export
 from coordd.state.datacenters import datacenters, mirror
 from coordd.state.file.tables import Table
 from coordd.state.keys import mvcc
+from coordd.state.keys.versions import recording as versions
 from coordd.state.limits import check_name, refuse_for
 from coordd.state.locks import keys as lock_keys
 from coordd.state.locks import sessions
@@ -114,8 +115,10 @@ def finish(rows: Rows, command: FinishRestore) -> Done:
             sessions.end_all(rows)
         else:
             sessions.end_holders(rows)
+        author = versions.description(rows)  # the archive may lack the token
         with datacenters.keeping_tokens(rows):
             _exchange(rows, bool(under_way.access_control))
+        versions.mark_restore(rows, author)
         if rows.feature_level >= levels.RESTORE_DROPS_NODE_OWNERS:
             ownership.drop_orphans(rows)
         mvcc.reset(rows)

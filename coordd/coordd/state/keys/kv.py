@@ -18,6 +18,7 @@ from coordd.state.events import timeline
 from coordd.state.file.tables import SqlValue, new_row
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
+from coordd.state.keys.versions import recording as versions
 from coordd.state.locks import claims as lock_claims
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import wait_queue as lock_waits
@@ -127,6 +128,8 @@ def store(rows: Rows, old: KvRow | None, new: KvRow, is_identical: bool = False)
     if is_identical:
         rows.rewritten_at = rows.index
     rows.key_log.record(rows.index, new.key, old, new, is_identical)
+    if rows.versioned and new.key.startswith(rows.versioned):
+        versions.record(rows, new.key, old, new)
 
 
 def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int] | None:
@@ -196,7 +199,8 @@ def delete_tree(rows: Rows, command: KvDeleteTree) -> Done:
     keys = rows.kv.column("key", tail, (*bounds, command.until or _LAST_INDEX))
     if len(keys) > limit and not command.in_parts:
         raise Refused(Invalid.TREE_TOO_LARGE, limit)
-    remove_all(rows, keys[:limit])
+    with versions.deleting_tree(rows, command.prefix, is_last=len(keys) <= limit):
+        remove_all(rows, keys[:limit])
     return Done(rows.index, ok=len(keys) <= limit)
 
 
@@ -247,11 +251,13 @@ def remove_all(rows: Rows, keys: Sequence[SqlValue]) -> None:
 
 
 def _note_removal(rows: Rows, row: KvRow) -> None:
-    """Notify the locks, the key log and the watchers of a deleted key."""
+    """Notify the locks, the key log, the versions and the watchers of a deleted key."""
     key, session = row.key, row.session
     lock_claims.note_change(rows, key, session if rows.key_history.count else "")  # claims need a history
     _note_holder(rows, key, session)
     rows.key_log.record(rows.index, key, row, None)
+    if rows.versioned and key.startswith(rows.versioned):
+        versions.record(rows, key, row, None)
     rows.changes.add((KV, key))
 
 

@@ -39,6 +39,7 @@ from coordd.messages import levels
 from coordd.messages.command import (
     Command,
     ExpireClients,
+    KvDeleteTree,
     command_decoder,
 )
 from coordd.messages.entry import (
@@ -65,6 +66,7 @@ from coordd.state.file.state_file import META
 from coordd.state.file.tables import MODULUS
 from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
+from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
 from coordd.state.machine.commit_size import INITIAL_WORK, next_limit
 from coordd.state.machine.view import StateView
@@ -344,9 +346,12 @@ class Applier(StateView):
         if rows.now >= rows.next_due:
             locks.note_due(rows, only_key_delays=is_isolated)
         known = self.clients.known_result(header) if header.client else None
+        rows.author, rows.is_tree_deletion = header.author, type(command) is KvDeleteTree
         result = self._run(command, guarded) if known is None else known
+        rows.author = ""
         if is_tick := type(command) is ExpireClients:
             retention.clean_up(rows)
+            version_retention.clean_up(rows)
         if (
             rows.ending_sessions.count
             and not is_isolated
@@ -355,6 +360,8 @@ class Applier(StateView):
             sessions.end_waiting(rows)
         if rows.unsettled:
             locks.settle(rows)
+        if rows.new_versions:
+            version_retention.after_command(rows)
         if rows.topics.count > rows.max_topics:
             rows.reap_topics()
         if header.client and known is None:
@@ -390,6 +397,7 @@ class Applier(StateView):
     def _roll_back(self, before: int) -> None:
         """Return to the state after the first `before` held entries."""
         rows, self.aborted_at = self._rows, self.applied
+        rows.author, rows.new_versions = "", {}
         try:
             with self.meter.unlimited():
                 if before and rows.undo.marks and self._connection.in_transaction:

@@ -1,0 +1,180 @@
+"""Lists the versions of a key, a prefix or a change, newest first.
+
+Only the key ranges that the token may read are searched, so hidden versions affect neither the
+pages, the cursors nor the counts. A page of a prefix sorts the positions of all its versions. A page
+of a change is in descending key order, and reads only its own rows.
+"""
+
+from functools import cache, partial
+from typing import NamedTuple, cast
+
+from coordd.access.authorizer import Authorizer, Span
+from coordd.messages.key_versions import MAX_PAGE, Action, KeyVersion, KeyVersions, ListVersions, Status
+from coordd.messages.refusals import Conflict, Invalid, Refused
+from coordd.state import pages
+from coordd.state.file.tables import SqlValue
+from coordd.state.keys.kv import unsigned
+from coordd.state.keys.versions import prefixes, store
+from coordd.state.keys.versions.schema import KeyChangeRow, KeyVersionRow
+from coordd.state.keys.versions.store import content
+from coordd.state.rows import Rows
+from coordd.state.topics import key_range
+
+_MAX_DIGITS = 18
+_OF_CHANGE = "epoch = ? AND change = ? AND change > 0"
+
+
+class _Position(NamedTuple):
+    """The sort key of a version. A marker has no key."""
+
+    epoch: int
+    entry: int
+    key: str = ""
+    number: int = 0
+
+    def cursor(self) -> str:
+        return f"{self.epoch} {self.entry} {self.number} {self.key}"
+
+
+def _parse_cursor(text: str) -> _Position | None:
+    if not text:
+        return None
+    *numbers, key = text.split(" ", 3)
+    if len(numbers) < 3 or not all(part.isdecimal() and len(part) <= _MAX_DIGITS for part in numbers):
+        raise Refused(Invalid.INVALID_CURSOR)
+    epoch, entry, number = map(int, numbers)
+    return _Position(epoch, entry, key, number)
+
+
+def listed(rows: Rows, query: ListVersions, authorizer: Authorizer, accessor: str) -> KeyVersions:
+    """Return a page. Raises: Refused."""
+    after, limit = _parse_cursor(query.after), max(1, min(query.limit, MAX_PAGE))
+    if rows.homes.count and (cluster := rows.places.owners(query.key)[0][0]):
+        raise Refused(Conflict.VERSIONS_IN_GROUP, query.key[:64], cluster)
+    only_key = None if query.recurse else (query.key, query.key + "\0")
+    ranges = list(pages.readable_ranges(query.key, "", authorizer, only_key))
+    is_enabled = any(
+        any(pages.readable_ranges(max(prefix, query.key), "", authorizer, only_key))
+        for prefix in prefixes.overlapping(rows, query.key)
+    )
+    positions, is_incomplete = [], False
+    if not query.index:
+        positions = _newest(rows, ranges, after, limit + 1)
+    elif (change := _find_change(rows, query.index)) is not None:
+        positions = _in_change(rows, change, ranges, after, limit + 1)
+        is_incomplete = bool(positions or after) and _has_lost(change, ranges)
+    if is_enabled or positions:
+        positions = sorted([*positions, *_markers(rows, query.index, after)], reverse=True)
+    versions = _page(rows, positions[:limit], authorizer, with_previous=query.previous)
+    cursor = positions[len(versions) - 1].cursor() if len(versions) < len(positions) else ""
+    return KeyVersions(versions, cursor, is_enabled, is_incomplete)
+
+
+def _newest(rows: Rows, ranges: list[Span], after: _Position | None, limit: int) -> list[_Position]:
+    positions: list[_Position] = []
+    older = " AND (+epoch, entry, key, number) < (?, ?, ?, ?)" if after else ""
+    for low, high in ranges if rows.key_versions.count else ():
+        where, bounds = key_range("key", low, high)
+        sql = f"SELECT epoch, entry, key, number FROM key_versions WHERE {where}{older}"  # noqa: S608  no input
+        matches = rows.look(f"{sql} ORDER BY 1 DESC, 2 DESC, 3 DESC, 4 DESC LIMIT ?", (*bounds, *(after or ()), limit))
+        positions += map(_Position._make, matches)
+        if len(positions) > 2 * limit:
+            positions = sorted(positions)[-limit:]
+    return positions
+
+
+def _find_change(rows: Rows, index: int) -> KeyChangeRow | None:
+    epoch, tail = rows.version_epoch, "WHERE last_entry > change AND last_entry = ? AND +epoch = ? ORDER BY +change"
+    return rows.key_changes.get(epoch, index) or next(iter(rows.key_changes.select(tail, (index, epoch))), None)
+
+
+def _in_change(
+    rows: Rows, change: KeyChangeRow, ranges: list[Span], after: _Position | None, limit: int
+) -> list[_Position]:
+    positions: list[_Position] = []
+    start: list[SqlValue]
+    older, start = (" AND (+key, number) < (?, ?)", [after.key, after.number]) if after else ("", [])
+    for low, high in reversed(ranges):
+        end = after.key + "\0" if after and not "" < high <= after.key else high
+        where, bounds = key_range("key", low, end)
+        sql = f"SELECT epoch, change, key, number FROM key_versions WHERE {_OF_CHANGE} AND {where}{older}"  # noqa: S608
+        values: list[SqlValue] = [change.epoch, change.change, *bounds, *start, limit - len(positions)]
+        positions += map(_Position._make, rows.look(f"{sql} ORDER BY key DESC, number DESC LIMIT ?", values))
+    return positions
+
+
+def _has_lost(change: KeyChangeRow, ranges: list[Span]) -> bool:
+    first, last = change.first_lost, change.last_lost
+    return bool(last) and any(low <= last and not "" < high <= first for low, high in ranges)
+
+
+def _markers(rows: Rows, index: int, after: _Position | None) -> list[_Position]:
+    markers = [_Position(row.epoch, row.entry) for row in rows.version_epochs.select()]
+    if index:
+        markers = [marker for marker in markers if marker == _Position(rows.version_epoch, index)]
+    return [marker for marker in markers if after is None or marker < after]
+
+
+def _page(
+    rows: Rows, positions: list[_Position], authorizer: Authorizer, *, with_previous: bool
+) -> tuple[KeyVersion, ...]:
+    versions, size = [], 0
+    count_others = cache(partial(_count_others, rows, authorizer))
+    for position in positions:
+        if not position.key:
+            marker = rows.version_epochs.need(position.epoch)
+            versions.append(KeyVersion("", marker.entry, marker.time, "restore", marker.accessor, marker.author))
+            continue
+        row = rows.key_versions.need(position.key, position.number)
+        before = rows.key_versions.get(row.key, row.number - 1) if row.existed else None
+        versions.append(_version(rows, row, before, count_others(row.epoch, row.change), with_previous=with_previous))
+        size += store.size(row) + (len(before.value) if before is not None else 0)
+        if size >= pages.MAX_BYTES:
+            break
+    return tuple(versions)
+
+
+def _count_others(rows: Rows, authorizer: Authorizer, epoch: int, index: int) -> int:
+    """Return how many readable versions a change has besides one."""
+    change = rows.key_changes.get(epoch, index)
+    if change is None:
+        return 0
+    if change.versions == 1 or authorizer.allows_prefix("key", "", "read"):
+        return change.versions - 1
+    [first], [last] = (
+        rows.key_versions.column(bound, f"WHERE {_OF_CHANGE}", (epoch, index)) for bound in ("min(key)", "max(key)")
+    )
+    readable = pages.readable("", "", authorizer, (str(first), f"{last!s}\0"))
+    count = partial(rows.key_versions.scalar, "count(*)")
+    return sum(count(f"{where} AND {_OF_CHANGE}", (*bounds, epoch, index)) for where, bounds in readable) - 1
+
+
+def _version(
+    rows: Rows, row: KeyVersionRow, before: KeyVersionRow | None, others: int, *, with_previous: bool
+) -> KeyVersion:
+    present = rows.kv.get(row.key)
+    status: Status = "replaced"
+    if row.epoch != rows.version_epoch:
+        status = "archived"
+    elif content(row) == content(present) and row.number == store.latest_number(rows, row.key):
+        status = "current"
+    elif row.change and (before is not None or not row.existed) and content(before) == content(present):
+        status = "undone"
+    return KeyVersion(
+        key=row.key,
+        index=row.change or row.entry,
+        time=row.time,
+        action=cast(Action, row.action),
+        accessor=row.accessor,
+        author=row.author,
+        value=None if row.action in store.DELETIONS else row.value,
+        flags=unsigned(row.flags),
+        others=others,
+        status=status,
+        existed=bool(row.existed),
+        previous=before.value if before is not None and with_previous else None,
+        previous_flags=unsigned(before.flags) if before is not None else 0,
+        was_ephemeral=bool(row.was_ephemeral),
+        modify_index=present.modify_index if present is not None else 0,
+        is_held=present is not None and bool(present.session),
+    )

@@ -1,0 +1,72 @@
+"""Row types for key versions. `state/schema.py` declares the tables.
+
+An *epoch* is the period between two full restores. Indexes are ordered only within one, because a
+backup may come from another cluster.
+"""
+
+from typing import NamedTuple
+
+
+class VersionedPrefixRow(NamedTuple):
+    prefix: str
+    keep: int
+    max_age_ms: int
+    max_bytes: int
+    enabled: int = 1
+    disabled_at: int = 0
+    versions: int = 0
+    bytes: int = 0
+    oldest: int = -1
+    """A lower bound on `since` of the versions that are not current, or -1 if there are none."""
+
+
+class KeyVersionRow(NamedTuple):
+    key: str
+    number: int
+    """One more than the number of the version that this one replaced."""
+    epoch: int
+    entry: int
+    """Index of the log entry that wrote the value."""
+    change: int
+    """Index of the change's first entry; 0 for the action `initial`."""
+    time: int
+    """Unix nanoseconds, because a backup has no table to convert replicated times."""
+    action: str
+    accessor: str
+    author: str
+    existed: int
+    was_ephemeral: int
+    prefix: str
+    """The prefix whose retention applies."""
+    is_current: int
+    """0 once the version is replaced. A deletion is never current, so that it expires."""
+    since: int
+    """The replicated time at which the version was written or, if it is not current, replaced."""
+    flags: int
+    value: bytes
+
+
+class KeyChangeRow(NamedTuple):
+    """A change that still has versions."""
+
+    epoch: int
+    change: int
+    last_entry: int
+    accessor: str
+    versions: int = 0
+    first_lost: str = ""
+    last_lost: str = ""
+    """The lowest and the highest key whose version of this change was dropped."""
+    tree: str = ""
+    open_until: int = 0
+    """Until this time, the same token's next deletion of the prefix `tree` continues the change."""
+
+
+class VersionEpochRow(NamedTuple):
+    """The full restore that began an epoch."""
+
+    epoch: int
+    entry: int
+    time: int
+    accessor: str
+    author: str
