@@ -31,8 +31,10 @@ CONFIGURATION = Configuration(
 T = TypeVar("T")
 
 
-def entry(command: c.Command, time: int = 0, client: int = 0, number: int = 0, lowest: int = 0) -> bytes:
-    return encode_command(CommandHeader(time, client, number, lowest), c.encode(command))
+def entry(
+    command: c.Command, time: int = 0, client: int = 0, number: int = 0, lowest: int = 0, author: str = ""
+) -> bytes:
+    return encode_command(CommandHeader(time, client, number, lowest, author), c.encode(command))
 
 
 def hashed(secret: str) -> bytes:
@@ -46,7 +48,7 @@ def with_rules(text: str) -> Authorizer:
 class StateHarness:
     """A state machine that applies one command at a time, and records its log.
 
-    Commands get the next index, and the term and time in the attributes `term` and `time`.
+    Commands get the next index, and the values of the attributes `term`, `time` and `author`.
     """
 
     opened: ClassVar[WeakSet["StateHarness"]] = WeakSet()
@@ -56,6 +58,7 @@ class StateHarness:
         self.machine = Machine.open(path, limits=limits)
         self.time = SECOND
         self.term = 1
+        self.author = ""
         self.log: list[tuple[int, bytes]] = []
         if level != levels.FIRST:
             self.raise_level(level)
@@ -65,7 +68,7 @@ class StateHarness:
         return self.machine.applied
 
     def run(self, command: c.Command, client: int = 0, number: int = 0, lowest: int = 0) -> c.CommandResult:
-        data = entry(command, self.time, client, number, lowest or number)
+        data = entry(command, self.time, client, number, lowest or number, self.author)
         self.log.append((self.term, data))
         (applied,) = self.machine.apply(self.machine.applied + 1, [(self.term, data)])
         assert (applied.index, applied.client, applied.number) == (self.machine.applied, client, number)

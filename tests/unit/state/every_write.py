@@ -8,8 +8,8 @@ import msgspec
 
 from coordd.messages import acl as a
 from coordd.messages import command as c
+from coordd.messages import key_versions, levels
 from coordd.messages import keyspace as k
-from coordd.messages import levels
 from coordd.messages import query as q
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.entry import COMMAND, decode_command
@@ -72,7 +72,7 @@ def _catalog(base: c.Register) -> Iterator[c.Command]:
 
 
 def _field_changes() -> Iterator[c.Command]:
-    yield from (c.RaiseFeatureLevel(1, levels.SUPPORTED), k.SetHistory())
+    yield from (c.RaiseFeatureLevel(1, levels.SUPPORTED), k.SetHistory(), key_versions.EnableVersions(""))
     yield from _catalog(_NODE)
     proxy = c.ServiceDetails("web1", "connect-proxy", "web")
     addressed = msgspec.structs.replace(_SERVICE, address="10.1.0.9", meta={"env": "prod"})
@@ -184,6 +184,9 @@ _VARIANTS: list[q.Query] = [
     ReadCopy("ten/", CopiedTo()),
     ListAside("copied/"),
     q.ReadPart((c.Step(look=c.Look("key", "own/1", optional=True)),)),
+    key_versions.ListVersions("a"),
+    key_versions.ListVersions("b/1"),
+    key_versions.ListVersions("kept/", recurse=True, previous=True),
     ListTimeline(limit=5),
     ListTimeline(service="web", limit=5),
     ListTimeline(node="n1", limit=5),

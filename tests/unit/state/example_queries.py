@@ -6,7 +6,7 @@ examples of the other kinds from `with_examples`.
 
 from collections.abc import Collection, Iterable
 
-from coordd.messages import acl_query, groups, keyspace, mirror, two_phase
+from coordd.messages import acl_query, groups, key_versions, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
@@ -57,13 +57,17 @@ QUERIES: dict[type, q.Query] = {
         GetServerStatuses(),
         two_phase.ListIntents(),
         q.ReadPart(()),
+        key_versions.ListVersions("other/a"),
+        key_versions.ListVersionedPrefixes(),
     )
 }
 INTERNAL_QUERIES = {two_phase.ListIntents, q.ReadPart}
 ACL_QUERIES = {acl_query.ExplainTokens, acl_query.ListRoles, acl_query.ListAuthMethods, acl_query.ListBindingRules}
 KEYSPACE_QUERIES = {keyspace.KvRead, keyspace.ListKvEvents, keyspace.GetHistory, mirror.ReadCopy, mirror.ListAside}
 QUERIES_WITH_PERMISSION = (
-    {q.KvGet, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens} | KEYSPACE_QUERIES | ACL_QUERIES
+    {q.KvGet, key_versions.ListVersions, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens}
+    | KEYSPACE_QUERIES
+    | ACL_QUERIES
 )
 """Queries that are denied without a permission. The others omit the rows that the token may not read."""
 OPEN_QUERIES = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGroups, GetServerStatuses}

@@ -22,8 +22,8 @@ import msgspec
 from coordd.errors import UnsupportedError
 from coordd.messages import acl as a
 from coordd.messages import command as c
+from coordd.messages import key_versions, levels, two_phase
 from coordd.messages import keyspace as k
-from coordd.messages import levels, two_phase
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RecordBackup, RestoreRows
 from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.command import Failure
@@ -752,6 +752,18 @@ STORY += [  # from level 15 on, servers have a status
     c.SetServerStatus(ServerId("stranger#0"), "warning"),
 ]
 STORY += [RecordBackup()]  # from level 15 on, backups are recorded
+STORY += [  # from level 15 on, keys have versions
+    c.KvPut("kept/a", b"initial"),
+    key_versions.EnableVersions("kept/", keep=0),
+    key_versions.EnableVersions("kept/", keep=3, max_age_ms=5_000),
+    *(c.KvPut("kept/a", value) for value in (b"1", b"2", b"3")),
+    c.Transaction((c.Step(change=c.KvPut("kept/b", b"1")), c.Step(change=c.KvDelete("kept/a")))),
+    key_versions.PurgeVersions("kept/b"),
+    c.KvDeleteTree("kept/"),
+    key_versions.DisableVersions("kept/"),
+    key_versions.DisableVersions("kept"),
+    key_versions.EnableVersions("a", max_age_ms=60_000),  # for the random commands
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),
@@ -838,7 +850,7 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
     yield 3, entry(c.RegisterClient(id=3), time)
     for command, (passed, client, number, below) in random_steps(random.Random(93), 400, random_command):
         time += passed * SECOND
-        yield 3, entry(command, time, client, number, max(0, number - below))
+        yield 3, entry(command, time, client, number, max(0, number - below), "anonymous" if client else "")
     for command in LAST:
         yield 3, entry(command, time)
 

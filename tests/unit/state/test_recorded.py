@@ -57,7 +57,7 @@ def test_recorded_log_has_every_command_with_success_and_failure(level: int) -> 
     assert set(outcomes) == kinds
     always_done = {"KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
     always_done |= {"AclRemovePolicy", "AclRemoveRole", "AclRemoveMethod", "AclRemoveBindingRule", "ForgetAside"}
-    always_done |= {"ForgetCommits", "RecordBackup"}
+    always_done |= {"ForgetCommits", "RecordBackup", "PurgeVersions"}
     if level == levels.FIRST:
         always_done.add("RaiseFeatureLevel")  # there is no level above
     assert {kind for kind, seen in outcomes.items() if len(seen) < 2} <= always_done

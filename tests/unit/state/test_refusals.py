@@ -30,7 +30,16 @@ from tests.support.error_texts import REASONS
 from tests.support.state.harness import StateHarness
 
 OLD, NEW = levels.REFUSAL_CODES - 1, int(levels.REFUSAL_CODES)
-ADDED_LATER: set[Reason] = set()
+ADDED_LATER: set[Reason] = {
+    Conflict.MOVES_VERSIONED_KEYS,
+    Conflict.VERSIONS_IN_GROUP,
+    Invalid.TOO_MANY_VERSIONED_PREFIXES,
+    Invalid.VERSIONED_PREFIX,
+    Invalid.VERSION_AGE_RANGE,
+    Invalid.VERSION_COUNT_RANGE,
+    Invalid.VERSION_SIZE_RANGE,
+    NotFound.UNKNOWN_VERSIONED_PREFIX,
+}
 """Reasons that are newer than feature level 14."""
 MATCHED_BY_AGENTS: dict[Reason, str] = {
     Busy.TOO_MANY_HELD_KEYS: "keys already; release some",

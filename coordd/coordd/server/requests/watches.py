@@ -26,6 +26,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import RequestError
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.key_index import KeyIndex, Selector
+from coordd.messages.key_versions import ListVersions
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
@@ -62,7 +63,7 @@ class BlockedRead:
     """Monotonic time at which the read times out and returns the current state."""
     trust_level: TrustLevel
     is_timeline: bool
-    """Whether the query reads the timeline."""
+    """Whether the query reads the timeline, or key versions, whose topic changes as often."""
 
 
 @dataclass(slots=True)
@@ -478,7 +479,7 @@ class Watches:
 
 
 def _reads_timeline(request: Read | Subscribe) -> bool:
-    return isinstance(request.query, ListTimeline)
+    return isinstance(request.query, ListTimeline | ListVersions)
 
 
 def owner_of(watch: Watch) -> Owner:

@@ -21,7 +21,7 @@ from coordd.state.rows import Rows
 from coordd.state.schema import ARCHIVED
 
 _CHUNK_BYTES = 512 * 1024
-_CHUNK_ROWS = 2_000
+_CHUNK_ROWS = 1_800
 _ROW_BYTES = 64
 _LARGEST = 1 << 63
 

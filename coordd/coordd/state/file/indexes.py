@@ -57,7 +57,7 @@ _INDEXES = (
     f"CREATE INDEX IF NOT EXISTS kv_of_bytes ON kv (key) WHERE {HAS_BYTES}",
     f"CREATE INDEX IF NOT EXISTS kv_by_bytes ON kv ({byte_order('key')}, key)",
     f"CREATE INDEX IF NOT EXISTS key_events_by_bytes ON key_events ({byte_order('key')}, key, revision, place)",
-    "CREATE INDEX IF NOT EXISTS versions_by_change ON key_versions (epoch, change, key, number) WHERE change > 0",
+    "CREATE INDEX IF NOT EXISTS versions_by_change ON key_versions (epoch, change, key, number)",
     "CREATE INDEX IF NOT EXISTS versions_by_age ON key_versions (prefix, is_current, since, key, number)",
     "CREATE INDEX IF NOT EXISTS long_changes ON key_changes (last_entry) WHERE last_entry > change",
     "CREATE INDEX IF NOT EXISTS open_changes ON key_changes (tree, accessor, open_until) WHERE open_until > 0",

@@ -1,6 +1,6 @@
 """One example of every command and request body."""
 
-from coordd.messages import acl, acl_query, archive, groups, keyspace, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, key_versions, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
@@ -125,6 +125,9 @@ COMMANDS: dict[type, c.Command] = {
         two_phase.PauseCommits("backup", 1),
         two_phase.ResumeCommits("backup"),
         archive.RecordBackup(),
+        key_versions.EnableVersions("other/"),
+        key_versions.DisableVersions("other/"),
+        key_versions.PurgeVersions("other/a"),
     )
 }
 BODIES: dict[type, tuple[Body, str]] = {

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from coordd.messages import command as c
-from coordd.messages import keyspace, mirror
+from coordd.messages import key_versions, keyspace, mirror
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
 from coordd.messages.client import Body, Read, ReplyBody, Unsubscribe, Written
@@ -71,6 +71,8 @@ VARIANTS: tuple[q.Query, ...] = (
     keyspace.ListKvEvents("hid/", "hid0"),
     mirror.ReadCopy("hid/", mirror.CopiedTo()),
     mirror.ListAside("hid/"),
+    *(key_versions.ListVersions(key) for key in ("open/a", "hid/0")),
+    *(key_versions.ListVersions(prefix, recurse=True) for prefix in ("", "open/", "hid/")),
     q.ListNodes(),
     q.ListNodes(node_id=HIDDEN_NODE_ID),
     q.ListNodes(address="10.0.0.2"),
@@ -212,7 +214,7 @@ def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RequestHar
     for server, extra in zip(servers, ([c.KvDelete("unused")] * len(hidden), hidden), strict=True):
         server.become_leader()
         upgrade(server)
-        run_all(server, [c.AclBootstrap("root", hashed(ROOT)), keyspace.SetHistory()])
+        run_all(server, [c.AclBootstrap("root", hashed(ROOT)), keyspace.SetHistory(), key_versions.EnableVersions("")])
         for name, rules in RULES.items():
             granted = rules if name == "deny-list" else rules.replace('"write"}', '"write", "open/hid": "deny"}', 1)
             run_all(server, [c.AclPutPolicy(name, f"{{{granted}}}"), c.AclPutToken(name, hashed(name), (name,))])

@@ -16,6 +16,7 @@ from coordd.messages import query as q
 from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.lock import LockUser, WantedLock
 from coordd.messages.renewals import Renewal
 from coordd.messages.value_count import has_too_many_values
@@ -34,7 +35,7 @@ class Case(NamedTuple):
     limit: Limit
     excess: str
     build: Callable[[int], Any]
-    """Returns a command, query or request of this size or depth."""
+    """Returns a command, query or request of this size or depth, or a list of commands."""
     is_valid: bool = True
     """Whether the input at the limit is accepted. Otherwise it fails for another reason."""
     is_counted_first: bool = False
@@ -87,6 +88,8 @@ CASES = (
         is_counted_first=True,
     ),
     Case(limits.LOCKS_PER_REQUEST, LARGE, lambda n: c.ReleaseLocks("s", ("l",) * n), is_counted_first=True),
+    Case(limits.KEY_VERSIONS, LARGE, lambda n: EnableVersions("k", keep=n)),
+    Case(limits.VERSIONED_PREFIXES, LARGE, lambda n: [EnableVersions(str(number)) for number in range(n)]),
     Case(limits.LOCK_PURPOSE, LARGE, lambda n: c.AcquireLocks("s", (WantedLock("l"),), user=LockUser(purpose="p" * n))),
     Case(limits.SESSION_NAME, LARGE, lambda n: c.CreateSession("t", "n1", "s" * n, node_checks=())),
     Case(limits.SESSION_CHECKS, LARGE, lambda n: c.CreateSession("t", "n1", node_checks=("up",) * n)),
@@ -133,6 +136,9 @@ CASES = (
 
 
 def send(server: RequestHarness, message: Any, token: str = "") -> tuple[str, str]:
+    if isinstance(message, list):
+        *earlier, message = message
+        server.write_all(*earlier)
     with memory_cap():
         return answer_of(server.request(body_of(message), token=token))
 

@@ -4,6 +4,7 @@ import pytest
 
 from coordd.errors import BusyError
 from coordd.messages.client import Read, Subscribe
+from coordd.messages.key_versions import ListVersions
 from coordd.messages.query import KvGet, KvList, ListNodes, ListServices, Query, ServiceHealth
 from coordd.messages.timeline import ListTimeline
 from coordd.server.requests import watches as watches_module
@@ -107,7 +108,12 @@ def test_prefixes_are_found_while_any_watch_of_their_length_is_left(watches: Wat
 
 @pytest.mark.parametrize(
     ("query", "topic"),
-    [(ListTimeline(), ("timeline",)), (ListTimeline(lock=""), ("locks",)), (ListTimeline(key="a"), ("kv", "a"))],
+    [
+        (ListTimeline(), ("timeline",)),
+        (ListTimeline(lock=""), ("locks",)),
+        (ListTimeline(key="a"), ("kv", "a")),
+        (ListVersions("a"), ("versions",)),
+    ],
     ids=str,
 )
 def test_timeline_watches_wake_at_most_once_a_second(watches: Watches, query: Query, topic: Topic) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import acl as a
 from coordd.messages import acl_query as aq
-from coordd.messages import archive, client, datacenter, groups, lock, mirror, two_phase
+from coordd.messages import archive, client, datacenter, groups, key_versions, lock, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
@@ -69,7 +69,7 @@ _INFO = archive.ArchiveInfo(1, 1, 0, 1, False)
 _BEGIN = archive.BeginRestore("restore", _INFO)
 _ROWS = archive.RestoreRows("restore", 0, msgspec.msgpack.encode([["kv", [["restored", 0, 1, 1, 0, 1, "", b""]]]]))
 _FOLLOW = mirror.FollowKeys("keys/7/", "dc2", deletions=True)
-_MOVE = groups.MoveKeys("keys/7/plain", "group")
+_MOVE = groups.MoveKeys("moved/", "group")
 _OFFER = datacenter.Offer("offered", "{}")
 _JOIN = datacenter.JoinDatacenter("dc3", "c4", SERVERS, "dc1", "secret", shown_hash=hashed("dc3"), offer=_OFFER)
 
@@ -219,6 +219,12 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     Case(mirror.ListCopies(), after=(_FOLLOW,)),
     Case(mirror.ListAside("keys/7/"), after=(_FOLLOW, _first_page)),
     Case(q.ReadPart((c.Step(look=c.Look("key", "own/a", optional=True)),)), after=_AS_GROUP),
+    key_versions.ListVersions("keys/7/deleted", previous=True),
+    key_versions.ListVersions("keys/7/", recurse=True),
+    Case(key_versions.ListVersions("keys/", recurse=True, limit=5), "a page sorts the versions of its prefix"),
+    Case(
+        lambda machine: key_versions.ListVersions("keys/7/", True, machine.applied), after=(c.KvDeleteTree("keys/7/"),)
+    ),
     Case(ListTimeline(limit=5), _TIMELINE),
     Case(ListTimeline(service="service-7", limit=5), _TIMELINE),
     Case(ListTimeline(node="node-7", limit=5), _TIMELINE),
@@ -269,6 +275,9 @@ COMMANDS: list[c.Command | Case] = [
     c.NoteLeaderMove("", "b", "a has a slow disk"),
     c.SetServerStatus(ServerId("b#2"), "critical"),
     archive.RecordBackup(),
+    key_versions.EnableVersions("leased/"),
+    key_versions.DisableVersions("keys/"),
+    key_versions.PurgeVersions("keys/7/deleted"),
     c.BringPast(1, (Before(5, "node", "n0", "registered", "n0"),)),
     PutPreparedQuery(uuid(999), PreparedQuery("common", "new"), owner="token-7"),
     PutPreparedQuery("new", PreparedQuery("common", "new-", template=True)),
@@ -322,7 +331,7 @@ COMMANDS: list[c.Command | Case] = [
     Case(two_phase.ForgetCommits("group", ("t",)), after=(_decision,)),
     _PAUSE,
     Case(two_phase.ResumeCommits("backup"), after=(_PAUSE,)),
-    Case(groups.EndMove("keys/7/plain"), after=(_MOVE,)),
+    Case(groups.EndMove("moved/"), after=(_MOVE,)),
     Case(groups.BelongTo("root", "c0", SERVERS, "dc1", "secret"), after=(groups.RemoveGroup("group"),)),
 ]
 
@@ -352,6 +361,7 @@ LEADER: dict[str, Lookup] = {
     "binding_rules": Lookup(lambda machine: machine.binding_rules("method-7", "", 65)),
     "datacenters": Lookup(Machine.datacenters),
     "groups": Lookup(Machine.groups),
+    "has_versions": Lookup(lambda machine: machine.has_versions),
     "last_backup": Lookup(Machine.last_backup),
     "is_colocated_with": Lookup(lambda machine: machine.is_colocated_with("group")),
 }

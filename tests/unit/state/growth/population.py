@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from coordd.messages import acl as a
 from coordd.messages import command as c
+from coordd.messages import key_versions, levels
 from coordd.messages import keyspace as k
-from coordd.messages import levels
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import JoinDatacenter, RenewDatacenter, ServerElsewhere
 from coordd.messages.entry import encode_configuration
@@ -129,6 +129,7 @@ def populated(
         c.RaiseFeatureLevel(TERM, levels.SUPPORTED),
         k.SetHistory(keep_bytes=history_bytes),
         c.CreateSession(LARGE_LEASE, "", "etcd", 60_000, 0, "delete", (), owner="root"),
+        key_versions.EnableVersions("keys/"),
         a.AclStart("root", hashed("root")),
         a.AclSetToken("join", hashed("join"), method="builtin/join"),
         JoinDatacenter("dc2", "c2", SERVERS, "dc1", "secret"),

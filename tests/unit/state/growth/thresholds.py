@@ -69,6 +69,7 @@ EXEMPT = {
             "keys/commits.py:decide",
             "keys/commits.py:pause",
             "keys/intents.py:prepare",
+            "keys/versions/prefixes.py:enable",
             "locks/sessions.py:create",
             "services/prepared_queries.py:put",
             "services/prepared_queries.py:_check_quota",

@@ -21,7 +21,7 @@ from coordd.state.rows import Rows
 from coordd.state.topics import key_range
 
 _MAX_DIGITS = 18
-_OF_CHANGE = "epoch = ? AND change = ? AND change > 0"
+_OF_CHANGE = "epoch = ? AND change = ?"
 
 
 class _Position(NamedTuple):
@@ -149,6 +149,10 @@ def _count_others(rows: Rows, authorizer: Authorizer, epoch: int, index: int) ->
     return sum(count(f"{where} AND {_OF_CHANGE}", (*bounds, epoch, index)) for where, bounds in readable) - 1
 
 
+def _is_latest(rows: Rows, row: KeyVersionRow) -> bool:
+    return row.number == store.latest_number(rows, row.key) if row.action in store.DELETIONS else bool(row.is_current)
+
+
 def _version(
     rows: Rows, row: KeyVersionRow, before: KeyVersionRow | None, others: int, *, with_previous: bool
 ) -> KeyVersion:
@@ -156,7 +160,7 @@ def _version(
     status: Status = "replaced"
     if row.epoch != rows.version_epoch:
         status = "archived"
-    elif content(row) == content(present) and row.number == store.latest_number(rows, row.key):
+    elif content(row) == content(present) and _is_latest(rows, row):
         status = "current"
     elif row.change and (before is not None or not row.existed) and content(before) == content(present):
         status = "undone"

@@ -52,7 +52,7 @@ def replace(rows: Rows, old: KeyVersionRow | None, new: KeyVersionRow | None) ->
         else:
             rows.key_changes.delete(row.epoch, row.change)
     if len(rows.key_versions.changed) >= _FLUSH_ROWS or len(row.value) > _FLUSH_VALUE_BYTES:
-        rows.key_versions.flush(evict=True)
+        rows.key_versions.flush()
 
 
 def drop(rows: Rows, row: KeyVersionRow) -> None:
