@@ -24,6 +24,7 @@ import typer
 
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError, RequestError
 from coordd_cli.exits import ExitCode, exit_code
+from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import Renderer
 from coordd_cli.settings import Resolved, resolve, system_file, user_file
 
@@ -50,9 +51,7 @@ OUTPUT: TypeAlias = Annotated[
         callback=lambda value: value and value.removeprefix("="),  # -o=json, as kubectl takes it
     ),
 ]
-TIMEOUT: TypeAlias = Annotated[
-    float | None, typer.Option("--timeout", help="Request timeout in seconds; 10 by default.")
-]
+TIMEOUT: TypeAlias = Annotated[float | None, duration_in("s", "Request timeout; 10s by default.", "--timeout")]
 DATACENTER: TypeAlias = Annotated[
     str | None,
     typer.Option("--datacenter", metavar="NAME", help="Query this joined datacenter, using one of its tokens."),

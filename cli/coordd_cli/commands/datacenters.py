@@ -51,6 +51,7 @@ from coordd.processes.file_access import exists
 from coordd_cli.call import Call, command
 from coordd_cli.files import write_new
 from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.values import duration_in
 
 if TYPE_CHECKING:
     from coordd.client.request_types import ClientRequest
@@ -129,7 +130,10 @@ def invite(
     service: ServiceNames = None,
     prefix: Prefixes = None,
     write_prefix: WrittenPrefixes = None,
-    hours: Annotated[float, typer.Option(min=0.01, max=8_760, help="How long the invitation is valid.")] = 24.0,
+    hours: Annotated[
+        float,
+        duration_in("h", "How long the invitation is valid; a plain number means hours.", minimum=0.01, maximum=8_760),
+    ] = 24.0,
     out: Annotated[
         Path | None, typer.Option("--out", help="Write it to this new file, mode 0600, instead of showing it.")
     ] = None,
@@ -143,7 +147,7 @@ def invite(
         raise ConfigError(f"{out} exists already: name a new file")
     own = _own(call)
     secret = secrets.token_hex(32)
-    expires = int(time.time() + hours * 3600)
+    expires = int(time.time() + round(hours * 3600))
     call.link.write(InviteDatacenter(_hashed(secret), expires * 10**9, _offer(service, prefix, write_prefix)), Done)
     _prepare(call, prefix, write_prefix)
     servers = [f"{server.address}@{server.public_key}" for server in own.for_remote()]

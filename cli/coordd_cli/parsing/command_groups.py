@@ -120,6 +120,7 @@ def complete(command: typer_compat.Command) -> None:
         _leave_out_shared(command)
     for parameter in command.params:
         _bound_number(parameter)
+    _refuse_timeout_meant_as_wait(command)
     _explain_arguments(command)
     explain_options(command)
 
@@ -191,9 +192,6 @@ def explain_options(command: typer_compat.Command) -> None:
         except typer_compat.UsageError as error:
             if not isinstance(command, TyperGroup) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
-            if _is_timeout_meant_as_wait(error, command):
-                advice = "--timeout is for each request, in seconds. To limit the wait, use: --wait DURATION"
-                ctx.fail(f"{error.format_message()} {advice}")
             if not isinstance(error, typer_compat.NoSuchOption):
                 raise
             # For -recurse, click names only -r.
@@ -212,10 +210,23 @@ def explain_options(command: typer_compat.Command) -> None:
     command.parse_args = parse_args  # type: ignore[method-assign]
 
 
-def _is_timeout_meant_as_wait(error: typer_compat.UsageError, command: typer_compat.Command) -> bool:
-    """Return whether --timeout got a value like that of `consul lock -timeout=2s`."""
-    is_timeout = isinstance(error, typer.BadParameter) and error.param is not None and error.param.name == "timeout_s"
-    return is_timeout and any(parameter.name == "wait" for parameter in command.params)
+def _refuse_timeout_meant_as_wait(command: typer_compat.Command) -> None:
+    """Refuse a unit in --timeout if the command has --wait and it is not given. Otherwise Consul's
+    `lock -timeout=2s` would wait forever."""
+    parameters = {parameter.name: parameter for parameter in command.params}
+    if not {"wait", "timeout_s"} <= parameters.keys():
+        return
+    handle = parameters["timeout_s"].handle_parse_result
+
+    def checked(ctx: typer_compat.Context, opts: Mapping[str, Any], args: list[str]) -> tuple[Any, list[str]]:
+        if opts.get("timeout_s", "")[-1:].isalpha() and "wait" not in opts and not ctx.resilient_parsing:
+            ctx.fail(
+                "--timeout is for each request; if you mean that, give it as a number of seconds. "
+                "To limit the wait, use: --wait DURATION"
+            )
+        return handle(ctx, opts, args)
+
+    parameters["timeout_s"].handle_parse_result = checked  # type: ignore[method-assign]
 
 
 def arguments_before_separator() -> int:

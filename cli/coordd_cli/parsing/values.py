@@ -1,5 +1,6 @@
 """Convert the words of options and arguments: durations, KEY=VALUE pairs, and values from files."""
 
+import math
 import re
 import sys
 from collections.abc import Iterable
@@ -16,21 +17,28 @@ from coordd.messages.command import Fence
 from coordd.processes.file_access import is_file
 from coordd.settings.config import decode_text
 
-_UNITS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
+_UNITS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_NUMBER = r"\d+(?:\.\d+)?"
+_PART = rf"({_NUMBER})({'|'.join(_UNITS)})"
 _MAX_DIGITS = len(str(2**64)) + 1
-_DAY_MS = 24 * _UNITS["h"]
+
+
+def _parse_duration(text: str) -> float:
+    """Return the milliseconds of `500ms`, `1.5m`, `7d`, `1d12h`, or of a number of seconds."""
+    if re.fullmatch(_NUMBER, text.strip()):
+        return float(text.strip()) * _UNITS["s"]
+    if not re.fullmatch(f"(?:{_PART})+", text.strip()):
+        raise typer.BadParameter(f"{text!r} is not a valid duration; expected for example 500ms, 10s, 5m, 1h30m or 7d")
+    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text))
 
 
 def milliseconds(text: str | int, *, is_maximum: bool = False) -> int:
-    """Convert `500ms`, `10s`, `1.5m`, `1h`, or seconds. typer's `parser` gets the default, too.
+    """Convert a duration. typer's `parser` gets the default, too.
     A maximum beyond the limit means "forever", and becomes the limit."""
     if isinstance(text, int):
         return text
-    parsed = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", text.strip())
-    if parsed is None:
-        raise typer.BadParameter(f"{text!r} is not a valid duration; expected for example 500ms, 10s, 5m or 1h")
-    value = float(parsed[1]) * _UNITS[parsed[2] or "s"]
-    longest = limits.DURATION_OPTION.size * _DAY_MS
+    value = _parse_duration(text)
+    longest = limits.DURATION_OPTION.size * _UNITS["d"]
     if value > longest and not is_maximum:
         raise typer.BadParameter(limits.DURATION_OPTION.too_large)
     return round(min(value, longest))
@@ -56,6 +64,22 @@ def duration(help: str, *names: str, default: str | bool = False, is_maximum: bo
     """Make an option for a duration, in milliseconds. `default` is how the help shows its default."""
     parser = _maximum_milliseconds if is_maximum else milliseconds
     return typer.Option(*names, parser=parser, metavar="DURATION", show_default=default, help=help)
+
+
+def duration_in(unit: str, help: str, *names: str, minimum: float = 0, maximum: float = math.inf) -> Any:
+    """Make an option for a duration whose value, bounds and plain numbers are in `unit`, such as "h"."""
+
+    def in_unit(text: str | float) -> float:
+        try:
+            value = float(text)
+        except ValueError:
+            value = milliseconds(str(text)) / _UNITS[unit]
+        if not minimum <= in_range(value) <= maximum:
+            upper = "or more" if maximum == math.inf else f"to {maximum:g}{unit}"
+            raise typer.BadParameter(f"{text!r} is out of range; expected {minimum:g}{unit} {upper}")
+        return value
+
+    return typer.Option(*names, parser=in_unit, metavar="DURATION", help=help)
 
 
 def pairs(strings: Iterable[str]) -> dict[str, str]:

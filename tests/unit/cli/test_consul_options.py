@@ -37,4 +37,6 @@ def test_kv_import_accepts_wrapped_base64_and_reports_a_dropped_namespace(cli: C
 
 def test_duration_in_timeout_suggests_wait_if_the_command_has_it(cli: Cli) -> None:
     assert "--wait DURATION" in " ".join(cli("lock", "-timeout=2s", "a", "true", status=2).split())
-    assert "--wait" not in cli("kv", "get", "-timeout=2s", "a", status=2)
+    assert "--wait" not in cli("kv", "get", "-timeout=1m", "a", status=3)
+    cli("lock", "--timeout=1m", "--wait=1d", "a", "true")
+    cli("lock", "--timeout=60", "a", "true")

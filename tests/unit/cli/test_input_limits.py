@@ -424,7 +424,7 @@ def test_every_numeric_option_refuses_huge_numbers(text: str) -> None:
     tried = 0
     for name, parameter in parameters():
         parser = conversion(parameter)
-        is_number = parser in (int, float)
+        is_number = parser in (int, float) or getattr(parser, "__name__", "") == "in_unit"
         if name in MAXIMA and text.isdigit():
             continue
         if (is_number and name != " timeout_s") or parser in (milliseconds, parse_fence):

@@ -39,7 +39,7 @@ from coordd_cli.parsing.token_options import (
     role_ids,
     write_token,
 )
-from coordd_cli.parsing.values import about_file, read_document
+from coordd_cli.parsing.values import about_file, duration_in, read_document
 from coordd_cli.render import as_object
 
 app = noun("Manage ACL tokens and policies.")
@@ -154,7 +154,9 @@ def default_policy(
 @command
 def join_token(
     call: Call,
-    hours: Annotated[float, typer.Option(min=0.01, max=8_760, help="How long the token is valid.")] = 1.0,
+    hours: Annotated[
+        float, duration_in("h", "How long the token is valid; a plain number means hours.", minimum=0.01, maximum=8_760)
+    ] = 1.0,
     reusable: Annotated[
         bool, typer.Option("--reusable", help="Let any number of agents use the token, not just one.")
     ] = False,
@@ -167,7 +169,7 @@ def join_token(
 
     _require_new(out)
     accessor, secret = _generate_token()
-    expires = time.time_ns() + int(hours * 3600) * 10**9
+    expires = time.time_ns() + round(hours * 3600) * 10**9
     method = JOIN if reusable else JOIN_ONCE
     call.link.write(AclSetToken(accessor, _hash(secret), "Join token", expires=expires, method=method), Done)
     _hand_over(call, accessor, secret, out)

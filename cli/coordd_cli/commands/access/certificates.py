@@ -26,7 +26,7 @@ class Written(NamedTuple):
     key: Path
 
 
-def create_authority(directory: Path, name: str, days: int) -> Written:
+def create_authority(directory: Path, name: str, days: float) -> Written:
     """Create a CA certificate and key. Raises: ConfigError, for example if they already exist."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -39,7 +39,7 @@ def create_certificate(
     authority: Written,
     directory: Path,
     name: str,
-    days: int,
+    days: float,
     names: Sequence[str],
     addresses: Sequence[str],
     *,
@@ -78,7 +78,7 @@ def create_certificate(
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
     return (

@@ -9,6 +9,7 @@ import typer
 from coordd_cli.call import Call, command
 from coordd_cli.files import give_to_service
 from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.values import duration_in
 
 app = noun("Create certificates for the agents' HTTPS API.")
 ca = noun("Create a certificate authority (CA).")
@@ -17,6 +18,7 @@ app.add_typer(ca, name="ca")
 app.add_typer(cert, name="cert")
 
 
+Days = Annotated[float, duration_in("d", "How long it is valid; a plain number means days.", minimum=1, maximum=36_500)]
 Directory = Annotated[Path, typer.Option("--dir", help="Directory for the files.")]
 
 
@@ -26,7 +28,7 @@ def create_ca(
     call: Call,
     folder: Directory = Path(),
     name: Annotated[str, typer.Option(help="The CA's name in certificates.")] = "coordd CA",
-    days: Annotated[int, typer.Option(min=1, max=36_500, help="How long it is valid.")] = 1_825,
+    days: Days = 1_825,
 ) -> None:
     """Create ca.pem, which clients need, and ca-key.pem, which must be kept secret."""
     from coordd_cli.commands.access.certificates import create_authority
@@ -48,7 +50,7 @@ def create_cert(
     client: Annotated[
         bool, typer.Option("--client", help="Create a client certificate instead of an agent's.")
     ] = False,
-    days: Annotated[int, typer.Option(min=1, max=36_500, help="How long it is valid.")] = 365,
+    days: Days = 365,
 ) -> None:
     """Create NAME.pem and NAME-key.pem, signed by the CA in the same directory. An agent's certificate also covers
     localhost."""

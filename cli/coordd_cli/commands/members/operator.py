@@ -33,6 +33,7 @@ from coordd_cli.commands.members import upgrade
 from coordd_cli.commands.members.can_stop import can_stop
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import as_object
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def autopilot(call: Call) -> None:
 def history(
     call: Call,
     switch: Annotated[str, typer.Argument(metavar="[on|off]", help="Enable or disable the history.")] = "",
-    keep: Annotated[float | None, typer.Option(help="Seconds for which changes are kept.", min=0)] = None,
+    keep: Annotated[float | None, duration_in("s", "How long changes are kept, such as 1h or 7d.")] = None,
     keep_mib: Annotated[
         int | None, typer.Option(help="Maximum size of the history's keys and values, in MiB.", min=1)
     ] = None,
@@ -111,7 +112,7 @@ def history(
     before = current if current.enabled else SetHistory()
     wanted = SetHistory(
         switch != "off",
-        before.keep_ms if keep is None else int(keep * 1000),
+        before.keep_ms if keep is None else round(keep * 1000),
         before.keep_bytes if keep_mib is None else keep_mib << 20,
     )
     done = call.link.write(wanted, Done)
