@@ -19,3 +19,10 @@ def test_http_page_is_current() -> None:
 @pytest.mark.needs("helm")
 def test_manifest_is_current() -> None:
     assert MANIFEST.read_text(encoding="utf-8") == manifest()
+
+
+@pytest.mark.parametrize(
+    "name", ["Service", "Barrier", "Freshness", "KvCache", "RateLimit", "ServiceCache", "Shards", "WorkQueue"]
+)
+def test_python_page_has_the_constructors_that_users_call(name: str) -> None:
+    assert f"\n- `{name}(" in PAGES["python"]()

@@ -36,6 +36,8 @@ _INTERNAL = frozenset(
     )
 )
 _INTERNAL_OF_PROCESSES = frozenset(("check_alive", "command", "configure", "daemon", "entry", "role", "started"))
+_ONLY_RETURNED = frozenset(("Changes", "Election", "Job", "LocalAgent", "Lock", "Server", "Subscribed"))
+"""Classes whose constructors are internal, because the library creates their instances."""
 
 _INTRODUCTION = """\
 The names on this page are the public API. Every other module and name is internal: those of a release keep
@@ -114,7 +116,7 @@ def _members(owner: str, node: ast.ClassDef, seen: set[str]) -> Iterator[str]:
             text = inspect.cleandoc(following.value.value) if is_described else ""  # type: ignore[union-attr]
         else:
             continue
-        is_constructor = name == "__init__" and owner.endswith(("Client", "Cluster", "Service", "EphemeralKey"))
+        is_constructor = name == "__init__" and owner not in _ONLY_RETURNED
         is_internal = name in _INTERNAL and owner.endswith(("Client", "Subscribed"))
         is_internal |= name in _INTERNAL_OF_PROCESSES and owner in ("LocalAgent", "Server")
         if (is_constructor or not name.startswith("_")) and not is_internal and name not in seen:
