@@ -15,7 +15,6 @@ CONSUL: Mapping[str, str] = {
     "acl auth-method": "acl; over HTTP: /v1/acl/auth-method",
     "acl binding-rule": "acl; over HTTP: /v1/acl/binding-rule",
     "acl policy create": "acl policy write NAME RULES",
-    "acl policy read": "acl policy list -o json",
     "acl policy update": "acl policy write NAME RULES",
     "acl role": "acl; over HTTP: /v1/acl/role",
     "acl set-agent-token": "info token; the agent reads its `token_file` again when it is reloaded",

@@ -20,8 +20,9 @@ from coordd.messages.command import (
     AclPutPolicy,
     Done,
 )
-from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
+from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
 from coordd.processes.file_access import exists
+from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, command
 from coordd_cli.exits import ExitCode
 from coordd_cli.files import give_to_service, write_new
@@ -44,7 +45,7 @@ from coordd_cli.render import as_object
 
 app = noun("Manage ACL tokens and policies.")
 token = noun("List, create, update and delete tokens.")
-policy = noun("List, write and delete policies, which define a token's permissions.")
+policy = noun("List, read, write and delete policies, which define a token's permissions.")
 app.add_typer(token, name="token")
 app.add_typer(policy, name="policy")
 
@@ -344,16 +345,42 @@ def list_policies(
     name: Annotated[str, typer.Argument(help="Show only this policy.", autocompletion=completion.policies)] = "",
 ) -> None:
     """List policies with their rules, including the read-only built-in policies."""
+    call.render.rows(map(_policy_document, _policies(call, name)), ["name", "description", "rules"])
+
+
+@policy.command("read")
+@command
+def read_policy(
+    call: Call,
+    name: Annotated[str, typer.Argument(help="The policy's name or id.", autocompletion=completion.policies)],
+) -> None:
+    """Print a policy's rules as they were written, for `acl policy write`. Exit code 3 if it does not exist."""
+    from coordd.access.builtin import BUILTIN, as_stored
+
+    listed = (*call.link.read(ListPolicies(matching=(name,), brief=True), Policies).policies, *map(as_stored, BUILTIN))
+    names = [info.name for info in listed if name and name in (info.name, info.id)]
+    policies = _policies(call, name if name in names else names[0]) if names else []
+    if not policies:
+        raise NotFoundError(f"there is no policy {name!r}")
+    if call.render.json:
+        call.render.record(_policy_document(policies[0]))
+    else:
+        print_bytes((policies[0].text or policies[0].rules).removesuffix("\n").encode() + b"\n")
+
+
+def _policies(call: Call, name: str) -> list[PolicyInfo]:
+    """Return the stored and built-in policies, or only the one with this name."""
     from coordd.access.builtin import BUILTIN, as_stored
     from coordd.access.policy_text import read_policies
 
     stored = read_policies(call.link.read, name)
     built_in = [as_stored(info) for info in BUILTIN if name in ("", info.name)]
     known = {info.name for info in stored}  # in the first version, policies could have the names of built-in ones
-    rows = [as_object(info) for info in (*(info for info in built_in if info.name not in known), *stored)]
-    for row in rows:
-        del row["digest"]
-    call.render.rows(rows, ["name", "description", "rules"])
+    return [*(info for info in built_in if info.name not in known), *stored]
+
+
+def _policy_document(info: PolicyInfo) -> dict[str, object]:
+    return {field: value for field, value in as_object(info).items() if field != "digest"}
 
 
 @policy.command("delete")
