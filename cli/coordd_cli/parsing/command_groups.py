@@ -27,6 +27,7 @@ _MAXIMA = ("rows", "limit", "keep")
 _EVERYWHERE = ("help", "version")
 _LISTING = ("list", "list-peers")
 _BEFORE_SEPARATOR = "coordd.arguments_before_separator"
+_SEPARATOR_OMITTED = "coordd.separator_omitted"
 
 
 def noun(help: str) -> typer.Typer:
@@ -182,7 +183,8 @@ def explain_options(command: typer_compat.Command) -> None:
 
     def parse_args(ctx: typer_compat.Context, args: list[str]) -> list[str]:
         args = suggestions.with_index(args) if takes_index else args
-        args = _with_program_apart(ctx, args)
+        given, args = args, _with_program_apart(ctx, args)
+        ctx.meta[_SEPARATOR_OMITTED] = args != given
         ctx.meta[_BEFORE_SEPARATOR] = len([*_positional_indexes(ctx, args)])
         typed = list(args)
         if not isinstance(command, TyperGroup) and (hint := suggestions.about_server(typed, _words(ctx))):
@@ -232,6 +234,11 @@ def _refuse_timeout_meant_as_wait(command: typer_compat.Command) -> None:
 def arguments_before_separator() -> int:
     """Return how many positional arguments of the running command precede `--`."""
     return int(typer_compat.get_current_context().meta[_BEFORE_SEPARATOR])
+
+
+def is_separator_omitted() -> bool:
+    """Return whether the running command was given a program without `--` before it."""
+    return bool(typer_compat.get_current_context().meta[_SEPARATOR_OMITTED])
 
 
 def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[int]:

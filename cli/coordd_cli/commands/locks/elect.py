@@ -12,7 +12,7 @@ from coordd.messages.keyspace import LEASE
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.locks.lock import PASS_EXIT, TTL
+from coordd_cli.commands.locks.lock import PASS_EXIT, TTL, warn_if_like_verb
 from coordd_cli.documents import Document, text_or_base64
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.values import duration
@@ -51,6 +51,8 @@ def elect(
     if follow:
         raise UsageError("--follow can't be combined with a command")
     from coordd_cli.locks.locked_run import run_locked
+
+    warn_if_like_verb(call, "elect", name, arguments[0])
 
     def create(left: float | None) -> "Election":
         proclaimed, purpose = value or f"{socket.gethostname()}:{os.getpid()}", value[:512] or "leads"

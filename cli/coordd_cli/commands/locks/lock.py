@@ -20,7 +20,7 @@ from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
 from coordd_cli.parsing import completion, typer_compat
-from coordd_cli.parsing.command_groups import Noun, without_verb
+from coordd_cli.parsing.command_groups import Noun, is_separator_omitted, without_verb
 from coordd_cli.parsing.values import duration
 
 if TYPE_CHECKING:
@@ -45,6 +45,20 @@ _Wait: TypeAlias = Annotated[
     ),
 ]
 _RUN = "run"
+_LIKE_VERBS = (
+    *("status", "list", "ls", "info", "show", "get", "read", "describe", "inspect", "check", "graph", "help"),
+    *("unlock", "release", "force-release", "force-unlock", "break", "clear", "delete", "del", "remove", "rm"),
+    *("acquire", "create", "destroy", "revoke", "renew", "run", "wait", "watch", "holder", "observe", "resign"),
+)
+
+
+def warn_if_like_verb(call: Call, noun: str, name: str, program: str) -> None:
+    """Warn that `lock status date` runs `date`. It is no error, because scripts may use such a name."""
+    if name in _LIKE_VERBS and is_separator_omitted():
+        call.render.note(
+            f"warning: {name!r} is not a subcommand here: this takes the lock {name!r} and runs {program!r}",
+            f"put -- before the command if you mean that; otherwise see: {shell_command('coordctl {} --help', noun)}",
+        )
 
 
 class _Locks(Noun):
@@ -141,6 +155,7 @@ def run(
         raise UsageError("--once can't be combined with --also, --shared or --limit")
     from coordd_cli.locks.locked_run import run_locked
 
+    warn_if_like_verb(call, "lock", name, arguments[0])
     purpose = purpose or (once or "")[:512]
 
     def create(left: float | None) -> "Lock":
