@@ -7,6 +7,7 @@ from coordd.errors import ConflictError, RequestError, reworded
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Command, Done, KvPut
 from coordd.messages.keyspace import Choice, Compare, KvChange, KvOutcome, Put, TxnResult
+from coordd_cli import progress
 from coordd_cli.connect import Link
 
 _MAX_NAMED = 10
@@ -22,11 +23,12 @@ def records_holders(flags: int) -> bool:
 def write_keys(link: Link, writes: Collection[KvPut]) -> None:
     """Write what can be written. Raises: the first refusal, with the names of the refused keys."""
     refused: list[tuple[str, RequestError]] = []
-    for write, outcome in zip(writes, link.outcomes(map(_command, writes)), strict=True):
-        if isinstance(outcome, RequestError):
-            refused.append((write.key, outcome))
-        elif not _has_changed(outcome):
-            refused.append((write.key, ConflictError("modified concurrently, so left unchanged")))
+    with progress.phase("writing keys"):
+        for write, outcome in zip(progress.counted(writes), link.outcomes(map(_command, writes)), strict=True):
+            if isinstance(outcome, RequestError):
+                refused.append((write.key, outcome))
+            elif not _has_changed(outcome):
+                refused.append((write.key, ConflictError("modified concurrently, so left unchanged")))
     if not refused:
         return
     reasons: dict[str, list[str]] = {}

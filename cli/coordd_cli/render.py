@@ -18,6 +18,7 @@ from unicodedata import combining, east_asian_width
 import msgspec
 
 from coordd.processes.terminal import print_styled
+from coordd_cli import progress
 
 Row = Mapping[str, Any]
 
@@ -125,6 +126,7 @@ class Renderer:
 
     def note(self, sentence: str, advice: str = "") -> None:
         """Print a note for the user, with any advice on a separate line."""
+        progress.erase()
         for line in filter(None, (sentence, advice)):
             print(visible(line), file=sys.stderr)
 

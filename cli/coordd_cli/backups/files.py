@@ -26,13 +26,14 @@ from coordd.backups import synced_file
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC
-from coordd.backups.with_groups import Backup, missing_groups, read_backup, record_request, save
+from coordd.backups.with_groups import Backup, missing_groups, read_backup, record_request
 from coordd.errors import CoorddError, InvalidError
 from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_replaceable
+from coordd_cli import progress
 from coordd_cli.backups.clusters import Origin, cluster_of
-from coordd_cli.backups.groups import connected
+from coordd_cli.backups.transfers import save
 from coordd_cli.call import UsageError
 from coordd_cli.connect import Link
 from coordd_cli.files import replace_with, temporary_for
@@ -77,8 +78,7 @@ def save_to_stdout(link: Link, *, stale: bool = False) -> Meta:
     descriptor = _redirected(sys.stdout, STDOUT)
     _require_temporary_directory()
     with wrap_os_errors("a temporary file can't be written"), synced_file.temporary() as temporary:
-        with connected(link) as ask:
-            meta, errors = save(ask, temporary, stale=stale, whole=True, for_rollback=True)
+        meta, errors = save(link, temporary, stale=stale)
         with ExitStack() as stack:
             _read(temporary, "the temporary file", stack)
         temporary.seek(0)
@@ -162,7 +162,7 @@ def opened_stdin() -> Iterator[Backup]:
 
 
 def _read(source: IO[bytes], name: Path | str, stack: ExitStack) -> Backup:
-    with name_invalid(name):
+    with name_invalid(name), progress.phase("verifying the backup"):
         return read_backup(source, stack)
 
 
@@ -193,8 +193,8 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
     saves it, it gets the owner of the directory `owner`, because that user's `backup follow` must read it.
     Raises: CoorddError."""
     with wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
-        with synced_file.create(temporary) as out, connected(link) as ask:
-            errors = save(ask, out, temporary.parent, stale=stale, whole=True, for_rollback=True).errors
+        with synced_file.create(temporary) as out:
+            errors = save(link, out, temporary.parent, stale=stale).errors
             out.flush()
             if owner is not None:
                 _give_away(out.fileno(), temporary, owner)

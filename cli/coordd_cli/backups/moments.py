@@ -18,6 +18,7 @@ from coordd.backups.point_in_time import LogEndsError, Moment, RootCommits, newe
 from coordd.backups.with_groups import Backup, read_archive
 from coordd.errors import NotFoundError
 from coordd.processes.file_access import exists
+from coordd_cli import progress
 from coordd_cli.backups.clusters import group_in, of_one_cluster
 from coordd_cli.backups.files import kept_in, name_invalid, opened, wrap_os_errors
 from coordd_cli.call import Call
@@ -108,7 +109,7 @@ class _Rebuild:
         self, moment: Moment, backup: Path, archive: Archive, group: str = "", complete_at: int = 0
     ) -> Archive:
         spool = self._stack.enter_context(synced_file.temporary())
-        with tempfile.TemporaryDirectory() as work:
+        with tempfile.TemporaryDirectory() as work, progress.phase("replaying the log"):
             return state_at(moment, backup, archive, Path(work), spool, self._commits, group, complete_at)
 
 

@@ -14,6 +14,7 @@ import typer
 
 from coordd.errors import CoorddError, NotFoundError
 from coordd.processes.terminal import print_bytes
+from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import whole_number
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from coordd.backups.archive_file import Meta
     from coordd.backups.point_in_time import Moment
     from coordd.backups.with_groups import Backup
+    from coordd_cli.backups.prefix import Change
 
 backup = noun("Back up and restore the cluster's state.")
 snapshot = noun("The same as `backup`, under Consul's names.")
@@ -120,13 +122,14 @@ def restore(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="With --prefix: show the difference, and change nothing.")
     ] = False,
+    yes: grace_period.Yes = False,
 ) -> None:
     """Replace the cluster's state with a backup, on all servers at once. All locks are lost.
 
     With --prefix, only keys are written: locks are kept, and so are keys created after the backup.
+    In a terminal, restoring the whole state or all keys first waits five seconds for Ctrl-C.
     """
-    from coordd.backups import with_groups
-    from coordd_cli.backups.groups import connected
+    from coordd_cli.backups import transfers
 
     if dry_run and prefix is None:
         raise UsageError("--dry-run requires --prefix; use '' for all keys")
@@ -134,25 +137,46 @@ def restore(
         if missing := archive.missing(prefix or ""):
             call.render.note(_partial_message(file, missing))
         if prefix is not None:
-            _restore_keys(call, archive, prefix, dry_run=dry_run)
+            _restore_keys(call, archive, prefix, dry_run=dry_run, yes=yes)
             return
-        with connected(call.link) as ask:
-            index, left = with_groups.restore(ask, archive)
+        if grace_period.applies(yes=yes):
+            access = ", tokens and policies" if archive.first.meta.access_control else ""
+            state = f"the WHOLE state of {grace_period.target(call)} (keys, services, locks{access})"
+            grace_period.wait(call, f"replace {state} with {_describe(archive)}")
+        index, left = transfers.restore(call.link, archive)
     call.render.done(f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index)
     if left:
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 
 
-def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool) -> None:
-    from coordd_cli.backups.prefix import compare, put_back
+def _describe(backup: "Backup") -> str:
+    meta = backup.first.meta
+    keys = sum(archive.meta.rows.get("kv", 0) for archive in (backup.first, *backup.groups.values()))
+    return f"the backup of {meta.cluster or 'a cluster'} from {_utc(meta.time)} (keys: {keys})"
 
-    changes, meta = compare(call.link, prefix, backup.all_keys()), backup.first.meta
+
+def _compare(call: Call, backup: "Backup", prefix: str) -> "list[Change]":
+    from coordd_cli.backups.prefix import compare
+
+    with progress.phase("comparing keys"):
+        return compare(call.link, prefix, backup.all_keys())
+
+
+def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool, yes: bool) -> None:
+    from coordd_cli.backups.prefix import put_back
+
+    changes, meta = _compare(call, backup, prefix), backup.first.meta
     if dry_run:
         rows = [change.document() for change in changes]
         if not call.render.json:
             rows = [{**row, **change.shown()} for row, change in zip(rows, changes, strict=True)]
         call.render.rows(rows, ["key", "change", "now", "then"])
         return
+    differing = sum(change.kind in ("changed", "deleted") for change in changes)
+    if differing and not prefix and grace_period.applies(yes=yes):
+        keys = f"ALL changed or deleted keys ({differing}) of {grace_period.target(call)}"
+        grace_period.wait(call, f"reset {keys} to {_describe(backup)}")
+        changes = _compare(call, backup, prefix)  # or a write during the wait would fail the restore
     new = [change.key for change in changes if change.kind == "new"]
     held = [change.key for change in changes if change.kind == "held" and change.then is not None]
     count = put_back(call.link, changes)

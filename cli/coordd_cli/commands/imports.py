@@ -15,6 +15,7 @@ from coordd.errors import DeniedError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import decode_text, is_ip
+from coordd_cli import progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import shortened
@@ -92,11 +93,13 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     from coordd_cli.consul.source_state import from_http
 
     if is_file(Path(source)):
-        return from_file(Path(source))
+        with progress.phase("reading Consul's snapshot"):
+            return from_file(Path(source))
     if "://" not in source and ("/" in source or source.endswith(".snap")):
         raise UsageError(f"--from {source}: there is no such file")
     secret = _secret(token_file)
-    old = from_http(source, secret, tls_of(call.settings))
+    with progress.phase("reading Consul's state"):
+        old = from_http(source, secret, tls_of(call.settings))
     if old.has_acl and not OldPermissions(old).sees_all(secret):
         raise DeniedError("Consul hides data that this token can't read: use a management token")
     return old
@@ -120,11 +123,12 @@ def _import_state(
 
     counts: dict[str, dict[str, Any]] = {}
     refused: list[dict[str, Any]] = []
-    for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
-        row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
-        row[item.state] += 1
-        if item.state == "refused":
-            refused.append({"kind": item.kind, "name": item.name, "reason": item.reason})
+    with progress.phase("connecting"):
+        for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
+            row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
+            row[item.state] += 1
+            if item.state == "refused":
+                refused.append({"kind": item.kind, "name": item.name, "reason": item.reason})
     left = [
         {"kind": kind, "name": f"all {count}", "reason": "they are not imported"} for kind, count in old.left.items()
     ]

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -36,6 +36,7 @@ from coordd.messages.query import (
 )
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_toml
+from coordd_cli import progress
 from coordd_cli.connect import Link
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import Document, Key, OldState
@@ -66,8 +67,8 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
 
 
 def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -> Iterator[Change]:
-    """Write the state, and yield the outcome for each object. `secret` is Consul's token. Raises:
-    CoorddError."""
+    """Write the state, and yield the outcome for each object. `secret` is Consul's token. It updates
+    the caller's `progress.phase`. Raises: CoorddError."""
     manager = OldPermissions(old).manager(secret) if old.has_acl else None
     try:
         link, own = _open(old, resolved, manager, dry_run)
@@ -80,7 +81,10 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -
     try:
         is_anonymous_refused = False
         for kind in KINDS:
-            planned = changes(kind, old, _present(link, old, own))
+            progress.update(f"comparing {kind}")
+            planned = list(changes(kind, old, _present(link, old, own)))
+            if not dry_run:
+                progress.update(f"importing {kind}")
             for change in planned if dry_run else _write(link, planned):
                 is_anonymous = kind == "tokens" and change.name.partition(" ")[0] == ANONYMOUS
                 is_anonymous_refused |= is_anonymous and change.state == "refused"
@@ -151,11 +155,10 @@ def _present(link: Link, old: OldState, secret: str) -> Present:
     )
 
 
-def _write(link: Link, planned: Iterable[Change]) -> Iterator[Change]:
+def _write(link: Link, planned: list[Change]) -> Iterator[Change]:
     """Write the changes, and yield each with its outcome, refused or not. Raises: DeniedError."""
-    changes = list(planned)
-    outcomes = link.outcomes(change.command for change in changes if change.command is not None)
-    for step in changes:
+    outcomes = link.outcomes(change.command for change in planned if change.command is not None)
+    for step in progress.counted(planned):
         outcome = next(outcomes) if step.command is not None else None
         if isinstance(outcome, DeniedError):
             raise outcome

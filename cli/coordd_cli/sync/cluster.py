@@ -7,6 +7,7 @@ from coordd.client.request_types import expect
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError, reworded
 from coordd.messages.command import Done
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
+from coordd_cli import progress
 from coordd_cli.connect import Link
 from coordd_cli.render import shortened
 from coordd_cli.sync.plan import Change
@@ -54,16 +55,17 @@ def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool
 def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
     """Commit the transactions in order. Raises: the first error, with how much was applied before it."""
     applied, total = 0, sum(map(len, transactions))
-    for changes in transactions:
-        try:
-            _commit(link, changes)
-        except CoorddError as error:
-            if applied:
-                raise reworded(error, f"{error}; {applied} of {total} changes were applied before that") from error
-            if isinstance(error, ConflictError | DeniedError | InvalidError):
-                raise reworded(error, f"nothing was changed: {error.text}") from error
-            raise
-        applied += len(changes)
+    with progress.phase("committing transactions"):
+        for changes in progress.counted(transactions):
+            try:
+                _commit(link, changes)
+            except CoorddError as error:
+                if applied:
+                    raise reworded(error, f"{error}; {applied} of {total} changes were applied before that") from error
+                if isinstance(error, ConflictError | DeniedError | InvalidError):
+                    raise reworded(error, f"nothing was changed: {error.text}") from error
+                raise
+            applied += len(changes)
 
 
 def _commit(link: Link, changes: Sequence[Change]) -> None:

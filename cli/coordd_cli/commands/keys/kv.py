@@ -15,6 +15,7 @@ from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd.processes.terminal import print_bytes
+from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
 from coordd_cli.parsing import completion
@@ -95,19 +96,47 @@ def delete(
     modify_index: ModifyIndex = None,
     fence: FenceOption = None,
     recurse: Annotated[bool, typer.Option("--recurse", help="Delete every key that begins with KEY.")] = False,
+    yes: grace_period.Yes = False,
 ) -> None:
-    """Delete a key. Succeeds even if the key does not exist."""
+    """Delete a key. Succeeds even if the key does not exist.
+
+    In a terminal, deleting all keys (--recurse with an empty KEY) first waits five seconds for Ctrl-C.
+    """
     cas = cas if modify_index is None else modify_index
     if recurse and (cas is not None or fence is not None):
         raise UsageError("--recurse can't be combined with --cas or --fence")
-    existed = _is_there(call, key, recurse)
+    if recurse and not key and grace_period.applies(yes=yes):
+        _announce_deleting_all(call)
+    count = _count(call, key) if recurse else int(_is_there(call, key, recurse=False))
+    existed = count > 0
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
     nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
     if not existed and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
         nothing += f"; {key[1:]} is a different key"
     outcome = f"deleted, index {done.index}" if existed else nothing
-    call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed)
+    counts = {"keys": count} if recurse else {}
+    call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed, **counts)
+    if recurse and existed and not call.render.json:
+        call.render.note(f"keys deleted: {count}")  # scripts may parse standard output
+
+
+def _announce_deleting_all(call: Call) -> None:
+    count = _count(call, "")
+    if count or call.link.filtered:
+        amount = f"at least {count}" if call.link.filtered else count
+        grace_period.wait(call, f"delete ALL keys ({amount}) of {grace_period.target(call)}")
+
+
+def _count(call: Call, prefix: str) -> int:
+    """Count the readable keys with a prefix, page by page. The reply to a deletion has no count."""
+    from coordd.client.protocol.routing import NO_SNAPSHOT
+
+    count, cursor = 0, NO_SNAPSHOT
+    while cursor:
+        page = call.link.read(KvList(prefix, keys_only=True, after=cursor), Keys)
+        count, cursor = count + len(page.keys), page.next
+    return count
 
 
 def _own_name(call: Call, key: str) -> str:
@@ -268,7 +297,9 @@ def import_(
     if prefix and directory is not None:
         raise UsageError("--prefix and -prefix can't be combined")
     try:
-        pairs = _pairs_in(read_text(data, limits.KV_IMPORT))
+        text = read_text(data, limits.KV_IMPORT)
+        with progress.phase("reading keys"):
+            pairs = _pairs_in(text)
     except InvalidError as error:
         raise InvalidError(f"{error.text}{about_file(data)}. Nothing was written") from error
     names = {pair.key: prefix + pair.key if directory is None else _in_directory(directory, pair.key) for pair in pairs}
