@@ -7,7 +7,8 @@
 Only `source.py` and `cluster.py` do I/O. The contract:
 
 1. The whole source is read and validated before the first write. Anything that can't become a key
-   is an error, because `--prune` would delete a key that was silently left out.
+   is an error, because `--prune` would delete a key that was silently left out. Hidden files are
+   skipped, so keys with such names are not pruned. Pruning under an empty directory is an error.
 2. Only keys under the prefix are written, and only those whose value differs. They keep their flags.
 3. Every write is a compare-and-swap on the modify index that was read. A key that is created after
    the read is not in the plan, so it is never pruned.

@@ -25,6 +25,11 @@ _TOML_TOKEN = re.compile(
 )
 
 
+class _TomlBare(Bare):
+    def json_spelling(self) -> str:
+        return self.removeprefix("+").replace("_", "")
+
+
 def _parse_json(text: str) -> Tree:
     check_json(text, limits.SYNC_FILE)
     try:
@@ -63,7 +68,7 @@ def _mask_bare_values(text: str) -> tuple[str, dict[str, Bare]]:
         lexeme = match[0]
         if match["bare"] and in_value:
             placeholder = f"{len(originals)}.0"
-            originals[placeholder] = Bare(lexeme)
+            originals[placeholder] = _TomlBare(lexeme)
             return placeholder
         if lexeme in ("[", "{") and in_value:
             brackets.append(lexeme)

@@ -1,6 +1,6 @@
 """Compute the changes that make the current keys match the desired values. No I/O."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Literal, NamedTuple
 
 from coordd import limits
@@ -56,8 +56,11 @@ def with_prefix(prefix: str, values: Mapping[str, bytes]) -> dict[str, bytes]:
     return desired
 
 
-def make_plan(desired: Mapping[str, bytes], current: Iterable[KvPair], *, prune: bool) -> Plan:
-    """Compare the keys under one prefix. Raises: ConflictError if a held key would have to change."""
+def make_plan(
+    desired: Mapping[str, bytes], current: Iterable[KvPair], *, prune: bool, keep: Container[str] = ()
+) -> Plan:
+    """Compare the keys under one prefix. Keys in `keep` are not pruned.
+    Raises: ConflictError if a held key would have to change."""
     pairs = {pair.key: pair for pair in current}
     writes = [
         Change(key, pairs.get(key), value)
@@ -67,8 +70,10 @@ def make_plan(desired: Mapping[str, bytes], current: Iterable[KvPair], *, prune:
     if held := [change.key for change in writes if change.old is not None and _is_held(change.old)]:
         raise ConflictError(f"can't change keys that belong to a session, lease or lock: {shortened(', '.join(held))}")
     extra = sorted(pairs.keys() - desired.keys())
-    deletions = [Change(key, pairs[key], None) for key in extra if prune and not _is_held(pairs[key])]
-    kept = [key for key in extra if not prune or _is_held(pairs[key])]
+    deletions = [
+        Change(key, pairs[key], None) for key in extra if prune and key not in keep and not _is_held(pairs[key])
+    ]
+    kept = [key for key in extra if not prune or key in keep or _is_held(pairs[key])]
     return Plan(writes + deletions, len(desired) - len(writes), kept)
 
 

@@ -2,8 +2,9 @@
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from pathlib import Path
+from typing import NamedTuple
 
 from coordd import limits
 from coordd.errors import ConfigError
@@ -16,13 +17,33 @@ from coordd_cli.sync.formats import FORMATS
 from coordd_cli.sync.tree import leaves
 
 
-def read_source(path: Path) -> dict[str, bytes]:
-    """Return the values by their keys, relative to the prefix. Raises: ConfigError."""
+class Source(NamedTuple):
+    """The content of a directory or a file. All names are relative to the prefix."""
+
+    values: dict[str, bytes]
+    is_directory: bool
+    empty_directories: Set[str]
+
+    def skips(self, name: str) -> bool:
+        """Return whether a file for this key would be skipped as hidden."""
+        return self.is_directory and "/." in f"/{name}"
+
+    def empty_directory_above(self, name: str) -> str:
+        """Return the empty directory in which this key's file would be, or ""."""
+        while name := name.rpartition("/")[0]:
+            if name in self.empty_directories:
+                break
+        return name
+
+
+def read_source(path: Path) -> Source:
+    """Read and validate a directory or a file. Raises: ConfigError."""
     values: dict[str, bytes] = {}
     size = 0
     try:
         is_directory = stat.S_ISDIR(path.stat().st_mode)
-        for key, value in _Directory(path).read() if is_directory else _document(path):
+        directory = _Directory(path)
+        for key, value in directory.read() if is_directory else _document(path):
             size += len(key.encode()) + len(value)
             if key in values:
                 raise ValueError(f"duplicate key {key!r}")
@@ -40,7 +61,7 @@ def read_source(path: Path) -> dict[str, bytes]:
         raise ConfigError(f"{path}: {shortened(error.object)} is not valid UTF-8") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from error
-    return values
+    return Source(values, is_directory, directory.empty)
 
 
 def _require_within(amount: int, limit: Limit) -> None:
@@ -69,6 +90,8 @@ class _Directory:
         self._root = root
         self._real_root = Path(os.path.realpath(root))
         self._entries = 0
+        self.empty: set[str] = set()
+        """The directories that hold nothing, or only `.git`, like a submodule that is not checked out."""
         self._targets = {root: self._real_root}
         """The real path of the root and of each link, when the walk reached it."""
 
@@ -86,7 +109,10 @@ class _Directory:
         if real in ancestors:
             raise ConfigError(f"{directory}: symbolic links form a loop")
         check_depth(len(ancestors) + 1, limits.SYNC_ENTRIES)
-        for path in sorted(path for path in directory.iterdir() if not path.name.startswith(".")):
+        paths = list(directory.iterdir())
+        if all(path.name == ".git" for path in paths):
+            self.empty.add(directory.relative_to(self._root).as_posix())
+        for path in sorted(path for path in paths if not path.name.startswith(".")):
             self._entries += 1
             _require_within(self._entries, limits.SYNC_ENTRIES)
             if stat.S_ISLNK(path.lstat().st_mode):

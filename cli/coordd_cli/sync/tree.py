@@ -17,6 +17,10 @@ _JSON_LITERAL = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+
 class Bare(str):
     """The text of a value that was written without quotes, such as a number or a date."""
 
+    def json_spelling(self) -> str:
+        """Return the value as a JSON literal if its format spells that differently, or else the text."""
+        return self
+
 
 Tree: TypeAlias = "str | list[Tree] | dict[str, Tree]"
 
@@ -52,6 +56,6 @@ def _as_json(value: Tree, depth: int) -> str:
             f"{json.dumps(name, ensure_ascii=False)}:{_as_json(item, depth + 1)}" for name, item in value.items()
         )
         return f"{{{','.join(members)}}}"
-    if isinstance(value, Bare) and _JSON_LITERAL.fullmatch(value):
-        return value
+    if isinstance(value, Bare) and _JSON_LITERAL.fullmatch(literal := value.json_spelling()):
+        return literal
     return json.dumps(value, ensure_ascii=False)

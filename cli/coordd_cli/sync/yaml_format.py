@@ -33,6 +33,20 @@ _HINTS = (
 """Common mistakes in the line of a syntax error, and their fixes."""
 _MAX_HINTED_COLUMNS = 500
 _LOADER = yaml.CBaseLoader if yaml.__with_libyaml__ else yaml.BaseLoader
+_CONSTANTS = {
+    **dict.fromkeys(("True", "TRUE"), "true"),
+    **dict.fromkeys(("False", "FALSE"), "false"),
+    **dict.fromkeys(("Null", "NULL", "~", ""), "null"),
+}
+_DECIMAL = re.compile(r"([-+]?[0-9]+)\.([0-9]*)|\.([0-9]+)")
+
+
+class _YamlBare(Bare):
+    def json_spelling(self) -> str:
+        """Convert the constants and decimal fractions on which YAML 1.1 and 1.2 agree."""
+        if decimal := _DECIMAL.fullmatch(self):
+            return f"{decimal[1] or 0}.{decimal[2] or decimal[3] or 0}".removeprefix("+")
+        return _CONSTANTS.get(self, self)
 
 
 def parse_yaml(text: str) -> Tree:
@@ -116,7 +130,7 @@ class _Builder:
         value: Tree
         if isinstance(event, yaml.ScalarEvent):
             self._size += len(event.value)
-            value = event.value if event.style or event.tag in _STRING_TAGS else Bare(event.value)
+            value = event.value if event.style or event.tag in _STRING_TAGS else _YamlBare(event.value)
         elif isinstance(event, yaml.SequenceStartEvent):
             value = [self._node(item, depth + 1) for item in self._children()]
         else:

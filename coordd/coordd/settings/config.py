@@ -269,15 +269,28 @@ def parse_toml(text: str, limit: Limit) -> dict[str, Any]:
 
 
 def _describe_toml_error(error: Exception, text: str) -> str:
-    """Return the parser's message, with a hint if a confusable character caused the error."""
+    """Return the parser's message, with a hint if a confusable character or TOML 1.1 caused the error."""
     message = str(error)
     location = re.search(r"at line (\d+), column (\d+)", message)
     position = len(text)  # "at end of document"
     if location is not None:
         before = text.split("\n")[: int(location[1]) - 1]
         position = sum(len(line) + 1 for line in before) + int(location[2]) - 1
-    hint = explain_character(text, position)
+    hint = explain_character(text, position) or _toml_version_hint(message, text, position)
     return f"{message}: {hint}" if hint else message
+
+
+def _toml_version_hint(message: str, text: str, position: int) -> str:
+    """Return a hint if the syntax at an error's position is new in TOML 1.1, or ""."""
+    before, after = text[:position].rstrip(" \t"), text[position:]
+    expects_key = "for a key part" in message and before.endswith(("{", ","))
+    if (expects_key or "Unclosed inline table" in message) and after.startswith(("\r", "\n", "#", "}")):
+        return "only TOML 1.0 is read, in which an inline table is on one line and has no trailing comma"
+    if "Unescaped" in message and before.endswith(("\\e", "\\x")):
+        return "only TOML 1.0 is read, which has no \\e or \\x; write \\u00XX, or use single quotes for a path"
+    if re.search(r"[ =\[,T]\d\d:\d\d(?![:\d])", text[max(0, position - 3) : position + 7]):
+        return "only TOML 1.0 is read, in which a time needs seconds"
+    return ""
 
 
 def read_text(path: Path, form: str, encoding: str = "", limit: Limit = limits.CONFIGURATION_FILE) -> str:

@@ -15,6 +15,7 @@ from coordd_cli.render import shortened
 
 if TYPE_CHECKING:
     from coordd_cli.sync.plan import Plan
+    from coordd_cli.sync.source import Source
 
 
 @app.command("sync")
@@ -43,16 +44,19 @@ def sync(
         raise UsageError("PATH is empty; use . for the current directory")
     if prune and not prefix.strip("/"):
         raise UsageError("--prune requires a prefix, or it would delete every other key")
-    values = read_source(Path(path))
-    if prune and not values:
+    source = read_source(Path(path))
+    if prune and not source.values:
         raise UsageError(f"{path} has no keys, so --prune would delete everything; use `kv delete --recurse` for that")
-    if not values:
+    if not source.values:
         call.render.note(f"{path} has no keys")
     requested, prefix = prefix, cluster.resolve_prefix(call.link, prefix)
     if prefix and not prefix.startswith(requested):
         call.render.note(f"the prefix is {prefix}, without the first slash")
-    desired = with_prefix(prefix, values)
-    plan = make_plan(desired, cluster.read_current(call.link, prefix, desired, prune=prune), prune=prune)
+    desired = with_prefix(prefix, source.values)
+    current = cluster.read_current(call.link, prefix, desired, prune=prune)
+    hidden = {pair.key for pair in current if source.skips(pair.key.removeprefix(prefix))}
+    plan = make_plan(desired, current, prune=prune, keep=hidden)
+    _refuse_pruning_empty_directories(path, source, prefix, plan)
     transactions = split_into_transactions(plan.changes)
     too_large = ""
     if len(transactions) > 1 and not non_atomic:
@@ -66,12 +70,30 @@ def sync(
             raise InvalidError(f"nothing was changed: {too_large}")
         cluster.apply(call.link, transactions)
     _show(call, prefix, plan, len(transactions), applied=apply)
-    if plan.kept:
-        reason = "they belong to a session, lease or lock" if prune else "no --prune"
-        call.render.note(f"keys that are not in {path} are kept ({reason}): {shortened(', '.join(plan.kept))}")
+    _note_kept(call, path, plan, hidden, prune=prune)
     call.render.note(too_large)
     if plan.changes and not apply:
         raise typer.Exit(ExitCode.DIFFERENT)
+
+
+def _refuse_pruning_empty_directories(path: str, source: "Source", prefix: str, plan: "Plan") -> None:
+    for change in plan.changes:
+        if change.new is None and (directory := source.empty_directory_above(change.key.removeprefix(prefix))):
+            raise UsageError(
+                f"{Path(path, directory)} is an empty directory, so --prune would delete the keys under "
+                f"{prefix}{directory}/; if it is a submodule, run `git submodule update --init`; "
+                "to delete the keys, remove the directory or add a .gitkeep file"
+            )
+
+
+def _note_kept(call: Call, path: str, plan: "Plan", hidden: set[str], *, prune: bool) -> None:
+    if others := [key for key in plan.kept if key not in hidden]:
+        reason = "they belong to a session, lease or lock" if prune else "no --prune"
+        call.render.note(f"keys that are not in {path} are kept ({reason}): {shortened(', '.join(others))}")
+    if hidden:
+        call.render.note(
+            f"keys with hidden names are neither synced nor pruned: {shortened(', '.join(sorted(hidden)))}"
+        )
 
 
 def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: bool) -> None:

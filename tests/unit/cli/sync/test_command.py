@@ -87,3 +87,34 @@ def test_partial_change_is_reported_if_the_agent_becomes_unreachable() -> None:
     link.client.transact.side_effect = [Done(1), AgentUnreachableError("refused")]
     with pytest.raises(AgentUnreachableError, match="refused; 1 of 2 changes were applied"):
         apply(link, [[Change("a", None, b"")], [Change("b", None, b"")]])
+
+
+def test_prune_refuses_to_delete_under_an_empty_directory(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    submodule = tmp_path / "repo/lib/shared"
+    submodule.mkdir(parents=True)
+    (tmp_path / "repo/a").write_text("1")
+    sync = ("kv", "sync", str(tmp_path / "repo"), "app", "--apply")
+    server.seed(KvPut("app/lib/shared2", b"1"))
+    assert "- app/lib/shared2" in cli(*sync, "--prune")
+    server.seed(KvPut("app/lib/shared/db/url", b"1"))
+    assert f"{submodule} is an empty directory" in cli(*sync, "--prune", status=2)
+    (submodule / ".git").touch()
+    cli(*sync, "--prune", status=2)
+    cli(*sync)
+    (submodule / ".gitkeep").touch()
+    assert "- app/lib/shared/db/url" in cli(*sync, "--prune")
+
+
+def test_prune_keeps_hidden_names_only_for_a_directory(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    (tmp_path / "repo").mkdir()
+    for name in ("a.json", ".htpasswd"):
+        (tmp_path / "repo" / name).write_text('{"a": 1}')
+    hidden = [".app/.htpasswd", ".app/web/.well-known/x"]
+    for key in (*hidden, ".app/old.txt"):
+        server.seed(KvPut(key, b"1"))
+    sync = ("kv", "sync", "--prune", "--apply", "-o", "json")
+    done = cli.run(*sync, str(tmp_path / "repo"), ".app")
+    assert json.loads(done.stdout)["kept"] == hidden
+    assert "hidden names" in done.stderr
+    assert "session" not in done.stderr
+    assert json.loads(cli(*sync, str(tmp_path / "repo/a.json"), ".app"))["kept"] == []

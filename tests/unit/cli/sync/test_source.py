@@ -22,7 +22,7 @@ ALIAS_BOMB = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n
 
 def read(path: Path, text: str) -> dict[str, str]:
     path.write_text(text, encoding="utf-8")
-    return {key: value.decode() for key, value in read_source(path).items()}
+    return {key: value.decode() for key, value in read_source(path).values.items()}
 
 
 @pytest.mark.parametrize("name", SAME_KEYS)
@@ -30,7 +30,7 @@ def read(path: Path, text: str) -> dict[str, str]:
 def test_formats_and_encodings_give_the_same_keys(tmp_path: Path, name: str, encoding: str, newline: str) -> None:
     (tmp_path / name).write_text(SAME_KEYS[name], encoding=encoding, newline=newline)
     hosts = '["é",80,{"a":1e3}]'.encode()
-    assert read_source(tmp_path / name) == {"on": b"true", "db/v": b"1.10", "db/hosts": hosts, "a/b": b"x\ny\n"}
+    assert read_source(tmp_path / name).values == {"on": b"true", "db/v": b"1.10", "db/hosts": hosts, "a/b": b"x\ny\n"}
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,9 @@ def test_directory_gives_exact_bytes_of_visible_files_and_inner_links(root: Path
     (root / "alias").symlink_to("db")
     (root / "mounted").symlink_to("..data/mounted")
     (root.parent / ".current").symlink_to(root)
-    assert read_source(root.parent / ".current") == dict.fromkeys(("alias/url", "db/url", "mounted"), b"\xff\r\n")
+    assert read_source(root.parent / ".current").values == dict.fromkeys(
+        ("alias/url", "db/url", "mounted"), b"\xff\r\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -170,7 +172,7 @@ def test_versions_are_not_mixed_if_a_link_is_switched_during_the_read(
     monkeypatch.setattr(source, "read_bytes", read_then_switch)
     with pytest.raises(ConfigError, match="changed while it was read"):
         read_source(tmp_path / path)
-    assert read_source(tmp_path / path) == {"a": b"..2", "b": b"..2"}
+    assert read_source(tmp_path / path).values == {"a": b"..2", "b": b"..2"}
 
 
 def test_file_that_cannot_be_a_key_is_refused(root: Path) -> None:
@@ -190,3 +192,37 @@ def test_source_size_is_bounded(root: Path, monkeypatch: pytest.MonkeyPatch, lim
     monkeypatch.setattr(limits, limit, getattr(limits, limit)._replace(size=1))
     with pytest.raises(ConfigError, match="sync it in parts"):
         read_source(root)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("a.yaml", "r: [{enabled: False, limit: ~}]", '[{"enabled":false,"limit":null}]'),
+        ("a.yaml", "r: [True, TRUE, FALSE, Null, NULL]", "[true,true,false,null,null]"),
+        ("a.yaml", "r:\n-\n- True:\n- ''", '[null,{"True":null},""]'),
+        ("a.yaml", "r: [.50, 1., +1.10]", "[0.50,1.0,1.10]"),
+        (
+            "a.yaml",
+            "r: ['False', !!str ~, tRue, no, 010, 1_0, +49, .]",
+            '["False","~","tRue","no","010","1_0","+49","."]',
+        ),
+        ("a.toml", "r = [1_000, +1.50, '1_0', 0o755, +inf]", '[1000,1.50,"1_0","0o755","+inf"]'),
+    ],
+)
+def test_list_items_keep_their_type(tmp_path: Path, name: str, text: str, value: str) -> None:
+    assert read(tmp_path / name, text) == {"r": value}
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["{\nb = 1 }", "{ # c\r\nb = 1 }", "{b = 1\r\n}", "{b = 1, }", r'"\e"', r'"\x41"', "07:32", "2026-01-02 07:32Z"],
+)
+def test_toml_1_1_is_named_as_the_cause(tmp_path: Path, value: str) -> None:
+    with pytest.raises(ConfigError, match=r"line 1.*only TOML 1\.0 is read"):
+        read(tmp_path / "a.toml", f"a = {value}\n")
+
+
+@pytest.mark.parametrize("value", ["", "{= 1}", r'"C:\Users"', "10.0.0.10:8080", "1\nb."])
+def test_other_toml_errors_do_not_blame_the_version(tmp_path: Path, value: str) -> None:
+    with pytest.raises(ConfigError, match=r"^(?!.*TOML 1\.0)"):
+        read(tmp_path / "a.toml", f"a = {value}\n")
