@@ -20,7 +20,7 @@ from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
 from coordd_cli.parsing import completion, typer_compat
-from coordd_cli.parsing.command_groups import Noun, without_verb
+from coordd_cli.parsing.command_groups import Noun, is_separator_omitted, without_verb
 from coordd_cli.parsing.values import duration
 
 if TYPE_CHECKING:
@@ -45,6 +45,20 @@ _Wait: TypeAlias = Annotated[
     ),
 ]
 _RUN = "run"
+_LIKE_VERBS = (
+    *("status", "list", "ls", "info", "show", "get", "read", "describe", "inspect", "check", "graph", "help"),
+    *("unlock", "release", "force-release", "force-unlock", "break", "clear", "delete", "del", "remove", "rm"),
+    *("acquire", "create", "destroy", "revoke", "renew", "run", "wait", "watch", "holder", "observe", "resign"),
+)
+
+
+def warn_if_like_verb(call: Call, noun: str, name: str, program: str) -> None:
+    """Warn that `lock status date` runs `date`. It is no error, because scripts may use such a name."""
+    if name in _LIKE_VERBS and is_separator_omitted():
+        call.render.note(
+            f"warning: {name!r} is not a subcommand here: this takes the lock {name!r} and runs {program!r}",
+            f"put -- before the command if you mean that; otherwise see: {shell_command('coordctl {} --help', noun)}",
+        )
 
 
 class _Locks(Noun):
@@ -125,7 +139,7 @@ def run(
     This is the same lock as `consul lock NAME` uses: the key NAME/.lock. The command gets its fencing token in
     COORD_LOCK_TOKEN and the lock's name in COORD_LOCK_NAME. It is killed before another client could acquire the
     lock (exit code 6). With --once, exit code 11 means that it succeeded, but that this was not recorded.
-    A DURATION is 500ms, 15s, 10m or 1h; a plain number means seconds.
+    A DURATION is 500ms, 15s, 10m, 1h30m or 7d; a plain number means seconds.
 
     To inspect and manage locks: coordctl lock list, info NAME, release NAME, graph. To acquire a lock with one of
     these names, put -- before the command: coordctl lock list -- COMMAND.
@@ -141,6 +155,7 @@ def run(
         raise UsageError("--once can't be combined with --also, --shared or --limit")
     from coordd_cli.locks.locked_run import run_locked
 
+    warn_if_like_verb(call, "lock", name, arguments[0])
     purpose = purpose or (once or "")[:512]
 
     def create(left: float | None) -> "Lock":
