@@ -3,7 +3,7 @@
 - A version is recorded when a key is created or deleted, or its value or flags change. A change of
   only its session is no version, and neither are a transaction's intermediate values.
 - The versions of one log entry form one *change*, as do those of a recursive deletion that takes
-  several entries. A change has the index of its first entry.
+  several entries. A change has the index of the entry that recorded its first version.
 - A key's first change also saves the value that it had, as a version of unknown time and author.
 - Retention drops versions by count, age and size. It never makes a write fail.
 - A full restore brings back the backup's versions, and adds a marker. Indexes from before the

@@ -22,6 +22,7 @@ from coordd.state.file.meter import CachedAttribute, Meter
 from coordd.state.file.tables import SqlValue, Table, fetch_all
 from coordd.state.file.undo import UndoLog
 from coordd.state.keys.range_counts import RangeCounts
+from coordd.state.keys.versions.schema import TouchedKey
 from coordd.state.limits import MAX_TIME, Limits
 from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRow, Tables, TopicRow
 from coordd.state.stream.changelog import Changelog, Touch
@@ -115,8 +116,8 @@ class Rows(Tables):
         """Locks that this command has granted, each with its last token."""
         self.author = ""
         """The accessor in the header of the command that is being applied. Deferred work has none."""
-        self.new_versions: dict[str, int] = {}
-        """The keys of which this command has recorded a version, each with its number."""
+        self.touched_keys: dict[str, TouchedKey] = {}
+        """The keys under `versioned` that this command has written."""
         self.is_tree_deletion = False
         """Whether this command is a `KvDeleteTree`."""
         self.continued_change: Index = 0

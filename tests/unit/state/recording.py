@@ -764,6 +764,7 @@ STORY += [  # from level 15 on, keys have versions
     key_versions.DisableVersions("kept"),
     key_versions.EnableVersions("a", max_age_ms=60_000),  # for the random commands
 ]
+VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),
@@ -851,7 +852,7 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
     for command, (passed, client, number, below) in random_steps(random.Random(93), 400, random_command):
         time += passed * SECOND
         yield 3, entry(command, time, client, number, max(0, number - below), "anonymous" if client else "")
-    for command in LAST:
+    for command in (*VERSIONS_RESTORE, *LAST):
         yield 3, entry(command, time)
 
 

@@ -360,7 +360,7 @@ class Applier(StateView):
             sessions.end_waiting(rows)
         if rows.unsettled:
             locks.settle(rows)
-        if rows.new_versions:
+        if rows.touched_keys:
             version_retention.after_command(rows)
         if rows.topics.count > rows.max_topics:
             rows.reap_topics()
@@ -397,7 +397,7 @@ class Applier(StateView):
     def _roll_back(self, before: int) -> None:
         """Return to the state after the first `before` held entries."""
         rows, self.aborted_at = self._rows, self.applied
-        rows.author, rows.new_versions = "", {}
+        rows.author, rows.touched_keys = "", {}
         try:
             with self.meter.unlimited():
                 if before and rows.undo.marks and self._connection.in_transaction:

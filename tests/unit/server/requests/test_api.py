@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from coordd.errors import DamagedError
-from coordd.messages import acl, acl_query, archive, groups, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, key_versions, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.client import (
@@ -177,6 +177,8 @@ def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: t
         mirror.ListAside,
         groups.ListGroups,
         GetServerStatuses,
+        key_versions.ListVersions,
+        key_versions.ListVersionedPrefixes,
     }
     if kind not in empty | ACL_QUERIES:
         assert msgspec.structs.astuple(whole.value)[0] != ()

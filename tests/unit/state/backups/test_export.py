@@ -19,12 +19,14 @@ from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
 from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import MoveKeys
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
 from coordd.messages.two_phase import PauseCommits
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
+from coordd.state.keys.versions.schema import VersionEpochRow
 from coordd.state.limits import Limits
 from coordd.state.schema import ARCHIVED
 from coordd.types import Configuration
@@ -67,6 +69,8 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
     first_removal = recording.index_of(AclRemovePolicy("p1"))
     state.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
     state.time = state.machine.state_time
+    state.done(EnableVersions("event"))
+    state.machine._rows.version_epochs.put(VersionEpochRow(1, 1, 1, "", ""))  # a restore would empty other tables
     for command in EXTRA_COMMANDS:
         state.done(command)
     state.done(c.NoteLeader(state.term, "alpha"))
@@ -148,7 +152,7 @@ def test_unarchived_tables_are_exported_last_and_only_on_request(full: StateHarn
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("count", "size", "expected"), [(2_001, 0, [2_000, 1]), (4, 300_000, [2, 2])])
+@pytest.mark.parametrize(("count", "size", "expected"), [(1_801, 0, [1_800, 1]), (4, 300_000, [2, 2])])
 def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
     state = StateHarness(str(tmp_path / "state.db"))
     for number in range(count):

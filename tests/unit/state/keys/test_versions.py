@@ -140,6 +140,24 @@ def test_transaction_records_only_its_net_effect(state: StateHarness) -> None:
     )
 
 
+@pytest.mark.parametrize("setting", [m.DisableVersions("a/"), m.EnableVersions("a/x")])
+def test_transaction_without_net_effect_leaves_the_version_as_it_was(state: StateHarness, setting: c.Command) -> None:
+    put(state, "a/x", b"1")
+    state.done(setting)
+    before = state.content()["key_versions"]
+    state.time += SECOND
+    transact(state, c.KvDelete("a/x"), c.KvPut("a/x", b"1"))
+    assert state.content()["key_versions"] == before
+
+
+def test_replaced_value_is_described_as_it_was_before_the_transaction(state: StateHarness) -> None:
+    written = state.done(c.KvPut("b", b"1")).index
+    state.done(m.EnableVersions("b"))
+    transact(state, c.KvPut("b", b"1", acquire=state.session(behavior="delete")), c.KvPut("b", b"2"))
+    newest, initial = history(state, "b")
+    assert (newest.was_ephemeral, initial.index) == (False, written)
+
+
 def test_failed_transaction_and_aborted_entry_leave_nothing(state: StateHarness) -> None:
     state.done(m.EnableVersions("a/", keep=2))
     put(state, "a/x", b"1", b"2")

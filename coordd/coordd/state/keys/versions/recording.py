@@ -7,7 +7,13 @@ from coordd.access.builtin import ANONYMOUS
 from coordd.state.events import wall_clock
 from coordd.state.keys.schema import KvRow
 from coordd.state.keys.versions import prefixes, store
-from coordd.state.keys.versions.schema import KeyChangeRow, KeyVersionRow, VersionedPrefixRow, VersionEpochRow
+from coordd.state.keys.versions.schema import (
+    KeyChangeRow,
+    KeyVersionRow,
+    TouchedKey,
+    VersionedPrefixRow,
+    VersionEpochRow,
+)
 from coordd.state.keys.versions.store import content
 from coordd.state.limits import later
 from coordd.state.rows import Rows
@@ -20,53 +26,53 @@ _NEXT_CHUNK_MS = 60_000
 
 def record(rows: Rows, key: str, old: KvRow | None, new: KvRow | None) -> None:
     """Record that a key under one of `rows.versioned` changes. None stands for a missing key."""
-    if content(old) == content(new):
-        return
-    prefix, epoch = prefixes.of_key(rows, key), rows.version_epoch
     last = store.latest(rows, key)
     session = rows.sessions.get(old.session) if old is not None and old.session else None
     has_expired = old is not None and bool(old.session) and session is None
-    action = "put" if new is not None else "expire" if has_expired else "delete"
-    flags, value = content(new) or (0, b"")
+    if (before := rows.touched_keys.get(key)) is None:
+        before = rows.touched_keys[key] = TouchedKey(
+            old.modify_index if old is not None else 0,
+            has_expired or (session is not None and session.behavior == "delete"),
+            last.number if last is not None else 0,
+            (last.prefix, last.since) if last is not None and last.is_current else None,
+        )
+    replaced, written = content(old), content(new)
+    if replaced == written:
+        return
     rows.touch(store.TOPIC)
-    if last is not None and (last.epoch, last.entry) == (epoch, rows.index):
-        _amend(rows, last, last._replace(action=action, is_current=int(new is not None), flags=flags, value=value))
+    if last is not None and last.number > before.number:
+        replaced = _withdraw(rows, last)
+        last = rows.key_versions.get(key, before.number)
+    prefix = prefixes.of_key(rows, key)
+    current = last if before.current else None
+    if current is not None and before.current:
+        owner, since = before.current
+        if not (is_current := content(current) == written):
+            owner, since = owner if prefix is None else prefix, rows.now
+        store.replace(rows, current, current._replace(prefix=owner, is_current=int(is_current), since=since))
+    if prefix is None or replaced == written:
         return
-    current = last if last is not None and last.is_current else None
-    if current is not None:
-        owner = current.prefix if prefix is None else prefix
-        store.replace(rows, current, current._replace(prefix=owner, is_current=0, since=rows.now))
-    if prefix is None:
-        return
-    number = last.number + 1 if last is not None else 1
-    if old is not None and content(current) != content(old):
-        store.replace(rows, None, _initial(rows, old, number, prefix))
+    epoch, number, change = rows.version_epoch, before.number + 1, rows.continued_change or rows.index
+    if replaced is not None and replaced != content(current):
+        unknown = epoch, before.modify_index, 0, 0, "initial", "", ""
+        store.replace(rows, None, KeyVersionRow(key, number, *unknown, 0, 0, prefix, 0, rows.now, *replaced))
         number += 1
-    change = rows.continued_change or rows.index
     if rows.key_changes.get(epoch, change) is None:
         rows.key_changes.put(KeyChangeRow(epoch, change, rows.index, rows.author))
-    was_ephemeral = has_expired or (session is not None and session.behavior == "delete")
+    action = "put" if new is not None else "expire" if has_expired else "delete"
     origin = epoch, rows.index, change, wall_clock.date(rows), action, rows.author, description(rows)
-    state = int(old is not None), int(was_ephemeral), prefix, int(new is not None), rows.now
-    store.replace(rows, None, KeyVersionRow(key, number, *origin, *state, flags, value))
-    rows.new_versions[key] = number
+    state = int(replaced is not None), int(before.was_ephemeral), prefix, int(new is not None), rows.now
+    store.replace(rows, None, KeyVersionRow(key, number, *origin, *state, *(written or (0, b""))))
 
 
-def _initial(rows: Rows, old: KvRow, number: int, prefix: str) -> KeyVersionRow:
-    origin = rows.version_epoch, old.modify_index, 0, 0, "initial", "", ""
-    return KeyVersionRow(old.key, number, *origin, 0, 0, prefix, 0, rows.now, old.flags, old.value)
-
-
-def _amend(rows: Rows, old: KeyVersionRow, new: KeyVersionRow) -> None:
-    """Replace a version that this entry has written. If the key is as it was before the entry, as
-    when a transaction deletes a prefix and writes it again, the version is withdrawn."""
-    before = rows.key_versions.get(old.key, old.number - 1) if old.existed else None
-    if content(before) != content(new):
-        store.replace(rows, old, new)
-        return
-    store.replace(rows, old, None)
-    if before is not None:
-        store.replace(rows, before, None if before.action == "initial" else before._replace(is_current=1))
+def _withdraw(rows: Rows, version: KeyVersionRow) -> tuple[int, bytes] | None:
+    """Delete a version that this entry has recorded, because only its net effect counts. Return the
+    content that the key had before the entry."""
+    store.replace(rows, version, None)
+    previous = rows.key_versions.get(version.key, version.number - 1) if version.existed else None
+    if previous is not None and previous.action == "initial":
+        store.replace(rows, previous, None)
+    return content(previous)
 
 
 def description(rows: Rows) -> str:
@@ -98,7 +104,7 @@ def deleting_tree(rows: Rows, prefix: str, *, is_last: bool) -> Iterator[None]:
 def mark_restore(rows: Rows, author: str) -> None:
     """Begin an epoch, after a restore has exchanged the tables. If the backup has no versioned
     prefixes, the cluster keeps its own, so that an older backup does not disable versions."""
-    rows.new_versions.clear()
+    rows.touched_keys.clear()
     if not rows.versioned_prefixes.count:
         for row in rows.staged[rows.versioned_prefixes.name].select("WHERE enabled ORDER BY prefix"):
             rows.versioned_prefixes.put(VersionedPrefixRow(row.prefix, row.keep, row.max_age_ms, row.max_bytes))

@@ -25,11 +25,14 @@ _CLEANUP_DELAY_MS = 1_000
 
 
 def after_command(rows: Rows) -> None:
-    """Apply the limits of count and size to `rows.new_versions`."""
+    """Apply the limits of count and size to `rows.touched_keys`."""
     added = Counter[str]()
-    for key, number in rows.new_versions.items():
-        if (row := rows.key_versions.get(key, number)) is None:  # withdrawn or rolled back
+    for key, touched in rows.touched_keys.items():
+        if (row := rows.key_versions.get(key, touched.number + 1)) is None:  # unchanged, or rolled back
             continue
+        if row.action == "initial":
+            row = rows.key_versions.need(key, row.number + 1)
+        number = row.number
         added[row.prefix] += store.size(row)
         if (before := rows.key_versions.get(key, number - 1)) is not None:
             added[row.prefix] += store.size(before)  # it may be new too, or come from another prefix
@@ -37,7 +40,7 @@ def after_command(rows: Rows) -> None:
         while excess > 0 and (old := rows.key_versions.get(key, excess)) is not None:
             store.drop(rows, old)
             excess -= 1
-    rows.new_versions.clear()
+    rows.touched_keys.clear()
     for prefix, size in added.items():
         owner = rows.versioned_prefixes.need(prefix)
         to_free = min(size, owner.bytes - owner.max_bytes)

@@ -70,3 +70,14 @@ class VersionEpochRow(NamedTuple):
     time: int
     accessor: str
     author: str
+
+
+class TouchedKey(NamedTuple):
+    """What a key and its versions were before the entry that is being applied. This is no row."""
+
+    modify_index: int
+    was_ephemeral: bool
+    number: int
+    """The number of its latest version, or 0."""
+    current: tuple[str, int] | None
+    """`prefix` and `since` of that version, if it was current."""
