@@ -20,7 +20,7 @@ def records_holders(flags: int) -> bool:
     return flags in (elections.FLAGS, semaphores.FLAGS)
 
 
-def write_keys(link: Link, writes: Collection[KvPut]) -> None:
+def write_keys(link: Link, writes: Collection[KvPut], *, written_before: int = 0) -> None:
     """Write what can be written. Raises: the first refusal, with the names of the refused keys."""
     refused: list[tuple[str, RequestError]] = []
     with progress.phase("writing keys"):
@@ -37,7 +37,7 @@ def write_keys(link: Link, writes: Collection[KvPut]) -> None:
     parts = [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
     if len(refused) > _MAX_NAMED:
         parts.append(f"{len(refused) - _MAX_NAMED} more were refused")
-    raise reworded(refused[0][1], f"{'; '.join(parts)}. Keys written: {len(writes) - len(refused)}")
+    raise reworded(refused[0][1], f"{'; '.join(parts)}. Keys written: {written_before + len(writes) - len(refused)}")
 
 
 def _command(write: KvPut) -> Command:

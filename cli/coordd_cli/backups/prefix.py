@@ -9,16 +9,19 @@ find their leader.
 """
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from coordd.backups.archive_file import ArchivedKey
-from coordd.errors import DeniedError, NotFoundError
+from coordd.errors import ConflictError, DeniedError, HistoryOffError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvList, KvPair, KvPairs
+from coordd_cli import progress
 from coordd_cli.connect import Link
 from coordd_cli.documents import text_or_base64
 from coordd_cli.key_writes import records_holders, write_keys
 from coordd_cli.render import shortened
+from coordd_cli.sync import plan
+from coordd_cli.sync.cluster import commit
 
 
 class Change(NamedTuple):
@@ -80,13 +83,26 @@ def compare(link: Link, prefix: str, archived: Iterable[ArchivedKey]) -> list[Ch
 
 
 def put_back(link: Link, changes: Iterable[Change]) -> int:
-    """Restore these keys, and return their number. Raises: RequestError, after all are tried."""
-    old = [(change.then, change.now) for change in changes if change.then is not None and change.kind != "held"]
+    """Restore these keys, and return their number. Raises: RequestError, after all are tried.
+
+    They are written in transactions, each of which `kv undo` can revert as a whole. The keys of a
+    refused transaction are written one by one.
+    """
     writes = [
-        KvPut(then.key, then.value, then.flags, cas=now.modify_index if now is not None else 0) for then, now in old
+        plan.Change(change.key, change.now, change.then.value, change.then.flags)
+        for change in changes
+        if change.then is not None and change.kind != "held"
     ]
-    write_keys(link, writes)
-    return len(old)
+    refused: list[KvPut] = []
+    with progress.phase("committing transactions"):
+        for batch in progress.counted(plan.split_into_transactions(writes)):
+            try:
+                commit(link, batch)
+            except (ConflictError, DeniedError, HistoryOffError, InvalidError):
+                refused += [cast(KvPut, write.step().change) for write in batch]
+    if refused:
+        write_keys(link, refused, written_before=len(writes) - len(refused))
+    return len(writes)
 
 
 def _content(pair: ArchivedKey | KvPair) -> tuple[int, bytes]:

@@ -5,10 +5,11 @@ from contextlib import suppress
 
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError, reworded
-from coordd.messages.command import Done
+from coordd.messages.command import Done, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_cli import progress
 from coordd_cli.connect import Link
+from coordd_cli.key_writes import write_keys
 from coordd_cli.render import shortened
 from coordd_cli.sync.plan import Change
 
@@ -58,7 +59,7 @@ def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
     with progress.phase("committing transactions"):
         for changes in progress.counted(transactions):
             try:
-                _commit(link, changes)
+                commit(link, changes)
             except CoorddError as error:
                 if applied:
                     raise reworded(error, f"{error}; {applied} of {total} changes were applied before that") from error
@@ -68,7 +69,11 @@ def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
             applied += len(changes)
 
 
-def _commit(link: Link, changes: Sequence[Change]) -> None:
+def commit(link: Link, changes: Sequence[Change]) -> None:
+    """Write one batch of `split_into_transactions`."""
+    if changes[0].is_large and isinstance(put := changes[0].step().change, KvPut):
+        write_keys(link, [put])
+        return
     result = link.client.transact(tuple(change.step() for change in changes))
     if isinstance(result, Done):  # the reply to a retry has no details
         if not result.ok:

@@ -30,6 +30,12 @@ def change_document(change: Change) -> Document:
 
 def change_lines(change: Change) -> Iterator[str]:
     """Yield printable lines: short values inline, other text as a unified diff, the rest by size."""
+    yield from _value_lines(change)
+    if change.old is not None and change.new is not None and change.flags not in (None, change.old.flags):
+        yield f"    flags: {change.old.flags} -> {change.flags}"
+
+
+def _value_lines(change: Change) -> Iterator[str]:
     old = None if change.old is None else change.old.value
     values = [value for value in (old, change.new) if value is not None]
     heading = f"{_SIGNS[change.action]} {visible(change.key)}"

@@ -1,11 +1,11 @@
 """Compute the changes that make the current keys match the desired values. No I/O."""
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from coordd import limits
 from coordd.errors import ConfigError, ConflictError
-from coordd.messages.codec import MAX_LARGE_VALUE_BYTES
+from coordd.messages.codec import MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
 from coordd.messages.command import KvDelete, KvPut, Step
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.query import KvPair
@@ -25,6 +25,13 @@ class Change(NamedTuple):
     key: str
     old: KvPair | None
     new: bytes | None
+    flags: int | None = None
+    """The flags to write. None keeps those of `old`."""
+
+    @property
+    def is_large(self) -> bool:
+        """Return whether only etcd's operations can write the value, and so no transaction."""
+        return len(self.new or b"") > MAX_VALUE_BYTES
 
     @property
     def action(self) -> Literal["create", "update", "delete"]:
@@ -34,7 +41,7 @@ class Change(NamedTuple):
         index, flags = (0, 0) if self.old is None else (self.old.modify_index, self.old.flags)
         if self.new is None:
             return Step(change=KvDelete(self.key, cas=index))
-        return Step(change=KvPut(self.key, self.new, flags, cas=index))
+        return Step(change=KvPut(self.key, self.new, flags if self.flags is None else self.flags, cas=index))
 
 
 class Plan(NamedTuple):
@@ -87,9 +94,21 @@ def split_into_transactions(changes: Iterable[Change]) -> list[list[Change]]:
     free = 0
     for change in changes:
         size = len(change.key.encode()) + len(change.new or b"") + _STEP_BYTES
+        size = MAX_TRANSACTION_BYTES if change.is_large else size
         if size > free or len(batches[-1]) == MAX_STEPS:
             batches.append([])
             free = MAX_TRANSACTION_BYTES
         batches[-1].append(change)
         free -= size
     return batches
+
+
+def atomicity_obstacle(transactions: Sequence[Sequence[Change]]) -> str:
+    """Return why these transactions need `--non-atomic`, or ""."""
+    if len(transactions) <= 1:
+        return ""
+    return (
+        f"{sum(map(len, transactions))} changes exceed one transaction ({MAX_STEPS} keys or "
+        f"{MAX_TRANSACTION_BYTES / 2**20:g} MiB, and {MAX_VALUE_BYTES >> 10} KiB for a value); "
+        f"--non-atomic applies them in {len(transactions)}, and readers may see part of the change"
+    )

@@ -7,7 +7,7 @@ import typer
 
 from coordd.errors import InvalidError
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.keys import mirror  # noqa: F401  adds its commands to `app`
+from coordd_cli.commands.keys import mirror, versions  # noqa: F401  they add their commands to `app`
 from coordd_cli.commands.keys.kv import app
 from coordd_cli.exits import ExitCode
 from coordd_cli.parsing import completion
@@ -36,7 +36,7 @@ def sync(
     difference; the exit code is 8 if there is one.
     """
     from coordd_cli.sync import cluster
-    from coordd_cli.sync.plan import MAX_STEPS, MAX_TRANSACTION_BYTES, make_plan, split_into_transactions, with_prefix
+    from coordd_cli.sync.plan import atomicity_obstacle, make_plan, split_into_transactions, with_prefix
     from coordd_cli.sync.source import read_source
 
     # An empty argument is usually an unset shell variable.
@@ -58,13 +58,7 @@ def sync(
     plan = make_plan(desired, current, prune=prune, keep=hidden)
     _refuse_pruning_empty_directories(path, source, prefix, plan)
     transactions = split_into_transactions(plan.changes)
-    too_large = ""
-    if len(transactions) > 1 and not non_atomic:
-        too_large = (
-            f"{len(plan.changes)} changes exceed one transaction ({MAX_STEPS} keys or "
-            f"{MAX_TRANSACTION_BYTES / 2**20:g} MiB); --non-atomic applies them in {len(transactions)}, "
-            "and readers may see part of the change"
-        )
+    too_large = "" if non_atomic else atomicity_obstacle(transactions)
     if apply:
         if too_large:
             raise InvalidError(f"nothing was changed: {too_large}")

@@ -1,0 +1,1 @@
+"""Show the versions of keys, and undo their changes (`coordd.messages.key_versions`)."""
