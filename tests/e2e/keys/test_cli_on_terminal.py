@@ -80,12 +80,12 @@ def test_count_leaves_released_output_unchanged(root: Cli) -> None:
     assert reply == {"key": "app/", "index": reply["index"], "keys": 2}
     done = root.run(*DELETE_ALL)
     assert re.fullmatch(r": deleted, index \d+\n", done.stdout)
-    assert done.stderr == "keys deleted: 1\n"
+    assert done.stderr == ""
 
 
 def test_count_covers_all_pages(root: Cli) -> None:
     root("kv", "import", "-", stdin=exported(*(f"long/{number:02000}" for number in range(2500))).encode())
-    assert "keys deleted: 2500\n" in root("kv", "delete", "--recurse", "long/")
+    assert json.loads(root("kv", "delete", "--recurse", "long/", "-o", "json"))["keys"] == 2500
 
 
 @pytest.mark.parametrize(

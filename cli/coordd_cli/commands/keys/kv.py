@@ -3,6 +3,7 @@
 import json
 import os
 import posixpath
+import sys
 from typing import Annotated
 
 import msgspec
@@ -107,7 +108,8 @@ def delete(
         raise UsageError("--recurse can't be combined with --cas or --fence")
     if recurse and not key and grace_period.applies(yes=yes):
         _announce_deleting_all(call)
-    count = _count(call, key) if recurse else int(_is_there(call, key, recurse=False))
+    shows_count = recurse and (call.render.json or sys.stderr.isatty())
+    count = _count(call, key) if shows_count else int(_is_there(call, key, recurse))
     existed = count > 0
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
@@ -117,8 +119,8 @@ def delete(
     outcome = f"deleted, index {done.index}" if existed else nothing
     counts = {"keys": count} if recurse else {}
     call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed, **counts)
-    if recurse and existed and not call.render.json:
-        call.render.note(f"keys deleted: {count}")  # scripts may parse standard output
+    if recurse and existed and sys.stderr.isatty():  # scripts parse stdout, and cron mails stderr
+        call.render.note(f"keys deleted: {count}")
 
 
 def _announce_deleting_all(call: Call) -> None:
