@@ -276,17 +276,22 @@ def _describe_toml_error(error: Exception, text: str) -> str:
     if location is not None:
         before = text.split("\n")[: int(location[1]) - 1]
         position = sum(len(line) + 1 for line in before) + int(location[2]) - 1
-    hint = explain_character(text, position) or _toml_version_hint(message, text, position)
+    hint = explain_character(text, position) or _toml_version_hint(text, position)
     return f"{message}: {hint}" if hint else message
 
 
-def _toml_version_hint(message: str, text: str, position: int) -> str:
+def _toml_version_hint(text: str, position: int) -> str:
     """Return a hint if the syntax at an error's position is new in TOML 1.1, or ""."""
     before, after = text[:position].rstrip(" \t"), text[position:]
-    expects_key = "for a key part" in message and before.endswith(("{", ","))
-    if (expects_key or "Unclosed inline table" in message) and after.startswith(("\r", "\n", "#", "}")):
+    line = before.rpartition("\n")[2]
+    unquoted = re.sub(r""""[^"]*"?|'[^']*'?""", "", line)
+    if (
+        unquoted.count("{") > unquoted.count("}")
+        and not line.endswith("=")
+        and after.startswith(("\r", "\n", "#", "}"))
+    ):
         return "only TOML 1.0 is read, in which an inline table is on one line and has no trailing comma"
-    if "Unescaped" in message and before.endswith(("\\e", "\\x")):
+    if before.endswith(("\\e", "\\x")):
         return "only TOML 1.0 is read, which has no \\e or \\x; write \\u00XX, or use single quotes for a path"
     if re.search(r"[ =\[,T]\d\d:\d\d(?![:\d])", text[max(0, position - 3) : position + 7]):
         return "only TOML 1.0 is read, in which a time needs seconds"

@@ -8,13 +8,18 @@ import typer
 from typer.core import TyperGroup
 
 from coordd.messages.durations import parse_duration
+from coordd_cli.main import app
 from coordd_cli.parsing.values import milliseconds
 from tests.unit.cli.support import Cli
-from tests.unit.cli.test_input_limits import parameters
 
 
 def parse(option: str, text: str) -> Any:
-    return dict(parameters())[option].process_value(typer.Context(TyperGroup()), text)
+    *words, name = option.split()
+    command: Any = typer.main.get_command(app)
+    context = typer.Context(TyperGroup())
+    for word in words:
+        command = command.get_command(context, word)
+    return next(parameter for parameter in command.params if parameter.name == name).process_value(context, text)
 
 
 @pytest.mark.parametrize(
@@ -42,7 +47,7 @@ def test_invalid_duration_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("option", "two_days"),
     [
-        (" timeout_s", 172_800),
+        ("timeout_s", 172_800),
         ("operator history keep", 172_800),
         ("acl join-token hours", 48),
         ("datacenter invite hours", 48),

@@ -504,7 +504,7 @@ def test_txn_unquotes_like_shlex() -> None:
 UNBOUNDED = {
     ("commands/host/install.py", "(source / name).read_text(encoding='utf-8')"): "the package's own units",
     ("locks/supervisor.py", "self._reports.read()"): "lines from its own child",
-    ("sync/source.py", "_Directory(path).read()"): "not a file",
+    ("sync/source.py", "directory.read()"): "not a file",
 }
 
 

@@ -55,7 +55,8 @@ def test_value_is_escaped_only_on_a_terminal(cli: Cli, server: SmallCluster, tmp
         (("template", "--once", "--consul", f"{tmp_path}/in:/dev/stdout"), TITLE, ESCAPED),
     ):
         assert cli.stdout(*arguments) == raw
-        assert on_terminal(cli.environment, "coordctl", *cli.options, *arguments) == shown
+        after_progress = on_terminal(cli.environment, "coordctl", *cli.options, *arguments).rpartition(" \r")[2]
+        assert after_progress == shown
 
 
 def test_file_names_and_arguments_are_escaped_on_a_terminal(environment: dict[str, str], tmp_path: Path) -> None:
