@@ -119,6 +119,7 @@ ROLE_CAS = Feature(14, "A role can be changed with compare-and-swap, as the web 
 FETCHED_JWT_KEYS = Feature(14, "Auth methods can fetch their keys from a JWKS or OIDC discovery URL.")
 ABSENT_CLAIMS = Feature(14, 'The selector `"NAME" in value` of a binding rule is false if the JWT lacks that claim.')
 
+TIMELINE_OF_CHECKS = Feature(15, "The timeline shows maintenance, and failing checks that are added or removed.")
 LARGE_POLICIES = Feature(
     15, "A policy may be [larger](reference/limits.md), and a token's policies have a total limit."
 )

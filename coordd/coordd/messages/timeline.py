@@ -82,11 +82,11 @@ class TimelineEvent(Row, frozen=True):
     """node, service, check, server, lock or key."""
     name: str
     what: str
-    """The event in a word or two; for a check, its new status."""
+    """The event in a word or two; for a check, its new status or "removed"."""
     node: str = ""
     service: str = ""
     text: str = ""
-    """The beginning of a check's output, the reason of a forced release, or who held the lock."""
+    """The beginning of a check's output, the reason for maintenance or a forced release, or who held the lock."""
 
 
 class Timeline(Wire, frozen=True, tag="rtl"):

@@ -34,10 +34,15 @@ def test_timeline_survives_a_leader_kill(tmp_path: Path) -> None:
             leader = cluster.leader()
             wait_for(lambda: ("server", leader.name, "leads") in events("--last", "10m"), "the new leader")
             web = run_json("timeline", "--service", "web", "--last", "10m")
-            assert [row["what"] for row in web if row["kind"] == "check"] == ["critical", "passing"]
+            assert [row["what"] for row in web if row["kind"] == "check"] == ["critical", "passing", "critical"]
             assert web[0]["text"] == "it did fail"
             (critical,) = run_json("checks", "list", "--status", "critical")
             assert critical["since"] == web[0]["time"]
+            for switch, *options in (("on", "--reason", "kernel update"), ("off",)):
+                run_coordctl(cluster, "services", "maintenance", switch, *options, agent=agent)
+                event = "node", "web1", f"maintenance {switch}"
+                wait_for(lambda: event in events("--service", "web"), event[2])  # noqa: B023
+            assert "kernel update" in run_coordctl(cluster, "timeline", "--service", "web", agent=agent)
             killed.start()
             cluster.converged()
         finally:

@@ -280,7 +280,7 @@ def _remove_service(rows: Rows, node: str, service_id: str) -> None:
     if service is None:
         return
     checks = rows.checks.select(f"WHERE {OWNER} = ? ORDER BY id", (f"{node}\0{service_id}",))
-    health.remove_checks(rows, node, [check.id for check in checks])
+    health.remove_checks(rows, node, [check.id for check in checks], with_owner=True)
     _delete_service(rows, service)
 
 
@@ -319,7 +319,7 @@ def _remove_node(rows: Rows, node: str) -> None:
     if _parts_on(rows, node) > limit:
         raise Refused(Invalid.NODE_TOO_LARGE, node, limit)
     sessions.end_with_node(rows, node)
-    health.remove_checks(rows, node, [check.id for check in health.checks_of(rows, node)])
+    health.remove_checks(rows, node, [check.id for check in health.checks_of(rows, node)], with_owner=True)
     for service in _services(rows, node):
         _delete_service(rows, service)
     rows.nodes.delete(node)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from coordd.messages import levels
+from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.stream import SEPARATOR
 from coordd.state.events import timeline
@@ -18,8 +19,38 @@ def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:
     rows.checks.put(new)
     if rows.feature_level >= levels.TIMELINE and (old is None or old.status != new.status):
         rows.check_times.put(CheckTimeRow(new.node, new.id, rows.now))
+    if rows.feature_level >= levels.TIMELINE_OF_CHECKS and (old is None or old.service_id != new.service_id):
         if old is not None:
-            _note_status(rows, new)
+            note_removal(rows, old)
+        _note_addition(rows, new)
+    elif rows.feature_level >= levels.TIMELINE and old is not None and old.status != new.status:
+        _note_status(rows, new)
+
+
+def _note_addition(rows: Rows, check: CheckRow) -> None:
+    if _is_maintenance(check):
+        _note_maintenance(rows, check, "maintenance on", check.notes)
+    elif check.status != "passing":
+        _note_status(rows, check)
+
+
+def note_removal(rows: Rows, check: CheckRow) -> None:
+    """Record in the timeline that a node or service has lost a check, unless the check was passing."""
+    if _is_maintenance(check):
+        _note_maintenance(rows, check, "maintenance off")
+    elif check.status != "passing":
+        service = _service_name(rows, check)
+        timeline.note(rows, "check", check.id, "removed", node=check.node, service=service, text=f"was {check.status}")
+
+
+def _is_maintenance(check: CheckRow) -> bool:
+    reserved_id = SERVICE_MAINTENANCE + check.service_id if check.service_id else NODE_MAINTENANCE
+    return check.id == reserved_id and check.status == "critical"
+
+
+def _note_maintenance(rows: Rows, check: CheckRow, what: str, reason: str = "") -> None:
+    kind, name = ("service", check.service_id) if check.service_id else ("node", check.node)
+    timeline.note(rows, kind, name, what, node=check.node, service=_service_name(rows, check), text=reason)
 
 
 def _note_status(rows: Rows, check: CheckRow) -> None:
@@ -27,9 +58,13 @@ def _note_status(rows: Rows, check: CheckRow) -> None:
         what = {"passing": "alive", "critical": "silent"}.get(check.status, check.status)
         timeline.note(rows, "node", check.node, what, node=check.node)
         return
+    service = _service_name(rows, check)
+    timeline.note(rows, "check", check.id, check.status, node=check.node, service=service, text=check.output)
+
+
+def _service_name(rows: Rows, check: CheckRow) -> str:
     service = rows.services.get(check.node, check.service_id) if check.service_id else None
-    name = service.name if service is not None else ""
-    timeline.note(rows, "check", check.id, check.status, node=check.node, service=name, text=check.output)
+    return service.name if service is not None else ""
 
 
 def touch_services(rows: Rows, node: str, checks: Iterable[CheckRow]) -> None:

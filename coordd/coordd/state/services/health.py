@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import levels
 from coordd.messages.command import CheckDefinition, CheckDetails, Done, Register, SetNodeStatus
 from coordd.messages.definition import in_maintenance, worst_of
 from coordd.messages.durations import parse_duration
@@ -93,12 +94,15 @@ def _put_definition(rows: Rows, node: str, check: str, definition: str) -> bool:
     return True
 
 
-def remove_checks(rows: Rows, node: str, ids: Iterable[str]) -> None:
-    """Remove these checks of a node, and end the sessions bound to them."""
+def remove_checks(rows: Rows, node: str, ids: Iterable[str], *, with_owner: bool = False) -> None:
+    """Remove these checks of a node, and end the sessions bound to them. `with_owner` means that their
+    service or node is removed too, which has its own row in the timeline."""
     gone = [row for check in ids if (row := rows.checks.get(node, check)) is not None]
     if not gone:
         return
     for row in gone:
+        if rows.feature_level >= levels.TIMELINE_OF_CHECKS and not with_owner:
+            check_rows.note_removal(rows, row)
         rows.checks.delete(node, row.id)
         rows.check_details.delete(node, row.id)
         rows.check_times.delete(node, row.id)

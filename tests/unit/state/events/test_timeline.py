@@ -363,3 +363,62 @@ def test_clock_table_is_bounded(level_7: StateHarness, monkeypatch: pytest.Monke
         level_7.time += SECOND
         level_7.done(c.NoteLeader(level_7.term, "a", number))
     assert len(rows(level_7.machine)["clock"]) <= 100
+
+
+# --- checks that appear or disappear ------------------------------------------------------------------------------------
+
+
+def put_check(state: StateHarness, check: c.CheckDefinition) -> None:
+    state.done(c.Register("n1", "10.0.0.1", services=(WEB,), checks=(check,)))
+
+
+def health_events(state: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> list[tuple[str, ...]]:
+    """Return the rows of `web`, oldest first, without those of the catalog."""
+    events = reversed(page(state, authorizer, service="web").rows)
+    catalog = ("joined", "registered", "deregistered", "left")
+    return [(row.kind, row.name, row.what, row.text) for row in events if row.what not in catalog]
+
+
+@pytest.mark.parametrize("level", [14, 15])
+def test_maintenance_is_recorded_with_its_reason(state: StateHarness, level: int) -> None:
+    state.raise_level(level)
+    for _ in range(2):
+        put_check(state, c.CheckDefinition("_node_maintenance", "", "critical", notes="kernel update"))
+    state.done(c.Deregister("n1", check_id="_node_maintenance"))
+    put_check(state, c.CheckDefinition("_service_maintenance:web1", "", "critical", "web1", notes="deploy"))
+    state.done(c.Register("n1", "10.0.0.1", removed_checks=("_service_maintenance:web1",)))
+    expected = [
+        ("node", "n1", "maintenance on", "kernel update"),
+        ("node", "n1", "maintenance off", ""),
+        ("service", "web1", "maintenance on", "deploy"),
+        ("service", "web1", "maintenance off", ""),
+    ]
+    assert health_events(state) == (expected if level == 15 else [])
+    assert all(row.service == "web" for row in page(state).rows if row.kind == "service")  # which decides who sees it
+    assert summary(state, Authorizer()) == []
+
+
+@pytest.mark.parametrize("status", ["passing", "warning", "critical"])
+def test_new_or_removed_check_is_recorded_unless_it_passes(state: StateHarness, status: c.CheckStatus) -> None:
+    state.raise_level(15)
+    report(state, status, "refused")
+    state.done(c.Deregister("n1", check_id="http"))
+    expected = [("check", "http", status, "refused"), ("check", "http", "removed", f"was {status}")]
+    assert health_events(state) == ([] if status == "passing" else expected)
+
+
+def test_failing_check_that_moves_is_recorded_for_both_services(state: StateHarness) -> None:
+    state.raise_level(15)
+    report(state, "critical")
+    moved = c.CheckDefinition("http", "", "critical", "db1")
+    state.done(c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("db1", "db"),), checks=(moved,)))
+    assert summary(state, service="web")[0] == ("check", "http", "removed")
+    assert summary(state, service="db")[0] == ("check", "http", "critical")
+
+
+@pytest.mark.parametrize("service_id", ["web1", ""])
+def test_checks_that_leave_with_their_owner_add_no_rows(state: StateHarness, service_id: str) -> None:
+    state.raise_level(15)
+    report(state, "critical")
+    state.done(c.Deregister("n1", service_id))
+    assert health_events(state) == [("check", "http", "critical", "")]
