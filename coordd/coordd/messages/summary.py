@@ -1,4 +1,5 @@
-"""Formats requests and replies for logs, omitting secrets and shortening long values."""
+"""Formats requests and replies for logs, omitting secrets and shortening long values.
+`targets.py` has the names in full."""
 
 from typing import Any
 
@@ -13,7 +14,7 @@ from coordd.messages.command import Done, ExpireClients, Failure, RegisterClient
 from coordd.messages.datacenter import Elsewhere, JoinDatacenter
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import BelongTo
-from coordd.messages.keyspace import parts
+from coordd.messages.keyspace import KvOutcome, TxnResult, parts
 from coordd.messages.query import Transacted
 
 _LONGEST = 60
@@ -96,9 +97,15 @@ def outcome(reply: wire.ReplyBody) -> dict[str, Any]:
             return {"outcome": "denied" if first.code == "denied" else "refused", "reason": first.text}
         case wire.Written(result=Done(index=index, ok=False)):
             return {"outcome": "refused", "index": index}
+        case wire.Written(result=KvOutcome(index=index, result=TxnResult(succeeded=succeeded))):
+            return {"outcome": "done", "index": index, "succeeded": succeeded}
         case wire.Written(result=result):
             return {"outcome": "done", "index": result.index}
     return {"outcome": "done"}
+
+
+def is_secret(kind: type[msgspec.Struct], field: str) -> bool:
+    return field in _SECRET or field == _SECRET_OF.get(kind)
 
 
 def described(message: msgspec.Struct) -> str:
@@ -106,7 +113,7 @@ def described(message: msgspec.Struct) -> str:
     return " ".join(
         f"{name}={_shown(name, getattr(message, name))}"
         for name in message.__struct_fields__
-        if name not in (*_SECRET, _SECRET_OF.get(type(message))) and getattr(message, name) not in (None, "", (), {})
+        if not is_secret(type(message), name) and getattr(message, name) not in (None, "", (), {})
     )
 
 

@@ -16,6 +16,7 @@ import shutil
 import stat
 import threading
 from collections import deque
+from collections.abc import Callable
 from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
@@ -29,11 +30,14 @@ from coordd.settings.config import setting, table
 
 _MIB = 1024 * 1024
 MAX_WAITING_BYTES = 4 * 1024 * 1024
+MAX_WAITING_CHANGE_BYTES = 32 * 1024 * 1024
+"""Lines of changes are queued up to this size, so that denials and reads can't displace them."""
 RETRY_S = 1.0
 """Interval between attempts to write the count of dropped lines while no new line arrives."""
 _CLOSE_S = 2.0
 
 _encode = msgspec.json.Encoder().encode
+_opened: list["AuditFile"] = []
 
 
 @table
@@ -60,8 +64,15 @@ def open_audit(settings: AuditSettings) -> "AuditFile | None":
     if settings.file is None:
         return None
     file = AuditFile(settings.file, settings.max_mib * _MIB, settings.files)
-    atexit.register(file.close)
+    _opened.append(file)
     return file
+
+
+@atexit.register
+def close_all() -> None:
+    """Close the files of `open_audit`. A program that ends with `os._exit` must call this."""
+    while _opened:
+        _opened.pop().close()
 
 
 def require_writable(settings: AuditSettings) -> None:
@@ -91,6 +102,8 @@ class AuditFile:
         self._waiting_bytes = self._lost = 0
         self._rotate_at = max_bytes
         self._closed = False
+        self.before_close: Callable[[], None] = lambda: None
+        """Writes the lines of requests that are still pending."""
         try:
             self._descriptor = self._open()
         except OSError as error:
@@ -99,8 +112,15 @@ class AuditFile:
         self._thread.start()
 
     def write(self, line: bytes) -> None:
+        self._enqueue(line, MAX_WAITING_BYTES)
+
+    def write_change(self, line: bytes) -> None:
+        """Write the line of a request that may have changed something."""
+        self._enqueue(line, MAX_WAITING_CHANGE_BYTES)
+
+    def _enqueue(self, line: bytes, max_bytes: int) -> None:
         with self._changed:
-            if self._waiting_bytes + len(line) > MAX_WAITING_BYTES:
+            if self._waiting_bytes + len(line) > max_bytes:
                 self._lost += 1
             else:
                 self._waiting.append(line)
@@ -109,6 +129,7 @@ class AuditFile:
 
     def close(self) -> None:
         """Write the waiting lines, if possible, and close the file."""
+        self.before_close()
         with self._changed:
             self._closed = True
             self._changed.notify()

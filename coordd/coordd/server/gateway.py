@@ -184,6 +184,8 @@ class GatewayProcess:
             self._forget(pending)
 
     def _forget(self, pending: _Waiting) -> None:
+        if pending.waiter.audit is not None:
+            pending.waiter.audit(error_body(OutcomeUnknownError("the client left before the response arrived")))
         del self._waiting[pending.number]
         pending.release()
         if self._pipe is not None:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from coordd.aliases import SERVER_OPTIONS
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, UnsupportedError
+from coordd.processes.audit_file import close_all, require_writable
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
@@ -61,8 +62,11 @@ def exit_with(run: Callable[[], int]) -> None:
         code = 1
     with suppress(OSError):  # the reader has closed the pipe
         sys.stdout.flush()
-    log_stream.drain()
-    os._exit(code)
+    try:
+        close_all()
+    finally:
+        log_stream.drain()
+        os._exit(code)
 
 
 def run(
@@ -183,7 +187,6 @@ def _check(settings: ServerSettings, warnings: list[str], *, with_files: bool) -
 
 def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:
     """Yield every problem with the settings and the files that they name."""
-    from coordd.processes.audit_file import require_writable
     from coordd.server.listeners import cluster_secret
     from coordd.transport.security import is_there, load_key_file
 

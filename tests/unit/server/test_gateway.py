@@ -10,6 +10,7 @@ from coordd.messages import command as c
 from coordd.messages import gateway as g
 from coordd.messages.client import Error, Read, ReadResult, ServersRequest, Unsubscribe, Written
 from coordd.messages.codec import wrap_for_forwarding
+from coordd.messages.command import KvDelete
 from coordd.messages.datacenter import (
     Datacenters,
     DatacentersRequest,
@@ -23,6 +24,7 @@ from coordd.messages.groups import AddGroup
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
 from coordd.server import gateway
+from coordd.server.requests.audit import Audit
 from coordd.server.rpc.replies import Waiter
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer
@@ -131,6 +133,18 @@ def test_forwarded_request_times_out(fixture: GatewayFixture) -> None:
     assert fixture.server.codes(number) == ["outcome-unknown"]
     assert not child.killed
     assert isinstance(child.receive()[-1], g.Forget)
+
+
+def test_forwarded_write_is_audited_after_its_client_has_left(fixture: GatewayFixture) -> None:
+    fixture.join_dc2()
+    lines: list[bytes] = []
+    audit = fixture.server.clients.api._audit = Audit(lines.append, reads=False)
+    for body in (REMOTE_READ, wrap_for_forwarding("dc2", write(KvDelete("a")))):
+        fixture.server.send(body, connection=b"leaves")
+    fixture.server.clients.gateway.gone(b"leaves")
+    (line,) = lines
+    assert b'"outcome":"unknown"' in line
+    assert not audit._pending
 
 
 def block_remotely(fixture: GatewayFixture, count: int, connection: bytes, token: str = "") -> list[str]:

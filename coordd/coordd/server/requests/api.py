@@ -41,6 +41,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import KvList, ReadTransaction, ServiceHealth, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
+from coordd.processes.audit_line import UNKNOWN_TOKEN
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.forwarding import Forwarder, needs_leader
@@ -315,7 +316,7 @@ class Api:
             identity = self._authority.find(token)
         except NoLeaderError:
             identity = None
-        return identity[1].accessor if identity is not None else "unknown token"
+        return identity[1].accessor if identity is not None else UNKNOWN_TOKEN
 
     def _answer(
         self, request: wire.Request, waiter: Waiter, now: float, *, may_wait: bool = False

@@ -32,7 +32,10 @@ def audited(make_server: MakeServer, lines: list[bytes], *, reads: bool = False)
 def take_records(lines: list[bytes]) -> list[dict[str, Any]]:
     records = [json.loads(line) for line in lines]
     lines.clear()
-    return [{name: value for name, value in record.items() if name not in ("time", "index")} for record in records]
+    return [
+        {name: value for name, value in record.items() if name not in ("time", "index", "targets")}
+        for record in records
+    ]
 
 
 def test_changes_and_denials_are_logged_with_caller_and_request(make_server: MakeServer) -> None:
