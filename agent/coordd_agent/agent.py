@@ -206,10 +206,7 @@ class Agent:
             self._control,
             self._overlay,
         )
-        file, reads = self._audit_file, self._settings.audit.reads
-        self._audit = (
-            Audit(file.write, self._authorizers.of, lambda: self._tokens.default, reads=reads) if file else None
-        )
+        self._audit = self._make_audit()
         self._replicas = Replicas(self._client)
         self._requests = Requests(
             self._client, self._subscriptions, self._authorizers, self._local_requests, self._spawn, self._replicas
@@ -234,7 +231,23 @@ class Agent:
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._local = LocalSocket(path, self._requests, self._metrics.info, relay, self._spawn, self._deps.bind_local)
+        self._local = LocalSocket(
+            path, self._requests, self._metrics.info, relay, self._spawn, self._deps.bind_local, self._audit
+        )
+
+    def _make_audit(self) -> Audit | None:
+        if (file := self._audit_file) is None:
+            return None
+        audit = Audit(
+            file.write,
+            self._authorizers.of,
+            lambda: self._tokens.default,
+            reads=self._settings.audit.reads,
+            cached_authorizer=self._authorizers.known,
+            write_change=file.write_change,
+        )
+        file.before_close = audit.flush
+        return audit
 
     async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> None:
         """Serve until `stop` is set or a task fails. `ready` is called once all listeners are

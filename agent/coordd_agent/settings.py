@@ -504,7 +504,7 @@ class AgentSettings:
     checks: CheckSettings = setting("what health checks may do", default=CheckSettings())
     containers: ContainerSettings = setting("services in containers", default=ContainerSettings())
     sync: SyncSettings = setting("anti-entropy, which syncs local registrations to the catalog", default=SyncSettings())
-    audit: AuditSettings = setting("the audit log of requests to the HTTP and etcd APIs", default=AuditSettings())
+    audit: AuditSettings = setting("the audit log of the HTTP and etcd APIs and the socket", default=AuditSettings())
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "data_dir", find_data(self.data_dir, AGENT))

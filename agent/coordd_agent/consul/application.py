@@ -270,6 +270,7 @@ class Application:
             headers = incoming.headers
             agent = self._agent
             caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
+            caller.audited = incoming.audited
             if there is not None:
                 agent, caller = agent.for_datacenter(there), caller.at(there)
             if endpoint.reads:

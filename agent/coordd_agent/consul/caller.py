@@ -43,6 +43,7 @@ class Caller:
         "_deadline",
         "_local",
         "_wait_until",
+        "audited",
         "cache",
         "inputs",
         "is_idle_poll",
@@ -64,6 +65,8 @@ class Caller:
         """`shown` is the token in the request. If it is "", `default` is used."""
         self.shown = shown
         self.token = shown or default
+        self.audited: list[msgspec.Struct] | None = None
+        """`Incoming.audited`."""
         self.judged = False
         """Whether the servers or the agent have been asked to authorize the request."""
         self.may_have_written = False
@@ -93,8 +96,13 @@ class Caller:
         """Return the client for another datacenter, where the agent's default token means nothing."""
         self.judged = True  # the remote datacenter authorizes it
         caller = Caller(there.requests, self.shown, there.authorizers.of)
-        caller.options, caller._local = self.options, self._local
+        caller.options, caller._local, caller.audited = self.options, self._local, self.audited
         return caller
+
+    def audit(self, message: msgspec.Struct) -> None:
+        """Add the targets of a message to the request's line in the audit log, if there is one."""
+        if self.audited is not None and self.audited[-1:] != [message]:
+            self.audited.append(message)
 
     def cache_headers(self) -> dict[str, str]:
         return self.cache.headers() if self.cache is not None else {}
@@ -196,6 +204,7 @@ class Caller:
 
     async def send(self, command: Command) -> ReplyBody:
         """Send a command, and return its answer as it is. Raises: CoorddError."""
+        self.audit(command)
         return await self.send_encoded(request_types.write_body(command))
 
     async def send_encoded(self, body: Write | Elsewhere) -> ReplyBody:
@@ -208,13 +217,16 @@ class Caller:
         """Send a command, and call `then` with the answer or the error. Raises: CoorddError if it
         can't be sent."""
         self.judged = True
+        self.audit(command)
         self.requests.post(request_types.write_body(command), self.token, time_left(self._deadline), then)
 
     async def request(self, body: AnyBody, server: str = "") -> ReplyBody:
         """Send a request. `server` is the client address of the server that must answer, or "" for
         any."""
         self.judged = True
-        self.may_have_written |= type(body) is not Read
+        if type(body) is not Read:
+            self.may_have_written = True
+            self.audit(body)
         return await self.requests.ask(body, self.token, time_left(self._deadline), server)
 
     def allow(self, seconds: float) -> None:

@@ -48,6 +48,7 @@ async def _request(request: Request) -> Answer:
     if isinstance(payload.body, _BOUND):
         raise HttpError(400, f"{type(payload.body).__name__} is not available over HTTP")
     require_hashable(payload.body)
+    request.cluster.audit(payload.body)
     try:
         reply = await _reply(request, payload)
         if type(reply) is ReadResult:

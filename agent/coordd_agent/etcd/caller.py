@@ -67,10 +67,11 @@ from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, stat
 from coordd_agent.etcd.event_buffers import EventBuffers
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
-from coordd_agent.httpserver.audit import Audit
+from coordd_agent.httpserver.audit import CANCELLED, Audit, Record
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import LoggedQuota
+from coordd_agent.metrics.api_requests import CLIENT_CLOSED
 from coordd_agent.requests.dispatch import Requests, time_left
 from coordd_agent.requests.leader_probe import LeaderProbe
 
@@ -256,7 +257,18 @@ class Backend:
 class Caller:
     """The client of one request. Methods raise CoorddError if the cluster refuses the request."""
 
-    __slots__ = ("_address", "_deadline", "_held", "_method", "cluster", "host", "token", "user_agent")
+    __slots__ = (
+        "_address",
+        "_deadline",
+        "_held",
+        "_method",
+        "_succeeded",
+        "cluster",
+        "host",
+        "stream_request",
+        "token",
+        "user_agent",
+    )
 
     def __init__(
         self, cluster: Backend, token: str, budget_s: float = REQUEST_S, address: str = "", method: str = ""
@@ -273,6 +285,10 @@ class Caller:
         self.token = token or cluster.default_token()
         self._deadline = time.monotonic() + budget_s
         self._held: Held | None = None
+        self.stream_request: wire.Message | None = None
+        """The only request of a streaming call, for the audit line of its failure."""
+        self._succeeded: bool | None = None
+        """Whether the comparisons of the last transaction held."""
 
     @property
     def held(self) -> Held:
@@ -318,13 +334,28 @@ class Caller:
         """Write the finished request to the audit log. `request` is None if it could not be
         parsed."""
         if self.cluster.audit is not None:
-            status = self.status(error) if error else None
-            await self.cluster.audit.record(
-                self.token,
-                audited.audit_fields(self._method, self._address, request, status),
-                changes=self._method not in audited.READ_ONLY_METHODS,
-                error_reason=status.reason if status else "",
-            )
+            request = self.stream_request if request is None else request
+            await self.cluster.audit.record(self._audit_record(request, self.status(error) if error else None))
+
+    def audit_cancelled(self, request: wire.Message) -> None:
+        """Write a cancelled change to the audit log, because the cluster may still apply it."""
+        if self.cluster.audit is not None and self._method not in audited.READ_ONLY_METHODS:
+            record = self._audit_record(request, None)
+            record.fields.update(CANCELLED, status=CLIENT_CLOSED)
+            self.cluster.audit.record_nowait(record)
+
+    def _audit_record(self, request: wire.Message | None, error: EtcdError | None) -> Record:
+        fields = audited.audit_fields(self._method, self._address, request, error)
+        if self._succeeded is not None and self._method == "etcdserverpb.KV/Txn":
+            fields["succeeded"] = self._succeeded
+        return Record(
+            self.token,
+            fields,
+            () if request is None else audited.targets(request),
+            self._method not in audited.READ_ONLY_METHODS,
+            lambda: 0 if request is None else request.ByteSize(),
+            error.reason if error else "",
+        )
 
     def reset_deadline(self) -> None:
         """Reset the deadline for the next step of a blocking request."""
@@ -442,6 +473,8 @@ class Caller:
 
     def _observe(self, outcome: KvOutcome) -> KvOutcome:
         self.cluster.observe_revision(outcome.revision)
+        if type(outcome.result) is TxnResult:
+            self._succeeded = outcome.result.succeeded
         return outcome
 
     async def header(self, revision: Index | None = None) -> wire.Message:

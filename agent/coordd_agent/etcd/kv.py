@@ -104,7 +104,7 @@ async def _range_from_servers(caller: Caller, request: Message) -> Message | Chu
 
 
 async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
-    request = await anext(requests, None)
+    request = caller.stream_request = await anext(requests, None)
     if request is None:
         raise EtcdError(INTERNAL, "the request has no message")
     read = _to_read_range(request)

@@ -195,7 +195,7 @@ async def _resign(caller: Caller, request: Message) -> Message:
 
 async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
     """Stream each new leader of an election, and each value that a leader proclaims."""
-    request = await anext(requests)
+    request = caller.stream_request = await anext(requests)
     sent_revision, prefix = 0, key_of(request.name + b"/")
     leader, revision = await caller.retry(partial(oldest_claim, caller, request.name))
     while True:

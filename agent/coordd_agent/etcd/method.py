@@ -13,10 +13,12 @@ A unary method runs as an `EagerTask`, so it is cheapest if it awaits nothing bu
 
 **The fast path.** Range, Put and Txn also have a `start` function, which gRPC calls instead of `run`
 if nothing has to be awaited first. It handles the usual case with callbacks and without a task. For
-anything else, including every error and the audit log, it passes the remaining work to
-`FastCall.continue_in_task`. No step runs twice, so a request is counted and sent only once.
+anything else, including every error, it passes the remaining work to
+`FastCall.continue_in_task`. No step runs twice, so a request is counted and sent only once. An
+agent with an audit log has no fast path, so `Method.answer` sees how each call ends.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -97,6 +99,9 @@ class Method(NamedTuple):
             response = await (rest or self.run)(caller, request)
         except Exception as error:
             raise await self.failure(caller, error, request) from None  # it may be `error`, which would be a cycle
+        except asyncio.CancelledError:
+            caller.audit_cancelled(request)
+            raise
         finally:
             caller.release_memory()
         if caller.cluster.audit is not None:

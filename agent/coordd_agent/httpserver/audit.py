@@ -1,44 +1,73 @@
 """The agent's audit log, in which each HTTP request that changes something or is denied is one line
 of JSON. Reads are logged too if the settings say so, and so are requests over etcd's API
-(`etcd/audit.py`).
+(`etcd/audit.py`) and the agent's socket.
 
     {"time": "2026-01-31T12:00:00.123Z", "accessor": "…", "source": "10.0.0.7",
-     "request": "PUT /v1/kv/app/a", "status": 200, "outcome": "done"}
+     "request": "PUT /v1/kv/app/a", "status": 200, "outcome": "done",
+     "targets": [{"op": "KvPut", "key": "app/a"}]}
 
 The servers have logs of their own, but only the agent knows from which host a request came, and
 what the agent itself has denied. `outcome` is done, denied, refused or unknown, and `reason` says
-why. No line contains a token, a parameter or a value.
+why. No line contains a token or a value. A change that is cancelled, because its client has left or
+the agent stops, has status 499 and an unknown outcome.
 
 A request of `coordd.client` (`native_protocol.py`) always gets status 200, whatever its outcome. So its
 line has the outcome of the command inside. `asked` and `about` describe that command, as in the
 servers' logs: `"asked": "KvPut", "about": "key='app/a' …"`. A subscription's idle polls are not logged.
 """
 
+import asyncio
 import gzip
-from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
-from typing import Any
-from urllib.parse import unquote
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+from urllib.parse import unquote, unquote_to_bytes
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CoorddError, TransportError
 from coordd.messages import reasons
-from coordd.messages.client import Error
+from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import decode_reply
-from coordd.messages.local import decode_local_request
+from coordd.messages.key_bytes import text_of
+from coordd.messages.local import LocalBody
 from coordd.messages.summary import changes, described_request, outcome
-from coordd.processes.audit_file import json_line
+from coordd.messages.targets import Target, targets
+from coordd.messages.value_count import decoded_size
+from coordd.processes.audit_line import UNKNOWN_TOKEN, may_have_effect, request_line
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.protocol import Handler
+from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.reply import REASON, Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
+from coordd_agent.metrics.api_requests import CLIENT_CLOSED
 
+CANCELLED = {"outcome": "unknown", "reason": "the request was cancelled before its outcome was known"}
+MAX_PENDING_BYTES = 16 * 1024 * 1024
+"""Memory for the records that wait for the lookup of their token. Others are written without it."""
+_RECORD_BYTES = 8 * 1024
 _MAX_REASON = 1024
 """Longest reason in a line, in bytes."""
 _READ_METHODS = ("GET", "HEAD", "OPTIONS")
+_KV_PATH = "/v1/kv/"
+_KV_OPERATIONS = {"GET": ("KvGet", "KvList"), "PUT": ("KvPut", ""), "DELETE": ("KvDelete", "KvDeleteTree")}
+"""For each method: the operation on a key, and on a prefix."""
 
 
-@dataclass(frozen=True)
+class Record(NamedTuple):
+    """A request's line, without its accessor."""
+
+    token: str
+    fields: dict[str, Any]
+    targets: Iterable[Target]
+    changes: bool
+    size: Callable[[], int]
+    """Returns about how many bytes of the request `targets` keeps in memory."""
+    error_reason: str = ""
+
+
+@dataclass
 class Audit:
     write: Callable[[bytes], None]
     """Writes one line. It must not block."""
@@ -46,21 +75,68 @@ class Audit:
     default_token: Callable[[], str]
     reads: bool
     """Whether reads are logged too."""
+    cached_authorizer: Callable[[str], Authorizer | None] = lambda token: None
+    write_change: Callable[[bytes], None] | None = None
+    """Replaces `write` for a request that may have changed something."""
+    _pending: dict[asyncio.Task[str], tuple[Record, int]] = field(default_factory=dict, repr=False)
+    _pending_bytes: int = 0
 
-    async def record(self, token: str, fields: dict[str, Any], *, changes: bool, error_reason: str = "") -> None:
-        """Log a request with `fields`. Successful reads are skipped unless `reads` is set."""
-        if self.reads or changes or fields["outcome"] == "denied":
-            self.write(json_line({"accessor": await self._accessor(token, error_reason)} | fields))
+    async def record(self, record: Record) -> None:
+        """Log a request, even if this call is cancelled. Successful reads are skipped unless `reads` is set."""
+        if self._is_wanted(record):
+            try:
+                self._write(record, await self._accessor(record))
+            except asyncio.CancelledError:
+                self.record_nowait(record)
+                raise
 
-    async def _accessor(self, token: str, error_reason: str) -> str:
+    def record_nowait(self, record: Record) -> None:
+        """Log a request now, or in the background if its token must be looked up."""
+        if not self._is_wanted(record):
+            return
+        if record.error_reason == reasons.UNKNOWN_TOKEN:
+            self._write(record, UNKNOWN_TOKEN)
+        elif (authorizer := self.cached_authorizer(record.token)) is not None:
+            self._write(record, authorizer.accessor)
+        elif self._pending_bytes + (size := _RECORD_BYTES + record.size()) > MAX_PENDING_BYTES:
+            self._write(record, UNKNOWN_TOKEN)
+        else:
+            lookup = asyncio.create_task(self._accessor(record))
+            self._pending[lookup] = record, size
+            self._pending_bytes += size
+            lookup.add_done_callback(self._finish)
+
+    def record_local(self, token: str, body: Body | LocalBody, reply: ReplyBody | None) -> None:
+        """Log a request on the agent's socket. `reply` is None if it was cancelled."""
+        is_read = self.reads and type(body) is Read
+        if changes(body) or (reply is not None and (is_read or outcome(reply)["outcome"] == "denied")):
+            self.record_nowait(_native_record(token, {"source": "", "request": "socket"}, body, reply))
+
+    def flush(self) -> None:
+        """Write the records that still wait for a lookup, at exit."""
+        for lookup in list(self._pending):
+            self._finish(lookup)
+
+    def _finish(self, lookup: asyncio.Task[str]) -> None:
+        if lookup in self._pending:
+            record, size = self._pending.pop(lookup)
+            self._pending_bytes -= size
+            self._write(record, lookup.result() if lookup.done() and not lookup.cancelled() else UNKNOWN_TOKEN)
+
+    def _is_wanted(self, record: Record) -> bool:
+        return self.reads or record.changes or record.fields["outcome"] == "denied"
+
+    def _write(self, record: Record, accessor: str) -> None:
+        write = self.write_change if record.changes and may_have_effect(record.fields) else None
+        (write or self.write)(request_line({"accessor": accessor} | record.fields, record.targets))
+
+    async def _accessor(self, record: Record) -> str:
         """Return the token's accessor id. A token that was just rejected is not looked up again, so
         that a flood of invalid tokens does not reach the servers."""
-        if error_reason == reasons.UNKNOWN_TOKEN:
-            return "unknown token"
-        try:
-            return (await self.authorizer(token or self.default_token())).accessor
-        except CoorddError:
-            return "unknown token"
+        if record.error_reason != reasons.UNKNOWN_TOKEN:
+            with suppress(CoorddError):
+                return (await self.authorizer(record.token)).accessor
+        return UNKNOWN_TOKEN
 
 
 @dataclass(frozen=True)
@@ -80,33 +156,61 @@ class Audited:
         return self.answers.refuse_body(incoming, size)
 
     async def _answer(self, incoming: Incoming) -> Reply:
-        reply = await await_reply(self.answers.answer(incoming))
-        if incoming.is_idle_poll:
-            return reply
-        fields, changes_something, error_reason = _relayed(incoming, reply) or (
-            _outcome_fields(reply),
-            incoming.method not in _READ_METHODS,
-            reply.error_reason,
-        )
-        request = f"{incoming.method} {unquote(incoming.path.decode('latin-1'))}"
-        about = {"source": incoming.address, "request": request, "status": reply.status}
-        await self.audit.record(incoming.token, about | fields, changes=changes_something, error_reason=error_reason)
+        incoming.audited = []
+        try:
+            reply = await await_reply(self.answers.answer(incoming))
+        except asyncio.CancelledError:
+            if (record := self._record(incoming, None)).changes:
+                self.audit.record_nowait(record)
+            raise
+        if not incoming.is_idle_poll:
+            await self.audit.record(self._record(incoming, reply))
         return reply
 
+    def _record(self, incoming: Incoming, reply: Reply | None) -> Record:
+        """Describe a request. `reply` is None if it was cancelled."""
+        token, path = incoming.token or self.audit.default_token(), unquote(incoming.path.decode("latin-1"))
+        status = CLIENT_CLOSED if reply is None else reply.status
+        fields = {"source": incoming.address, "request": f"{incoming.method} {path}", "status": status}
+        if path == NATIVE_PATH and incoming.audited and status in (200, CLIENT_CLOSED):
+            with suppress(TransportError):
+                answer = None if reply is None else decode_reply(_content(reply)).body
+                return _native_record(token, fields, incoming.audited[0], answer)
+        return Record(
+            token,
+            fields | (CANCELLED if reply is None else _outcome_fields(reply)),
+            _targets(incoming),
+            incoming.method not in _READ_METHODS,
+            lambda: incoming.head_memory + len(incoming.body) + sum(map(decoded_size, incoming.audited or ())),
+            "" if reply is None else reply.error_reason,
+        )
 
-def _relayed(incoming: Incoming, reply: Reply) -> tuple[dict[str, Any], bool, str] | None:
-    """Return the fields for a request of `coordd.client`, whether it changes something, and its
-    error's reason. Returns None for any other request, or if it was refused unread."""
-    if reply.status != 200 or incoming.method != "POST" or unquote(incoming.path.decode("latin-1")) != NATIVE_PATH:
-        return None
-    try:
-        body = decode_local_request(incoming.body).body
-        answer = decode_reply(_content(reply)).body
-    except TransportError:
-        return None
+
+def _native_record(token: str, fields: dict[str, Any], body: Body | LocalBody, reply: ReplyBody | None) -> Record:
+    """Describe a request of `coordd.client`."""
     request_type, about = described_request(body)
-    error_reason = reasons.reason_of(answer) if isinstance(answer, Error) else ""
-    return {"asked": request_type, "about": about, **outcome(answer)}, changes(body), error_reason
+    fields = fields | {"asked": request_type, "about": about} | (CANCELLED if reply is None else outcome(reply))
+    error_reason = reasons.reason_of(reply) if isinstance(reply, Error) else ""
+    return Record(token, fields, targets(body), changes(body), lambda: decoded_size(body), error_reason)
+
+
+def _targets(incoming: Incoming) -> Iterator[Target]:
+    """Yield the targets of the request's messages. Reads and plain puts have none, so their URL is used."""
+    try:
+        parameters = {name: values[0] for name, values in parse_query(incoming.query).items()}
+    except HttpError:
+        parameters = {}
+    if datacenter := parameters.get("datacenter") or parameters.get("dc"):
+        yield {"op": "Elsewhere", "datacenter": datacenter}
+    if incoming.audited:
+        yield from targets(*incoming.audited)
+    elif (path := text_of(unquote_to_bytes(incoming.path))).startswith(_KV_PATH) and incoming.method in _KV_OPERATIONS:
+        on_key, on_prefix = _KV_OPERATIONS[incoming.method]
+        key = path.removeprefix(_KV_PATH) or parameters.get("key", "")
+        is_prefix = on_prefix and ("recurse" in parameters or "keys" in parameters)
+        yield {"op": on_prefix, "prefix": key} if is_prefix else {"op": on_key, "key": key}
+    elif names := {name: parameters[name] for name in ("key", "prefix", "lock", "name") if name in parameters}:
+        yield {"op": incoming.method} | names
 
 
 def _outcome_fields(reply: Reply) -> dict[str, Any]:

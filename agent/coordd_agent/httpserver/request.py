@@ -59,6 +59,9 @@ class Incoming(msgspec.Struct):
     is_idle_poll: bool = False
     """Whether the reply only confirms a subscription's view. The handler sets this."""
 
+    audited: list[Any] | None = None
+    """With an audit log, the handler adds the commands and other messages that the request stands for."""
+
     _token: str | None = None
 
     def record(self, status: int, seconds: float | None) -> None:

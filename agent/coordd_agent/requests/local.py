@@ -30,6 +30,7 @@ from coordd.transport.clients import ClientSocket, Context, close_context, open_
 from coordd_agent.cluster.relay import Relay, error_reply, forwarding_timeout
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.future import StartTask
+from coordd_agent.httpserver.audit import Audit
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.requests.dispatch import AnyBody, Requests
 
@@ -57,6 +58,7 @@ class LocalSocket:
         relay: Relay,
         start_task: StartTask,
         bind: Callable[[Context, Path], ClientSocket] = ClientSocket.on_path,
+        audit: Audit | None = None,
     ) -> None:
         """Open the socket. Raises: InUseError, ConfigError."""
         self._context = open_context()
@@ -66,6 +68,7 @@ class LocalSocket:
             close_context(self._context)
             raise
         self._path = path
+        self._audit = audit
         self._requests = requests
         self._info = info
         self._relay = relay
@@ -170,11 +173,14 @@ class LocalSocket:
 
     async def _answer(self, connection: bytes, request: LocalRequest, body: AnyBody) -> None:
         budget_s = forwarding_timeout(min(max(0, request.budget_ms) / 1000, _MAX_BUDGET_S))
-        reply: ReplyBody
+        reply: ReplyBody | None = None
         try:
             reply = await self._requests.ask_as_user(body, request.token, budget_s)
             if type(reply) is ReadResult:
                 await self._requests.budget.acquire_for(reply.value, result_size(reply.value), request.token)
         except Exception as error:
             reply = error_reply(to_client_error(error))
+        finally:
+            if self._audit is not None:
+                self._audit.record_local(request.token, body, reply)
         self._send(connection, request.id, reply)

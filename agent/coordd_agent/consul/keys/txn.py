@@ -35,9 +35,10 @@ _ATTEMPTS = 3
 async def _txn(request: Request) -> Answer:
     operations = _operations(request)
     problems = [{"OpIndex": number, "What": op.fault} for number, op in enumerate(operations) if op.fault]
-    steps = tuple(step for operation in operations for step, _ in operation.steps) if not problems else ()
+    steps = tuple(step for operation in operations for step, _ in operation.steps)
+    request.cluster.audit(Transaction(steps))
     if not any(operation.writes for operation in operations):
-        return await _read(request, operations, steps, problems)
+        return await _read(request, operations, () if problems else steps, problems)
     if problems:
         return Answer(_failed(problems), 409)
     if any(step.change is not None for step in steps):

@@ -172,6 +172,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         stream, cluster, method = self._stream, self._cluster, self._method
         if (
             method.start is not None
+            and cluster.audit is None
             and self._messages
             and cluster.is_fresh
             and (stream.headers.get("hasleader") != "true" or cluster.health.is_leader_confirmed)
@@ -370,7 +371,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         return run_step
 
     def respond(self, response: bytes) -> None:
-        if self._cluster.audit is not None or _PREFIX.size + len(response) > MAX_MESSAGE_BYTES:
+        if _PREFIX.size + len(response) > MAX_MESSAGE_BYTES:
             self.continue_in_task(partial(_return, response))
             return
         try:

@@ -1,7 +1,10 @@
 """The audit log records etcd requests without their secrets."""
 
+import asyncio
 import json
 from typing import Any, cast
+
+import pytest
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import DeniedError
@@ -51,6 +54,7 @@ async def test_write_is_audited_with_its_keys() -> None:
         "status": 200,
         "about": "key='lock' key='a\\\\xff'",
         "outcome": "done",
+        "targets": [{"op": "Compare", "key": "lock"}, {"op": "Put", "key": "a\U0010feff", "branch": "success"}],
     }
 
 
@@ -70,6 +74,37 @@ async def test_read_is_audited_if_denied_or_configured() -> None:
         "etcdserverpb.Auth/Authenticate", wire.AuthenticateRequest(name="ann"), WRONG_PASSWORD()
     )
     assert (line["status"], line["outcome"]) == (400, "denied")
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+@pytest.mark.parametrize("lookup", ["ends", "outlasts the agent", "has no memory"])
+async def test_cancelled_write_with_an_uncached_token_is_audited_once(
+    monkeypatch: pytest.MonkeyPatch, is_answered: bool, lookup: str
+) -> None:
+    reachable, name, lines = asyncio.Event(), "etcdserverpb.KV/Txn", list[bytes]()
+
+    async def run(caller: Caller, request: Any) -> None:
+        if not is_answered:
+            await reachable.wait()
+
+    async def authorizer(token: str) -> Authorizer:
+        await reachable.wait()
+        return Authorizer(accessor="ann")
+
+    if lookup == "has no memory":
+        monkeypatch.setattr("coordd_agent.httpserver.audit.MAX_PENDING_BYTES", 0)
+    audit = Audit(lines.append, authorizer, lambda: "", reads=False)
+    caller = Caller(Backend(cast(Any, None), cast(Any, NoAuthorizers()), audit=audit), "secret", method=name)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(Method(name, "", "", run).answer(caller, TRANSACTION), 0.01)
+    lookups = list(audit._pending)
+    if lookup == "outlasts the agent":
+        audit.flush()
+    reachable.set()
+    await asyncio.gather(*lookups)
+    (line,) = map(json.loads, lines)
+    assert line["accessor"] == ("ann" if lookup == "ends" else "unknown token")
+    assert (line["outcome"], len(line["targets"]), audit._pending_bytes) == ("done" if is_answered else "unknown", 2, 0)
 
 
 async def test_read_only_methods_exist() -> None:
