@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
+from coordd.access.audit_line import UNKNOWN_TOKEN, may_have_effect, request_line
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CoorddError, TransportError
 from coordd.messages import reasons
@@ -34,7 +35,6 @@ from coordd.messages.local import LocalBody
 from coordd.messages.summary import changes, described_request, outcome
 from coordd.messages.targets import Target, targets
 from coordd.messages.value_count import decoded_size
-from coordd.processes.audit_line import UNKNOWN_TOKEN, may_have_effect, request_line
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.protocol import Handler

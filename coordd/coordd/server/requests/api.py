@@ -17,6 +17,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from coordd.access.audit_line import UNKNOWN_TOKEN
 from coordd.backoff import time_to_work
 from coordd.errors import (
     BusyError,
@@ -41,7 +42,6 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import KvList, ReadTransaction, ServiceHealth, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
-from coordd.processes.audit_line import UNKNOWN_TOKEN
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.forwarding import Forwarder, needs_leader

@@ -15,6 +15,7 @@ from itertools import count
 
 import msgspec
 
+from coordd.access.audit_line import may_have_effect, request_line
 from coordd.errors import OutcomeUnknownError, TransportError
 from coordd.messages import client as wire
 from coordd.messages.archive import LogPiece, StateChunk
@@ -24,7 +25,6 @@ from coordd.messages.summary import changes, described_request, outcome
 from coordd.messages.targets import targets
 from coordd.messages.value_count import has_too_many_values
 from coordd.processes.audit_file import AuditSettings, open_audit
-from coordd.processes.audit_line import may_have_effect, request_line
 
 _READS = (wire.ReadResult, wire.Info, wire.LogTail, StateChunk, LogPiece)
 _STOPPED = wire.Error(OutcomeUnknownError.code, "the server stopped before the outcome was known")
