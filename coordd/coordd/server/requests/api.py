@@ -17,6 +17,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from coordd.access.audit_line import UNKNOWN_TOKEN
 from coordd.backoff import time_to_work
 from coordd.errors import (
     BusyError,
@@ -315,7 +316,7 @@ class Api:
             identity = self._authority.find(token)
         except NoLeaderError:
             identity = None
-        return identity[1].accessor if identity is not None else "unknown token"
+        return identity[1].accessor if identity is not None else UNKNOWN_TOKEN
 
     def _answer(
         self, request: wire.Request, waiter: Waiter, now: float, *, may_wait: bool = False
