@@ -68,6 +68,7 @@ ADMINISTRATION = [
     "/v1/acl/role/{role}",
     "/v1/acl/role/name/team",
     *(f"/v1/acl/tokens?{by}" for by in ("policy={policy}", "role={role}", "authmethod=sso", "servicename=web")),
+    "/v1/acl/tokens?agents",
     "/v1/acl/token/self",
     "/v1/acl/token/{accessor}?expanded=true",
 ]

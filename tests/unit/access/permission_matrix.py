@@ -122,6 +122,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/agent/check/update/{id*}"): {"Status": "passing"},
     ("PUT", "/v1/catalog/register"): {"Node": "n2", "Address": "10.0.0.3", "Service": {"Service": "web"}},
     ("PUT", "/v1/catalog/deregister"): {"Node": "n1", "ServiceID": "web1"},
+    ("POST", "/v1/coordd/policy/validate"): {"Rules": KEYS},
     ("PUT", "/v1/coordd/locks/release"): {"Name": "job", "Reason": "a drill"},
     ("PUT", "/v1/coordinate/update"): {"Node": "n1", "Coord": {"Vec": [0.0] * 8, "Error": 1.0, "Height": 0.001}},
     ("POST", "/v1/query"): {"Name": "new", "Service": {"Service": "web"}},

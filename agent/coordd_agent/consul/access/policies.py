@@ -4,12 +4,13 @@ import asyncio
 import json
 import re
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
-from coordd.access.consul_rules import UnknownLevelError, rules_of
+from coordd.access.consul_rules import UnknownLevelError, rules_of, translate_rules
 from coordd.access.policy import LARGE_LENGTH
 from coordd.access.policy_text import fitted
 from coordd.errors import InvalidError
@@ -20,7 +21,14 @@ from coordd.types import Index
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access import cas
 from coordd_agent.consul.access.expanded import built_in, policy_document, role_document, synthetic_policy
-from coordd_agent.consul.access.schemas import AclPolicy, AclPolicyInList, AclRole, AclTemplateVariables
+from coordd_agent.consul.access.schemas import (
+    AclPolicy,
+    AclPolicyInList,
+    AclRole,
+    AclTemplateVariables,
+    PolicyRules,
+    PolicyValidation,
+)
 from coordd_agent.consul.access.shared import (
     ACL_READ,
     ACL_WRITE,
@@ -36,6 +44,8 @@ from coordd_agent.consul.access.shared import (
 )
 from coordd_agent.consul.endpoint import ABSENT, Answer, Endpoint, Json, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
+
+T = TypeVar("T")
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _MAX_NAME = {"Policy": 128, "Role": 256}
@@ -185,15 +195,31 @@ async def _set_policy(request: Request, policy: str, given: AclPolicy, index: In
         )
 
     try:
-        if len(given.rules) <= LARGE_LENGTH:
-            command = translate()
-        else:
-            command = await asyncio.get_running_loop().run_in_executor(_translator, translate)
+        command = await _run_translation(translate, given.rules)
     except InvalidError as error:
         raise HttpError(400 if isinstance(error, UnknownLevelError) else 500, error.text) from error
     await cas.write(request, "policy", command)
     stored = await with_rules(request, (await _known_policies(request, policy))[policy])
     return Answer(policy_document(stored), size=len(given.rules) if len(given.rules) > LARGE_LENGTH else 0)
+
+
+async def _run_translation(translate: Callable[[], T], rules: str) -> T:
+    if len(rules) <= LARGE_LENGTH:
+        return translate()
+    return await asyncio.get_running_loop().run_in_executor(_translator, translate)
+
+
+async def _validate(request: Request) -> Answer[PolicyValidation]:
+    """Return the rule types that a policy would ignore. Consul's API must accept them silently."""
+    text = body(request, PolicyRules, "Policy").rules
+
+    def ignored() -> tuple[str, ...]:
+        return translate_rules(text).ignored if rules_of(text) != text else ()
+
+    try:
+        return Answer(PolicyValidation(await _run_translation(ignored, text)))
+    except InvalidError as error:
+        raise HttpError(400, error.text) from error
 
 
 async def _delete_policy(request: Request) -> Answer[bool]:
@@ -340,6 +366,15 @@ ENDPOINTS = (
     ),
     Endpoint("DELETE", "/v1/acl/policy/{id}", _delete_policy, "Delete a policy, and the links to it", ACL_WRITE),
     Endpoint("GET", "/v1/acl/policy/name/{name}", _policy_by_name, "One policy, by its name"),
+    Endpoint(
+        "POST",
+        "/v1/coordd/policy/validate",
+        _validate,
+        "Validate a policy's rules, and list the rule types that would be ignored",
+        ACL_READ,
+        takes=PolicyRules,
+        body_limit=limits.POLICY_BODY.size,
+    ),
     Endpoint("GET", "/v1/acl/templated-policies", _templates, "List templated policies", ACL_READ),
     Endpoint("GET", "/v1/acl/templated-policy/name/{name*}", _one_template, "One templated policy", ACL_READ),
     Endpoint(

@@ -36,6 +36,15 @@ class AclPolicyInList(Document):
     modify_index: Index = always(int)
 
 
+class PolicyRules(Document):
+    rules: str = always(str)
+
+
+class PolicyValidation(Document):
+    ignored: tuple[str, ...] = always(tuple)
+    """The unknown rule types, which have no effect."""
+
+
 class AclLink(Document):
     """A link to a policy or a role, by id or by name."""
 

@@ -42,6 +42,8 @@ from coordd_agent.consul.replies import FAILED_READ_HEADERS
 from coordd_agent.httpserver.errors import HttpError
 
 _MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
+_MAX_LONG_LIVED = 100 * 365 * DAY
+"""Keeps an expiry in nanoseconds within 64 bits."""
 _RESERVED = "00000000-0000-0000-0000-0000000000"
 """The id prefix of built-in tokens and policies."""
 _BY_ACCESSOR = "Failed acl token lookup by accessor: "
@@ -80,7 +82,7 @@ async def _tokens(request: Request) -> Read[list[AclToken]]:
 
     def wanted(token: TokenInfo) -> bool:
         details = token.details
-        if details.method == AGENT and request.first("authmethod") != AGENT:
+        if details.method == AGENT and request.first("authmethod") != AGENT and not request.has("agents"):
             return False  # each host has such a token, and Consul's programs don't know them
         return (
             _any(request.first("policy").lower(), (*details.policy_ids, *_management_id(token)))
@@ -187,7 +189,7 @@ async def _create(request: Request) -> Answer[AclToken]:
     accessor, secret = payload.accessor_id or str(uuid.uuid4()), payload.secret_id or str(uuid.uuid4())
     if payload.auth_method:
         raise HttpError(400, "AuthMethod field is disallowed outside of Login")
-    expires = _expiry(payload)
+    expires = _expiry(payload, _MAX_LONG_LIVED if request.has("long-lived") else DAY)
     _refuse_datacenters(payload)
     grants, roles = await _permissions(request, payload)
     command = AclSetToken(
@@ -348,7 +350,7 @@ async def _role_ids(request: Request, links: Sequence[AclLink]) -> tuple[str, ..
     return tuple(dict.fromkeys(wanted))
 
 
-def _expiry(given: GivenToken) -> int:
+def _expiry(given: GivenToken, max_ttl: int) -> int:
     """Return when the token expires, in nanoseconds since 1970, or 0 for never. Raises: HttpError."""
     if given.expiration_ttl < 0:
         raise HttpError(500, f"Token Expiration TTL '{format_duration(given.expiration_ttl)}' should be > 0")
@@ -364,7 +366,7 @@ def _expiry(given: GivenToken) -> int:
     left = given.expiration_ttl or expires - now
     if left < 0:
         raise HttpError(400, "ExpirationTime cannot be before CreateTime")
-    for limit, wrong, what in ((MINUTE, left < MINUTE, "less"), (DAY, left > DAY, "more")):
+    for limit, wrong, what in ((MINUTE, left < MINUTE, "less"), (max_ttl, left > max_ttl, "more")):
         if wrong:
             raise HttpError(
                 400,
@@ -395,9 +397,18 @@ ENDPOINTS = (
             Parameter("role", "Filter by role ID"),
             Parameter("authmethod", "Filter by auth method"),
             Parameter("servicename", "Filter by service identity"),
+            Parameter("agents", "Include the tokens of enrolled agents; not in Consul", "boolean"),
         ),
     ),
-    Endpoint("PUT", "/v1/acl/token", _create, "Create a token", ACL_WRITE, takes=GivenToken),
+    Endpoint(
+        "PUT",
+        "/v1/acl/token",
+        _create,
+        "Create a token",
+        ACL_WRITE,
+        takes=GivenToken,
+        parameters=(Parameter("long-lived", "Allow an expiry above 24 hours; not in Consul", "boolean"),),
+    ),
     Endpoint("GET", "/v1/acl/token/self", _self, "Read the caller's token"),
     Endpoint(
         "GET",

@@ -31,7 +31,7 @@ TARGETS = [
     "/v1/acl/role/name/role",
     *(
         f"/v1/acl/tokens?{query}"
-        for query in (f"policy={OBJECT_ID}", f"role={OBJECT_ID}", "authmethod=login", "servicename=web")
+        for query in (f"policy={OBJECT_ID}", f"role={OBJECT_ID}", "authmethod=login", "servicename=web", "agents")
     ),
     "/v1/acl/token/self",
     f"/v1/acl/token/{OBJECT_ID}",
