@@ -42,6 +42,7 @@ async def _pieces(packed: IO[bytes], on_sent: Callable[[], None]) -> AsyncGenera
 async def _restore(request: Request) -> Answer:
     if request.has("stale"):
         raise HttpError(500, "stale not allowed for restore")
+    request.cluster.audited = None  # it would keep every unpacked chunk in memory
     try:
         await backups.restore(partial(_send, request), request.body)
     except (InvalidError, ConflictError) as error:

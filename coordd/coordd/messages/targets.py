@@ -13,9 +13,10 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from coordd import limits
 from coordd.messages.client import Write
 from coordd.messages.codec import unwrap_forwarded
-from coordd.messages.command import Expect, KvPut, Look, Step, command_decoder
+from coordd.messages.command import DestroySession, Expect, KvPut, Look, Step, command_decoder
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.summary import is_secret
@@ -39,7 +40,8 @@ _NAMES = frozenset(
 
 
 def targets(*messages: msgspec.Struct) -> Iterator[Target]:
-    """Yield the targets of requests, commands or queries, in order."""
+    """Yield the targets of requests, commands or queries, in order. A struct without names yields an
+    empty target, so that the caller can bound the work."""
     stack: list[tuple[Any, str]] = [(message, "") for message in reversed(messages)]
     while stack:
         message, branch = stack.pop()
@@ -54,6 +56,8 @@ def targets(*messages: msgspec.Struct) -> Iterator[Target]:
                 nested += [(item, outermost) for item in items]
         if names:
             yield {"op": type(message).__name__} | names | ({"branch": branch} if branch else {})
+        else:
+            yield {}
         stack += reversed(nested)
 
 
@@ -73,6 +77,8 @@ def _fields(message: Any) -> Iterable[tuple[str, Any]]:
         return (("prefix" if kind is Look and message.prefix else "key", message.name),)
     if kind is Step and type(message.change) is KvPut and message.look == Look("key", message.change.key, value=False):
         return ("expect", message.expect), ("change", message.change)  # the read only returns the put's index
+    if kind is DestroySession:  # it needs no permission if the session is missing, as with any longer id
+        return (("id", message.id[: 2 * limits.OBJECT_NAME.size]),)
     if kind is BringPast:  # its rows are about earlier requests
         return ()
     return [(field, getattr(message, field)) for field in _public_fields(kind)]

@@ -13,6 +13,7 @@ from typing import Any
 
 import grpc
 import pytest
+import zmq
 
 from coordd.client import request_types
 from coordd.messages.client import PROTOCOL_VERSION
@@ -165,3 +166,30 @@ def test_leader_logs_pending_writes_when_it_stops(site: Site) -> None:
             wait_for(lambda: site.cluster.metrics(leader, "root")["pending_writes"], "the proposal")
         leader.stop()
         assert site.grep("server", "shop/last")["outcome"] == "unknown"
+
+
+def test_agent_logs_socket_writes_whose_client_has_gone(site: Site) -> None:
+    keys = [f"{PREFIX}socket{n}" for n in range(100)]
+    with paused(site.cluster.servers), zmq.Context() as context, context.socket(zmq.DEALER) as socket:
+        socket.connect(f"ipc://{site.agent.socket}")
+        for number, key in enumerate(keys, 1):
+            body = request_types.write_body(KvPut(key, VALUE))
+            socket.send(encode_local_request(LocalRequest(PROTOCOL_VERSION, number, "user", 9000, body)))
+        time.sleep(IN_FLIGHT_S)
+    assert {site.grep("agent", key)["accessor"] for key in keys} == {"ann"}
+    site.agent.stop()
+    assert (site.cluster.directory / "agent.audit").read_text().count(f'"{PREFIX}socket') == len(keys)
+
+
+def test_agent_keeps_no_chunks_of_a_restore_for_its_log(site: Site) -> None:
+    with closing(site.http("GET", "/v1/snapshot?token=root")) as connection:
+        backup = connection.getresponse().read()
+    assert site.status("PUT", "/v1/snapshot?token=root", backup) == 200
+    assert "targets" not in site.grep("agent", "PUT /v1/snapshot")
+
+
+def test_agent_log_names_registered_services_and_checks(site: Site) -> None:
+    for kind, fields in (("service", {}), ("check", {"TTL": "9s", "Notes": VALUE.decode()})):
+        path = f"/v1/agent/{kind}/register"
+        assert site.status("PUT", path, {"Name": "web", **fields}) == 403
+        assert site.grep("agent", f"PUT {path}")["targets"][0]["id"] == "web"

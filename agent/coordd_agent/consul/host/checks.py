@@ -63,6 +63,7 @@ async def _register(request: Request) -> Answer:
         spec = to_check(given)
     except InvalidError as error:
         raise HttpError(400, error.text) from error
+    request.cluster.audit(spec)
     local, node, service_id = request.agent.local, request.agent.node, given.service_id
     authorizer = await request.cluster.authorizer()
     absent = NotFoundError(f'ServiceID "{service_id}" does not exist') if service_id else None

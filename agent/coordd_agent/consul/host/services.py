@@ -59,6 +59,7 @@ async def _register(request: Request) -> Answer:
     except InvalidError as error:
         raise HttpError(400, error.text) from error
     service = wanted.definition
+    request.cluster.audit(service)
     authorizer, local = await request.cluster.authorizer(), request.agent.local
     chosen = {check.check_id for check in (given.check, *given.checks) if check is not None}
 

@@ -12,7 +12,7 @@ from coordd.messages import keyspace as k
 from coordd.messages import query as q
 from coordd.messages.acl import AclSetToken, AclStart, Grants, ServiceIdentity
 from coordd.messages.acl_query import Login
-from coordd.messages.client import Error, Request
+from coordd.messages.client import Error, Request, Written
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.lock import WantedLock
 from coordd.processes.audit_file import MAX_WAITING_BYTES, AuditFile
@@ -20,7 +20,7 @@ from coordd.server.requests.audit import Audit
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, upgrade
 from tests.unit.server.acl_setup import ROOT, USER, secured
-from tests.unit.server.requests.costs import body_of
+from tests.unit.server.requests.costs import body_of, counting_lines
 
 KEY = "mine/" + "long/" * 30 + "ü'db"
 SECRET = b"s3cret"
@@ -141,3 +141,35 @@ def test_denials_cannot_displace_changes_from_the_queue(tmp_path: Path) -> None:
     file.close()
     first, *others = (tmp_path / "audit").read_bytes().splitlines()
     assert (json.loads(first)["lost_lines"], bytes(line[0] for line in others)) == (1, b"ddddc")
+
+
+def test_destroying_a_missing_session_gives_a_short_line(server: Any, lines: list[bytes]) -> None:
+    server.request(write(c.DestroySession("\x01" * 65_000)))
+    assert json.loads(lines[0])["outcome"] == "done"
+    assert len(lines[0]) < 5_000
+
+
+LOOKS = tuple(c.Step(look=c.Look("key", str(n).ljust(2000, "x"), prefix=True)) for n in range(255))
+
+
+def test_filtered_reads_are_cut_without_a_token(server: Any, lines: list[bytes]) -> None:
+    for token in ("", USER):
+        server.request(body_of(q.ReadTransaction(LOOKS)), token=token)
+    assert [(r["outcome"], len(r["targets"]), "targets_truncated" in r) for r in map(json.loads, lines)] == [
+        ("done", 32, True),
+        ("done", 255, False),
+    ]
+
+
+def test_reads_cannot_hide_a_write_without_a_token(lines: list[bytes]) -> None:
+    request = Request(1, 1, "", 1000, write(c.Transaction((*LOOKS, c.Step(change=c.KvDelete(KEY))))))
+    Audit(lines.append, reads=False).reply_logger(request, "", "")(Written(q.Transacted(1)))
+    assert json.loads(lines[0])["targets"][-1] == {"op": "KvDelete", "key": KEY}
+
+
+def test_refused_request_without_names_is_not_searched_to_its_end(lines: list[bytes]) -> None:
+    request = Request(1, 1, "", 1000, write(c.Transaction((c.Step(),) * 8000)))
+    with counting_lines() as cost:
+        Audit(lines.append, reads=False).reply_logger(request, "", "")(Error("invalid", "too many steps"))
+    assert cost.steps < 10 * 8000
+    assert json.loads(lines[0])["targets_truncated"]
