@@ -4,6 +4,8 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from tests.e2e.matrix.features import VERSIONS
+
 
 class Page(NamedTuple):
     """A quotation from a page in `docs`."""
@@ -29,11 +31,16 @@ TAKEN = Page("locks.md", "restoring these keys revokes the slots: the holders no
 UNREAD = Page("locks.md", "Holders whose token may no longer read these keys stop too")
 FILES = Page("agents.md", "only the `data_dir` had them")
 JOIN = Page("datacenters.md", "`leave` on both sides, then join again")
+MARKER = Page("key-versions.md", "brings back the backup's versions, and adds a marker at which undo stops")
+RECORDED = Page("key-versions.md", "A key gets a version when it is created, deleted or expires")
+NOT_MIRRORED = Page("key-versions.md", "does not get those of its source")
+NOT_BOTH = Page("key-versions.md", "keep no versions, so a prefix can't have both")
 BOOTSTRAP = "restored-elsewhere bootstrapped-again clock-was-wrong"
 """After these events the servers form a new cluster."""
 RESTORED = f"restored restored-to-moment {BOOTSTRAP}"
 COPIED = "prefix-restored imported"
 GROUPS = "group-added group-merged"
+WITH_GROUP = f"{GROUPS} group-restored restored-beside-group group-consul-snapshot group-etcd-snapshot group-shrunk"
 OUTAGES = f"{BOOTSTRAP} upgraded server-restarted servers-killed disk-full agent-restarted agent-killed agent-lost"
 """These events cause an outage, which can exceed a TTL on a busy machine."""
 ACCEPTED = (
@@ -61,6 +68,9 @@ ACCEPTED = (
     ("etcd-watch", f"{BOOTSTRAP} overtaken", "lost [[][!,]], twice [[]]: *", PASSED),
     ("history", f"{RESTORED} overtaken", "[[]]", RESET),
     ("history", GROUPS, '*"what": "moved"*', MOVED),
+    ("versions", RESTORED, f'*"restore"{VERSIONS} | refused: *restore* | * yes 7 90d 4 *', MARKER),
+    ("versions", COPIED, f'*"value": "two"*"delete"{VERSIONS} | {{*"gone"* | * yes 7 90d 6 *', RECORDED),
+    ("versions", "followed promoted", "refused: *no versions; to record them*", NOT_MIRRORED),
     ("timeline", "upgraded", "*", LEVEL),
     ("history", "upgraded", "*", LEVEL),
     ("transaction-across-groups", "upgraded", '{ "keys": * | refused: *permission denied* | {"Results":*', ACROSS),
@@ -73,9 +83,12 @@ ACCEPTED = (
     ("process-key", "acl-denies", "refused: *there is no key*", TOKENS),
 )
 """A pattern for the feature, the events, a pattern for the observation, and the quotation."""
-REFUSALS = tuple(
-    (holders, f"{GROUPS} group-restored", "*test/ stays in dc1: key * belongs to a session or lease*", STAYS)
-    for holders in ("process-key*", "lease*", "*lock*", "semaphore*")
+REFUSALS = (
+    *(
+        (holders, f"{GROUPS} group-restored", "*test/ stays in dc1: key * belongs to a session or lease*", STAYS)
+        for holders in ("process-key*", "lease*", "*lock*", "semaphore*")
+    ),
+    ("versions", WITH_GROUP, "*have versions, which Raft groups don't keep*", NOT_BOTH),
 )
 """The same for events that must be refused, with a pattern for the message. Any other refusal is a failure."""
 

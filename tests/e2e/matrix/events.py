@@ -7,7 +7,7 @@ key, and `mistake` deletes data that a restore must bring back.
 import json
 from dataclasses import dataclass
 
-from tests.e2e.matrix.features import FOLLOW, JOIN
+from tests.e2e.matrix.features import FOLLOW, JOIN, Feature
 
 
 @dataclass(frozen=True)
@@ -24,6 +24,9 @@ class Event:
     """A script that runs before the feature is set up."""
     is_drill_only: bool = False
     """Whether it runs only as a drill (`initial_states.py`)."""
+
+    def affects(self, feature: Feature) -> bool:
+        return feature.kind in self.kinds.split() and not (self.old and feature.is_new)
 
 
 GROUP = "coordctl group add busy --prefix test/ \n"

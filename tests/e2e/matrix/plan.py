@@ -35,7 +35,7 @@ def plan_matrix(features: Sequence[str] = (), events: Sequence[str] = ()) -> lis
         for event in events or EVENTS
         if not EVENTS[event].is_drill_only
         for shared in share_clusters(
-            (name for name in features or FEATURES if FEATURES[name].kind in EVENTS[event].kinds.split()), event
+            (name for name in features or FEATURES if EVENTS[event].affects(FEATURES[name])), event
         )
     ]
 

@@ -5,6 +5,7 @@
     LINE &, NAME = LINE &                          runs in the background; with a name, waits for its first output
     $NAME: LINE, servers: LINE, dc2: LINE          runs with that token, without the agent, or in the other
     datacenter
+    operator: LINE                                 runs with the management token, if there is one
     until WORD LINE                                repeats until the output contains the word
 
 Any other line begins with one of `Steps.commands`. DIRECTORY is the datacenter's directory, $own is the name of the
@@ -190,6 +191,8 @@ class Steps:
             return output if isinstance(output, str) else ""
         if word == "dc2:":
             return self.other.run(rest)
+        if word == "operator:":
+            return self._request(rest, self.variables.get("root", self.datacenter.token))
         if word == "servers:":
             return self._request(rest, self.datacenter.token, direct=True)
         return self._request(rest, word[:-1]) if word.endswith(":") else self._request(line, self.datacenter.token)

@@ -32,7 +32,7 @@ def test_plan_has_each_pair_once() -> None:
         (name, event_name)
         for event_name, event in EVENTS.items()
         for name, feature in FEATURES.items()
-        if feature.kind in event.kinds.split() and not event.is_drill_only
+        if event.affects(feature) and not event.is_drill_only
     )
     assert {feature for feature, _ in planned} == {*FEATURES} == {*SHOWN}
 
