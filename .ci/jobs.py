@@ -93,6 +93,7 @@ JOBS = (
         f"{SIM} --seeds 1..50 --seconds 30 --jobs 2 --quiet",
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",
+        f"{SIM}.agents.versions --seeds 1..40 --jobs 2",
     ),
     extended(
         "operator",
@@ -197,6 +198,7 @@ JOBS = (
         f"{BENCH}.large_state --keys 2000 join backup restore",
         f"{BENCH}.leases --scale 0.02 --seconds 4 --stores coordd",
         f"{BENCH}.ranges --keys 5000",
+        f"{BENCH}.versions --keys 1000 --deleted 600 --seconds 0.5 --rounds 1",
         f"{BENCH}.workloads --scale 0.02 --seconds 2 --stores coordd",
         f"{BENCH}.compare --against HEAD --pairs 1 --clients 64 --seconds 2",
         f"{BENCH}.scale --short",

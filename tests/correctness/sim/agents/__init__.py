@@ -20,6 +20,7 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
                    `partial-failures`: one bad server, link or neighbour must cost nobody a lock
     applications/  `applications`: the HTTP clients, and the files that `coordctl template` writes
     operator/      an operator who follows the manual; it has its own command
+    versions/      key versions against a model; it has its own command
     runs           the outcome and the trace of a run
     command        the command line
 

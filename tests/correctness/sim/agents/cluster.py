@@ -68,11 +68,16 @@ TUNING = Tuning(
 class _NoModel(Oracle):
     """Replaces the oracle's model of the state machine, which knows only some commands."""
 
+    def __init__(self, cluster: "SimulatedCluster", invariants: Invariants) -> None:
+        super().__init__(invariants.ledger, lambda: cluster.schedule.now)
+        self._cluster = cluster
+
     def committed(self) -> None:
         pass
 
     def applied(self, first: Index, entries: Sequence[tuple[Term, bytes]], results: Sequence[Applied]) -> None:
-        pass
+        for (_, entry), applied in zip(entries, results, strict=True):
+            self._cluster.on_entry(entry, applied)
 
 
 class SimulatedCluster:
@@ -99,6 +104,8 @@ class SimulatedCluster:
         self.bootstraps = 0
         self.on_applied: Callable[[Machine], None] = lambda machine: None
         """Called with a server's state whenever the server has applied entries."""
+        self.on_entry: Callable[[bytes, Applied], None] = lambda entry, applied: None
+        """Called with each log entry and its result, whenever a server has applied it."""
         self.rng = SeededRandom(f"agents/{seed}")
         self.schedule = running_loop().schedule
         self.network = Network(self.schedule, self.rng.branch("network"), lambda receiver, message: None)
@@ -153,7 +160,7 @@ class SimulatedCluster:
             self.schedule,
             self.network,
             invariants,
-            _NoModel(invariants.ledger, lambda: self.schedule.now),
+            _NoModel(self, invariants),
             self.trace,
             self.directory / f"cluster-{self.bootstraps}",
         )

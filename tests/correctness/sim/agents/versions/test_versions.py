@@ -1,0 +1,31 @@
+"""Key versions equal the model's, in runs that reach every kind of version and retention."""
+
+from collections import Counter
+
+import pytest
+
+from tests.correctness.sim.agents.versions.simulation import run
+
+SEEDS = range(1, 5)
+REQUIRED = (
+    "leader kills",
+    "entries: duplicate",
+    *(f"versions: {action}" for action in ("put", "delete", "expire", "initial")),
+    *(f"dropped: {reason}" for reason in ("count", "age", "size", "lowered size", "purge")),
+    *(
+        f"requests: {api} {kind}"
+        for api in ("Consul", "etcd", "library")
+        for kind in ("KvPut", "KvDelete", "transaction")
+    ),
+    "entries: continued deletion",
+)
+
+
+@pytest.mark.slow
+def test_history_equals_the_model() -> None:
+    counts = Counter[str]()
+    for seed in SEEDS:
+        outcome = run(seed)
+        assert not outcome.violations, f"seed {seed}: {outcome.failure}"
+        counts += outcome.counts
+    assert [name for name in REQUIRED if not counts[name]] == []
