@@ -1,15 +1,17 @@
 // Access control: lists tokens, policies and roles, and explains why a token is allowed or denied.
 
-import { create, edit, isBuiltin } from "./access_editor.js";
+import { create, edit, ignoredRules, isBuiltin, load } from "./access_editor.js";
 import { Settings } from "./address.js";
 import { request, follow, get } from "./api.js";
 import { propose } from "./dialog.js";
-import { badge, command, facts, h, link, withReason } from "./dom.js";
+import { badge, command, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
+
+const MAX_NAMED = 10;
 
 /** Keyed by the name in Consul's paths: the title, the listing, and how to look up one item. */
 const KINDS = {
-  token: { title: "Tokens", all: "/v1/acl/tokens", one: "/v1/acl/token/", nameOf: (one) => one.AccessorID, empty: "There are no tokens." },
+  token: { title: "Tokens", all: "/v1/acl/tokens?agents", one: "/v1/acl/token/", nameOf: (one) => one.AccessorID, empty: "There are no tokens." },
   policy: { title: "Policies", all: "/v1/acl/policies", one: "/v1/acl/policy/name/", nameOf: (one) => one.Name, empty: "There are no policies. A policy defines what a token may do." },
   role: { title: "Roles", all: "/v1/acl/roles", one: "/v1/acl/role/name/", nameOf: (one) => one.Name, empty: "There are no roles. A role grants a set of policies to many tokens." },
 };
@@ -17,6 +19,16 @@ const KINDS = {
 const named = (links) => (links ?? []).map((one) => one.Name);
 const linked = (kind, names) => names.map((name, place) => [place ? ", " : "", link(name, "access", kind, name)]);
 const listed = (kind, one) => link(one.Description && kind === "token" ? one.Description : KINDS[kind].nameOf(one), "access", kind, KINDS[kind].nameOf(one));
+
+/** The identities and templated policies of a token or role, such as "service:web (dc1, dc2), builtin/dns". */
+function identities({ ServiceIdentities = [], NodeIdentities = [], TemplatedPolicies = [] }) {
+  const format = (type, name, datacenters) => `${type}${name ? `:${name}` : ""}${datacenters ? ` (${datacenters})` : ""}`;
+  return [
+    ...ServiceIdentities.map(({ ServiceName, Datacenters }) => format("service", ServiceName, Datacenters?.join(", "))),
+    ...NodeIdentities.map(({ NodeName, Datacenter }) => format("node", NodeName, Datacenter)),
+    ...TemplatedPolicies.map(({ TemplateName, TemplateVariables, Datacenters }) => format(TemplateName, TemplateVariables?.name, Datacenters?.join(", "))),
+  ].join(", ");
+}
 
 export function access(main, [kind, ...name], report, signal) {
   const reportUnlessDisabled = (path, error) => (error?.message.startsWith("ACL support disabled") ? main.replaceChildren(...off()) : report(path, error));
@@ -26,14 +38,14 @@ export function access(main, [kind, ...name], report, signal) {
     const list = new List({
       name: kind,
       labelled: true,
-      columns: kind === "token" ? ["Token", "Policies", "Roles", "Expires"] : [title.replace(/ies$/, "y").replace(/s$/, ""), kind === "role" ? "Policies" : "Description"],
+      columns: { token: ["Token", "Policies", "Identities", "Roles", "Expires"], policy: ["Policy", "Description"], role: ["Role", "Policies", "Identities"] }[kind],
       id: nameOf,
       row: (one) => [
         withReason(listed(kind, one), kind === "token" && one.Description ? one.AccessorID : ""),
-        kind === "policy" ? one.Description : linked("policy", named(one.Policies)),
+        ...(kind === "policy" ? [one.Description] : [linked("policy", named(one.Policies)), identities(one)]),
         ...(kind === "token" ? [linked("role", named(one.Roles)), one.ExpirationTime ? new Date(one.ExpirationTime).toLocaleString() : ""] : []),
       ],
-      words: (one) => [nameOf(one), one.Description, ...named(one.Policies), ...named(one.Roles)].join(" "),
+      words: (one) => [nameOf(one), one.Description, ...named(one.Policies), ...named(one.Roles), identities(one)].join(" "),
       empty,
     });
     const add = h("button", { type: "button", onclick: () => create(kind, report, signal) }, `New ${kind}…`);
@@ -75,21 +87,55 @@ function single(main, kind, name, report, signal) {
       if (nameOf(item) !== nameOf(found)) location.hash = `#/access/${kind}/${encodeURIComponent(nameOf(item))}`;
     };
     change.onclick = () => edit(kind, id, saved, report, signal);
-    const act = async () => {
-      await request(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
-      location.hash = "#/access";
+    const confirm = (dialog) => {
+      const act = async () => {
+        await request(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
+        location.hash = "#/access";
+      };
+      propose({ ...dialog, danger: true, act, signal });
     };
-    const what = kind === "token" ? "Clients that use it lose access." : "Tokens linked to it lose its permissions.";
-    remove.onclick = () => propose({ text: `This deletes the ${kind} ${name}. ${what}`, action: "Delete it", danger: true, act, signal });
-    const { ExpirationTime, Datacenters, ServiceIdentities, NodeIdentities, TemplatedPolicies } = found;
+    remove.onclick = () => load(() => deletion(kind, found), confirm, report, signal);
+    const { ExpirationTime, Datacenters } = found;
+    const warning = h("p", { class: "warning", role: "status" });
+    if (found.Rules) {
+      ignoredRules(found.Rules)
+        .catch((error) => `The rules could not be validated: ${error.message}`)
+        .then((message) => (warning.textContent = message));
+    }
     about.replaceChildren(
       h("p", {}, found.Description),
-      h("p", { class: "facts" }, [ExpirationTime && `Expires ${new Date(ExpirationTime).toLocaleString()}`, facts({ Datacenters, ServiceIdentities, NodeIdentities, TemplatedPolicies })].filter(Boolean).join(" · ")),
+      h("p", { class: "facts" }, [ExpirationTime && `Expires ${new Date(ExpirationTime).toLocaleString()}`, Datacenters && `Datacenters: ${Datacenters.join(", ")}`].filter(Boolean).join(" · ")),
       found.Policies ? h("p", {}, "Policies: ", linked("policy", named(found.Policies))) : "",
       found.Roles ? h("p", {}, "Roles: ", linked("role", named(found.Roles))) : "",
+      identities(found) && h("p", {}, "Identities: ", identities(found)),
+      warning,
       found.Rules ? h("pre", { class: "panel", tabindex: "0", role: "region", "aria-label": "Rules" }, found.Rules) : "",
     );
   }
+}
+
+/** Return the contents of the dialog that deletes an item, with the tokens and roles that this affects. */
+async function deletion(kind, item) {
+  const action = "Delete it";
+  const self = await request("/v1/acl/token/self", {}, [403]);
+  const own = self.ok ? (await self.json()).AccessorID : "";
+  const label = (token) => token.Description || token.AccessorID;
+  if (kind === "token") {
+    if (item.AccessorID === own) return { text: `${label(item)} is your own token: this tab uses it. To delete it, switch to another token first.` };
+    return { text: `This deletes the token ${label(item)}. Clients that use it lose access.`, action };
+  }
+  const [all, roles] = await Promise.all([get(KINDS.token.all), kind === "policy" ? get(`/v1/acl/roles?policy=${encodeURIComponent(item.ID)}`) : []]);
+  const ids = new Set([item, ...roles].map(({ ID }) => ID));
+  const tokens = all.filter(({ Policies = [], Roles = [] }) => [...Policies, ...Roles].some(({ ID }) => ids.has(ID)));
+  const isOwn = (token) => token.AccessorID === own;
+  const labels = [...tokens.filter(isOwn).map((token) => `${label(token)} (your token)`), ...tokens.filter((token) => !isOwn(token)).map(label)];
+  return { text: `This deletes the ${kind} ${item.Name}.${tokens.length ? "" : " No token uses it."}`, details: [affected("token", labels), affected("role", named(roles))], action };
+}
+
+function affected(noun, names) {
+  if (!names.length) return null;
+  const shown = names.length > MAX_NAMED ? [...names.slice(0, MAX_NAMED), `and ${(names.length - MAX_NAMED).toLocaleString()} more`] : names;
+  return h("div", {}, `Its rules stop applying to ${names.length.toLocaleString()} ${noun}${names.length === 1 ? "" : "s"}:`, h("ul", {}, shown.map((name) => h("li", {}, name))));
 }
 
 /** A permission check. Its inputs are part of the URL, so that it can be shared. */

@@ -14,13 +14,45 @@ const READ_ONLY = { ID: "00000000-0000-0000-0000-000000000002", Name: "builtin/g
 export const isBuiltin = (policy) => policy.ID.startsWith("00000000-0000-0000-0000-0000000000");
 
 // A field edits the property `key` of an item. `show(value)` fills it in, `value()` reads it, and
-// `format(value)` returns a value as text, for comparing.
+// `format(value)` returns a value as text, for comparing. An optional `validate()` resolves to whether it may be saved.
 
 function textField(key, title, input) {
   return { key, title, element: labelled(title, input), show: (value) => (input.value = value ?? ""), value: () => input.value, format: (value) => value ?? "" };
 }
 
 const line = (properties = {}) => h("input", { autocomplete: "off", ...properties });
+
+/** Return a warning if these rules have unknown types, or else "". */
+export async function ignoredRules(Rules) {
+  const { Ignored } = await (await request("/v1/coordd/policy/validate", { method: "POST", body: JSON.stringify({ Rules }) })).json();
+  return Ignored.length ? `Unknown rule types are ignored, and neither allow nor deny anything: ${Ignored.join(", ")}` : "";
+}
+
+/** A policy's rules. Ignored ones need a confirmation, because a misspelled deny leaves access open. */
+function rulesField(required) {
+  const placeholder = 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }';
+  const notice = h("div", { hidden: true });
+  const reset = () => ((notice.hidden = true), notice.replaceChildren());
+  const field = textField("Rules", "Rules", h("textarea", { rows: 8, spellcheck: "false", required, placeholder, oninput: reset }));
+  const validate = async () => {
+    if (notice.querySelector(":checked")) return true;
+    const rules = field.value();
+    const warning = await ignoredRules(rules);
+    if (rules !== field.value()) return validate();
+    if (!warning) return true;
+    notice.replaceChildren(h("p", { class: "warning", role: "alert" }, warning), h("label", {}, h("input", { type: "checkbox", required: true }), " Keep the ignored rules"));
+    notice.hidden = false;
+    notice.scrollIntoView({ block: "nearest" });
+    return false;
+  };
+  return { ...field, element: [field.element, notice], validate };
+}
+
+/** A token's lifetime. The API takes Go's durations, which have no days. */
+function expiryField() {
+  const field = textField("ExpirationTTL", "Expires after, such as 8h or 30d", line({ placeholder: "never", pattern: "([0-9]+[dhms])+", title: "Such as 30m, 8h or 30d" }));
+  return { ...field, value: () => field.value().replace(/(\d+)d/g, (_, days) => `${24 * days}h`) };
+}
 
 /** Checkboxes for links to policies or roles. Links go by ID, so they survive a concurrent rename. */
 function linksField(key, offered) {
@@ -71,10 +103,7 @@ const identityFields = (datacenter) => [
 async function fieldsOf(kind, isNew = false) {
   const name = textField("Name", "Name", line({ required: true }));
   const description = textField("Description", "Description", line({ required: isNew && kind === "token" }));
-  if (kind === "policy") {
-    const placeholder = 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }';
-    return [name, textField("Rules", "Rules", h("textarea", { rows: 8, spellcheck: "false", required: isNew, placeholder })), description];
-  }
+  if (kind === "policy") return [name, rulesField(isNew), description];
   const [policies, roles, datacenters] = await Promise.all([get("/v1/acl/policies"), kind === "token" ? get("/v1/acl/roles") : [], get("/v1/catalog/datacenters")]);
   const links = linksField("Policies", [...policies.filter(isBuiltin), READ_ONLY, ...policies.filter((policy) => !isBuiltin(policy))]);
   return [...(kind === "token" ? [description, links, linksField("Roles", roles)] : [name, description, links]), ...identityFields(datacenters[0])];
@@ -110,6 +139,10 @@ class Form {
     return this.fields.filter((field) => this.isChanged(field));
   }
 
+  async validate() {
+    return (await Promise.all(this.changed.map((field) => field.validate?.() ?? true))).every(Boolean);
+  }
+
   /** The request's body. A token keeps its secret and its expiry if they are omitted. */
   get body() {
     const changes = Object.fromEntries(this.changed.map((field) => [field.key, field.value()]));
@@ -129,7 +162,7 @@ class Form {
 let isLoading = false;
 
 /** Load what a dialog needs, and call `open` with it. A second click meanwhile opens no second dialog. */
-async function load(loading, open, report, signal) {
+export async function load(loading, open, report, signal) {
   if (isLoading) return;
   isLoading = true;
   try {
@@ -147,10 +180,10 @@ async function load(loading, open, report, signal) {
 /** Prompt for the fields of a new item, and create it. A token's secret is shown only once. */
 export function create(kind, report, signal) {
   const open = (fields) => {
-    const expires = line({ placeholder: "never", pattern: "([0-9]+[hms])+", title: "Such as 24h or 30m" });
-    const form = new Form(kind === "token" ? [...fields, textField("ExpirationTTL", "Expires after, such as 24h", expires)] : fields, {});
+    const form = new Form(kind === "token" ? [...fields, expiryField()] : fields, {});
     const act = async () => {
-      const created = await (await request(`/v1/acl/${kind}`, { method: "PUT", body: form.body })).json();
+      if (!(await form.validate())) return false;
+      const created = await (await request(`/v1/acl/${kind}${kind === "token" ? "?long-lived" : ""}`, { method: "PUT", body: form.body })).json();
       if (kind === "token") showSecret(created, signal);
     };
     propose({ text: `A new ${kind}`, fields: form.fields.map((field) => field.element), action: "Create", act, signal });
@@ -160,7 +193,7 @@ export function create(kind, report, signal) {
 
 function showSecret(token, signal) {
   const secret = h("input", { readonly: true, value: token.SecretID });
-  propose({ text: "Token created. Save its secret now.", fields: [labelled("Secret", secret)], action: "Done", act: () => {}, signal });
+  propose({ text: "Token created. Save its secret now.", fields: [labelled("Secret", secret)], action: "Done", keepOpen: "The secret is shown only once. Save it, then choose Done.", act: () => {}, signal });
   secret.select();
 }
 
@@ -174,6 +207,7 @@ export function edit(kind, id, saved, report, signal) {
     const act = async () => {
       preview.hidden = true;
       if (!form.changed.length) return;
+      if (!(await form.validate())) return false;
       try {
         saved(await (await request(`${path}?cas=${form.item.ModifyIndex}`, { method: "PUT", body: form.body })).json());
       } catch (error) {

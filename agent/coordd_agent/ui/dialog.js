@@ -3,30 +3,53 @@
 import { h } from "./dom.js";
 
 /**
- * Show `text` and `fields`, and call `act` for `action`. If that fails, the dialog stays and says why. It closes when
- * `signal` is aborted.
+ * Show `text`, `details` and `fields`, and call `act` for `action`. If that fails, the dialog stays and says why. It also stays if
+ * `act` returns false. Without an `action` it only informs.
+ *
+ * Escape and an abort of `signal` close it, unless the user would lose something: edited fields, or what `keepOpen` names.
  */
-export function propose({ text, fields = [], action, danger = false, act, signal }) {
+export function propose({ text, details = [], fields = [], action, danger = false, keepOpen = "", act, signal }) {
   const error = h("p", { class: "critical", role: "alert", hidden: true });
   const go = h("button", { class: danger ? "danger" : "main" }, action);
+  const showError = (message) => {
+    error.textContent = message;
+    error.hidden = false;
+    buttons.scrollIntoView({ block: "nearest" }); // in a long dialog, the error above them may be out of view
+  };
   const submit = async (event) => {
     event.preventDefault();
     go.disabled = true;
+    error.hidden = true;
     try {
-      await act();
-      dialog.close();
+      if ((await act()) !== false) dialog.close();
     } catch (failure) {
-      error.textContent = `Failed: ${failure.message}`;
-      error.hidden = false;
-      buttons.scrollIntoView({ block: "nearest" }); // in a long dialog, the error above them may be out of view
+      showError(`Failed: ${failure.message}`);
     }
     go.disabled = false;
   };
-  const buttons = h("p", { class: "line" }, go, h("button", { type: "button", autofocus: danger && !fields.length, onclick: () => dialog.close() }, "Cancel"));
-  const dialog = h("dialog", { onclose: () => dialog.remove() }, h("form", { onsubmit: submit }, h("p", {}, text), fields, error, buttons));
-  signal.addEventListener("abort", () => dialog.close());
+  const buttons = h("p", { class: "line" }, action ? go : null, h("button", { type: "button", autofocus: danger && !fields.length, onclick: () => dialog.close() }, action ? "Cancel" : "Close"));
+  const dialog = h("dialog", { onclose: () => dialog.remove() }, h("form", { onsubmit: submit }, h("p", {}, text), details, fields, error, buttons));
+  const values = () => JSON.stringify([...dialog.querySelectorAll("input, textarea")].map((input) => [input.value, input.checked]));
+  const initial = values();
+  guard(dialog, () => keepOpen || (values() === initial ? "" : "You have unsaved changes. Cancel discards them."), showError, signal);
   document.body.append(dialog);
   dialog.showModal();
+}
+
+/** While `warning()` returns a message, show it instead of closing the dialog by a key or by navigation. */
+function guard(dialog, warning, show, signal) {
+  const closed = new AbortController();
+  const whileOpen = { signal: closed.signal };
+  const refuse = (event) => {
+    if (!warning()) return;
+    event.preventDefault();
+    show(warning());
+  };
+  dialog.addEventListener("close", () => closed.abort());
+  dialog.addEventListener("cancel", refuse);
+  addEventListener("keydown", (event) => event.key === "Escape" && refuse(event), whileOpen); // a second "cancel" can't be prevented
+  addEventListener("beforeunload", refuse, whileOpen);
+  signal.addEventListener("abort", (event) => (warning() ? refuse(event) : dialog.close()), whileOpen);
 }
 
 /** A field with its label above it. */

@@ -1,16 +1,22 @@
 """Tests the dialogs that create and edit tokens, policies and roles."""
 
 import json
+import uuid
 from collections.abc import Iterator
+from datetime import datetime, timedelta
 from typing import Any
 
 import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 
+from coordd.access.builtin import AGENT
+from coordd.client import Client
+from coordd.messages.acl import AclSetToken
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),
@@ -56,6 +62,10 @@ def edit(page: Page, view: str) -> None:
 def save(page: Page) -> None:
     page.click("Save")
     wait_for(lambda: not page.text("dialog"), "the dialog to close")
+
+
+def press_escape(page: Page) -> None:
+    webdriver.ActionChains(page.driver).send_keys(Keys.ESCAPE).perform()
 
 
 def changes(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
@@ -178,3 +188,110 @@ def test_builtin_policy_offers_no_changes(page: Page) -> None:
     page.open("access/policy/builtin%2Fglobal-read-only")
     page.wait_for_text("read-only access")
     assert not page.text("main button").strip()
+
+
+def test_new_policy_with_an_ignored_rule_needs_confirmation(page: Page, cluster: DevCluster) -> None:
+    page.open("access")
+    page.open_dialog("New policy…")
+    fill(page, "Name", "misspelled")
+    fill(page, "Rules", f'{READ} key-prefix "app/secret/" {{ policy = "deny" }}')
+    page.click("Create")
+    page.wait_for_text("neither allow nor deny anything: key-prefix", where="dialog")
+    page.click("Create")  # as in a double click
+    assert "misspelled" not in names(cluster.request("GET", "/v1/acl/policies"))
+    field(page, "Keep the ignored rules").click()
+    page.click("Create")
+    page.wait_for_text("misspelled")
+    page.go("access/policy/misspelled")
+    page.wait_for_text("neither allow nor deny anything: key-prefix")
+
+
+def test_confirmation_covers_only_the_ignored_rules_that_were_shown(page: Page, cluster: DevCluster) -> None:
+    before = cluster.put("/v1/acl/policy", {"Name": "typos", "Rules": READ})
+    edit(page, "policy/typos")
+    for word in ("operater", HOSTILE):
+        fill(page, "Rules", json.dumps({word: "deny"}))
+        page.click("Save")
+        page.wait_for_text(f"anything: {word}", where="dialog")
+        field(page, "Keep the ignored rules").click()
+    assert cluster.request("GET", "/v1/acl/policy/name/typos") == before
+    fill(page, "Rules", 'operator = "deny"')
+    save(page)
+
+
+@pytest.mark.parametrize("duration", ["720h", "29d24h"])
+def test_token_may_expire_after_a_month(page: Page, cluster: DevCluster, duration: str) -> None:
+    page.open("access")
+    page.open_dialog("New token…")
+    fill(page, "Description", duration)
+    fill(page, "Expires", duration)
+    page.click("Create")
+    page.wait_for_text("Save its secret now", where="dialog")
+    (token,) = (token for token in cluster.request("GET", "/v1/acl/tokens") if token["Description"] == duration)
+    lifetime = datetime.fromisoformat(token["ExpirationTime"]) - datetime.fromisoformat(token["CreateTime"])
+    assert round(lifetime / timedelta(hours=1)) == 720
+    press_escape(page)
+    page.wait_for_text("Save its secret now", where="dialog")
+
+
+@pytest.mark.parametrize(("kind", "view_key"), [("role", "Name"), ("token", "AccessorID")])
+def test_identities_are_listed_and_readable(page: Page, cluster: DevCluster, kind: str, view_key: str) -> None:
+    grants = {
+        "ServiceIdentities": [{"ServiceName": f"shop-{kind}", "Datacenters": ["dc1", "dc2"]}],
+        "NodeIdentities": [{"NodeName": "h7", "Datacenter": "dc1"}],
+        "TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {"name": "cart"}}, *DNS],
+    }
+    item = cluster.put(f"/v1/acl/{kind}", {"Name": "shop", **grants})
+    for view in (f"access?{kind}.filter=shop-{kind}", f"access/{kind}/{item[view_key]}"):
+        page.open(view)
+        page.wait_for_text(f"service:shop-{kind} (dc1, dc2), node:h7 (dc1), builtin/service:cart, builtin/dns")
+        assert ".0" not in page.text()
+
+
+def test_datacenters_of_a_policy_are_readable(page: Page, cluster: DevCluster) -> None:
+    cluster.put("/v1/acl/policy", {"Name": "regional", "Datacenters": ["dc1", "dc2"]})
+    page.open("access/policy/regional")
+    page.wait_for_text("Datacenters: dc1, dc2")
+
+
+def test_tokens_of_agents_are_listed(page: Page, cluster: DevCluster) -> None:
+    with Client(agent=cluster.agent, token=cluster.token, timeout=TIMEOUT_S) as client:
+        client.write(AclSetToken(str(uuid.uuid4()), b"1" * 32, "The agent of node h9", method=AGENT))
+    page.open("access")
+    page.wait_for_text("The agent of node h9")
+
+
+def test_only_cancel_discards_an_edit(page: Page) -> None:
+    edit(page, "policy/first")
+    press_escape(page)
+    wait_for(lambda: not page.text("dialog"), "the unchanged dialog to close")
+    page.open_dialog("Edit…")
+    fill(page, "Rules", "# edited")
+    for _ in range(3):  # browsers let a page cancel only the first close request
+        press_escape(page)
+    page.wait_for_text("Cancel discards", where="dialog")
+    page.go("locks")
+    page.wait_for_text("Sessions")
+    assert field(page, "Rules").get_property("value") == "# edited"
+    page.click("Cancel")
+    wait_for(lambda: not page.text("dialog"), "the dialog to close")
+
+
+def test_deletion_names_the_tokens_that_lose_permissions(page: Page, cluster: DevCluster) -> None:
+    cluster.put("/v1/acl/policy", {"Name": "admin", "Rules": 'acl = "write"'})
+    cluster.put("/v1/acl/role", {"Name": "admins", "Policies": [{"Name": "admin"}]})
+    for _ in range(11):
+        cluster.put("/v1/acl/token", {"Description": HOSTILE, "Policies": [{"Name": "admin"}]})
+    own = cluster.put("/v1/acl/token", {"Description": "alice", "Roles": [{"Name": "admins"}]})
+    page.use_token(own["SecretID"])
+    page.open("access/policy/admin")
+    page.open_dialog("Delete…")
+    page.wait_for_text("12 tokens", "alice (your token)", HOSTILE, "and 2 more", "1 role", "admins", where="dialog")
+    assert page.driver.switch_to.active_element.text == "Cancel"
+    page.open("access/role/admins")
+    page.open_dialog("Delete…")
+    page.wait_for_text("1 token", "alice (your token)", where="dialog")
+    page.open(f"access/token/{own['AccessorID']}")
+    page.open_dialog("Delete…")
+    page.wait_for_text("alice is your own token", where="dialog")
+    assert page.text("dialog button") == "Close"

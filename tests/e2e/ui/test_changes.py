@@ -88,7 +88,7 @@ def test_tokens_are_created_explained_and_deleted(driver: webdriver.Chrome, tmp_
         driver.find_element(By.CSS_SELECTOR, "main form input").send_keys("key:app/config", Keys.ENTER)
         page.wait_for_text('Yes: key_prefix "app/" = read, by policy visitor')
         wait_for(lambda: "on=key" in driver.current_url, "the permission check in the URL")
-        page.click("Delete…")
+        page.open_dialog("Delete…")
         page.click("Delete it")
         page.wait_for_text("Bootstrap Token")
         assert HOSTILE not in page.text()
