@@ -27,6 +27,7 @@ _MAXIMA = ("rows", "limit", "keep")
 _EVERYWHERE = ("help", "version")
 _LISTING = ("list", "list-peers")
 _BEFORE_SEPARATOR = "coordd.arguments_before_separator"
+_SEPARATOR_OMITTED = "coordd.separator_omitted"
 
 
 def noun(help: str) -> typer.Typer:
@@ -120,6 +121,7 @@ def complete(command: typer_compat.Command) -> None:
         _leave_out_shared(command)
     for parameter in command.params:
         _bound_number(parameter)
+    _refuse_timeout_meant_as_wait(command)
     _explain_arguments(command)
     explain_options(command)
 
@@ -181,7 +183,8 @@ def explain_options(command: typer_compat.Command) -> None:
 
     def parse_args(ctx: typer_compat.Context, args: list[str]) -> list[str]:
         args = suggestions.with_index(args) if takes_index else args
-        args = _with_program_apart(ctx, args)
+        given, args = args, _with_program_apart(ctx, args)
+        ctx.meta[_SEPARATOR_OMITTED] = args != given
         ctx.meta[_BEFORE_SEPARATOR] = len([*_positional_indexes(ctx, args)])
         typed = list(args)
         if not isinstance(command, TyperGroup) and (hint := suggestions.about_server(typed, _words(ctx))):
@@ -191,9 +194,6 @@ def explain_options(command: typer_compat.Command) -> None:
         except typer_compat.UsageError as error:
             if not isinstance(command, TyperGroup) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
-            if _is_timeout_meant_as_wait(error, command):
-                advice = "--timeout is for each request, in seconds. To limit the wait, use: --wait DURATION"
-                ctx.fail(f"{error.format_message()} {advice}")
             if not isinstance(error, typer_compat.NoSuchOption):
                 raise
             # For -recurse, click names only -r.
@@ -212,15 +212,33 @@ def explain_options(command: typer_compat.Command) -> None:
     command.parse_args = parse_args  # type: ignore[method-assign]
 
 
-def _is_timeout_meant_as_wait(error: typer_compat.UsageError, command: typer_compat.Command) -> bool:
-    """Return whether --timeout got a value like that of `consul lock -timeout=2s`."""
-    is_timeout = isinstance(error, typer.BadParameter) and error.param is not None and error.param.name == "timeout_s"
-    return is_timeout and any(parameter.name == "wait" for parameter in command.params)
+def _refuse_timeout_meant_as_wait(command: typer_compat.Command) -> None:
+    """Refuse a unit in --timeout if the command has --wait and it is not given. Otherwise Consul's
+    `lock -timeout=2s` would wait forever."""
+    parameters = {parameter.name: parameter for parameter in command.params}
+    if not {"wait", "timeout_s"} <= parameters.keys():
+        return
+    handle = parameters["timeout_s"].handle_parse_result
+
+    def checked(ctx: typer_compat.Context, opts: Mapping[str, Any], args: list[str]) -> tuple[Any, list[str]]:
+        if opts.get("timeout_s", "")[-1:].isalpha() and "wait" not in opts and not ctx.resilient_parsing:
+            ctx.fail(
+                "--timeout is for each request; if you mean that, give it as a number of seconds. "
+                "To limit the wait, use: --wait DURATION"
+            )
+        return handle(ctx, opts, args)
+
+    parameters["timeout_s"].handle_parse_result = checked  # type: ignore[method-assign]
 
 
 def arguments_before_separator() -> int:
     """Return how many positional arguments of the running command precede `--`."""
     return int(typer_compat.get_current_context().meta[_BEFORE_SEPARATOR])
+
+
+def is_separator_omitted() -> bool:
+    """Return whether the running command was given a program without `--` before it."""
+    return bool(typer_compat.get_current_context().meta[_SEPARATOR_OMITTED])
 
 
 def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[int]:
