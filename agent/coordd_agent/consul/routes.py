@@ -20,7 +20,7 @@ from coordd_agent.consul.access import bootstrap
 from coordd_agent.consul.endpoint import Answer, Endpoint
 from coordd_agent.consul.events import event, timeline
 from coordd_agent.consul.host import agent
-from coordd_agent.consul.keys import kv, txn
+from coordd_agent.consul.keys import kv, txn, versions
 from coordd_agent.consul.locks import locks, session
 from coordd_agent.consul.members import operator, servers
 from coordd_agent.consul.services import catalog, coordinate, health, health_counts, query, unhealthy
@@ -47,6 +47,7 @@ _DESCRIBED: tuple[Endpoint, ...] = (
     *timeline.ENDPOINTS,
     *unhealthy.ENDPOINTS,
     *txn.ENDPOINTS,
+    *versions.ENDPOINTS,
 )
 ENDPOINTS = (*_DESCRIBED, openapi.endpoint_about(_DESCRIBED))
 

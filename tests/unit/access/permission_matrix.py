@@ -44,6 +44,7 @@ from coordd.messages.client import (
 from coordd.messages.codec import decode_reply
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.event import FireEvent
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.local import (
     DeregisterService,
@@ -161,6 +162,7 @@ PARAMETERS = {
     ("PUT", "/v1/agent/maintenance"): "?enable=true",
     ("PUT", "/v1/agent/service/maintenance/{id*}"): "?enable=true",
     ("DELETE", "/v1/operator/raft/peer"): "?id=gone",
+    ("GET", "/v1/coordd/keys/versions"): "?key=other/a",
     ("GET", "/v1/coordd/why"): "?accessor=anonymous&resource=operator&access=read",
 }
 _SESSION_TTL_MS = 3_600_000
@@ -227,6 +229,7 @@ class _Resolver:
 
 def _content() -> Iterator[c.Command]:
     yield SetHistory()
+    yield EnableVersions("other/")
     checks = c.CheckDefinition("up", "", "passing"), c.CheckDefinition("web1:up", "", "passing", "web1")
     proxy = c.ServiceDetails("proxy", "connect-proxy", "web")
     services = c.ServiceDefinition("web1", "web", port=80), c.ServiceDefinition("proxy", "web-sidecar-proxy")

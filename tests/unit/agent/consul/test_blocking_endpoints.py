@@ -71,6 +71,8 @@ TARGETS = [
     "/v1/kv/b/?recurse",
     "/v1/kv/b/?keys&separator=/",
     "/v1/coordd/keys?prefix=b/&containing=1&limit=5",
+    "/v1/coordd/keys/versions?key=a&previous&limit=3&after=&change=0",
+    "/v1/coordd/keys/versions?key=b/&recurse&deleted",
     "/v1/coordd/locks",
     "/v1/query",
     f"/v1/query/{OBJECT_ID}",
