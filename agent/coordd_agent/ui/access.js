@@ -1,9 +1,9 @@
 // Access control: lists tokens, policies and roles, and explains why a token is allowed or denied.
 
-import { create, edit, ignoredRules, isBuiltin, load } from "./access_editor.js";
+import { create, edit, ignoredRules, isBuiltin } from "./access_editor.js";
 import { Settings } from "./address.js";
 import { request, follow, get } from "./api.js";
-import { propose } from "./dialog.js";
+import { load, propose } from "./dialog.js";
 import { badge, command, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
 

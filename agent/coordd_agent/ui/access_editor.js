@@ -4,8 +4,8 @@
 // fields replaced, and only if its ModifyIndex is still the same (compare-and-swap).
 
 import { request, get } from "./api.js";
-import { labelled, propose } from "./dialog.js";
-import { difference } from "./difference.js";
+import { labelled, load, propose } from "./dialog.js";
+import { difference, differenceView } from "./difference.js";
 import { h } from "./dom.js";
 
 /** Tokens and roles can link to this policy, but the API does not list it. */
@@ -153,27 +153,8 @@ class Form {
   preview() {
     return this.changed.flatMap((field) => {
       const lines = difference(field.format(this.item[field.key]), field.format(field.value()));
-      const properties = { class: "difference", tabindex: "0", role: "region", "aria-label": `Changes of ${field.title}` };
-      return [h("p", {}, `Saving again changes ${field.title}:`), h("pre", properties, lines.map(([kind, text]) => h("span", { class: kind }, `${text}\n`)))];
+      return [h("p", {}, `Saving again changes ${field.title}:`), differenceView(lines, `Changes of ${field.title}`)];
     });
-  }
-}
-
-let isLoading = false;
-
-/** Load what a dialog needs, and call `open` with it. A second click meanwhile opens no second dialog. */
-export async function load(loading, open, report, signal) {
-  if (isLoading) return;
-  isLoading = true;
-  try {
-    const loaded = await loading();
-    if (signal.aborted) return;
-    report("dialog", null);
-    open(loaded);
-  } catch (error) {
-    if (!signal.aborted) report("dialog", error);
-  } finally {
-    isLoading = false;
   }
 }
 

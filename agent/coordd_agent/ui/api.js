@@ -46,10 +46,13 @@ export async function request(path, options = {}, allowed = []) {
   return response;
 }
 
+/** A key's flags have 64 bits, so large ones become strings: a number would round them. */
+const parse = async (response) => JSON.parse((await response.text()).replace(/(Flags":\s*)(\d{16,})/g, '$1"$2"'));
+
 /** Fetch one JSON document, or null if it does not exist. */
 export async function get(path) {
   const response = await request(path, {}, [404]);
-  return response.status === 404 ? null : response.json();
+  return response.status === 404 ? null : parse(response);
 }
 
 const visible = (signal) =>
@@ -79,7 +82,7 @@ export async function follow(path, show, report, signal) {
     let response, body;
     try {
       response = await request(`${path}${mark}stale${index ? `&index=${index}&wait=${WAIT}` : ""}`, { signal }, [404]);
-      body = response.status === 404 ? null : await response.json();
+      body = response.status === 404 ? null : await parse(response);
     } catch (error) {
       if (signal.aborted) return;
       report(path, error);

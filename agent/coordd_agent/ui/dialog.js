@@ -54,3 +54,21 @@ function guard(dialog, warning, show, signal) {
 
 /** A field with its label above it. */
 export const labelled = (text, input) => h("label", { class: "labelled" }, text, input);
+
+let isLoading = false;
+
+/** Load what a dialog needs, and call `open` with it. A second click meanwhile opens no second dialog. */
+export async function load(loading, open, report, signal) {
+  if (isLoading) return;
+  isLoading = true;
+  try {
+    const loaded = await loading();
+    if (signal.aborted) return;
+    report("dialog", null);
+    open(loaded);
+  } catch (error) {
+    if (!signal.aborted) report("dialog", error);
+  } finally {
+    isLoading = false;
+  }
+}

@@ -1,5 +1,7 @@
 // A line diff by longest common subsequence. Very long inputs are shown as one replaced block.
 
+import { h } from "./dom.js";
+
 const MAX_CELLS = 4_000_000;
 
 const lines = (text) => (text ? text.split("\n") : []);
@@ -18,6 +20,13 @@ export function difference(before, after) {
     ...middle(old.slice(head, old.length - tail), now.slice(head, now.length - tail)),
     ...same(old.slice(old.length - tail)),
   ];
+}
+
+/** Show the result of `difference`. Lines are appended one by one: a value may have more of them than a call has arguments. */
+export function differenceView(lines, label) {
+  const view = h("pre", { class: "difference", tabindex: "0", role: "region", "aria-label": label });
+  for (const [kind, line] of lines) view.append(h("span", { class: kind }, `${line}\n`));
+  return view;
 }
 
 function middle(old, now) {

@@ -36,6 +36,7 @@ const DAY_MS = 86_400_000;
 export function clock(time) {
   const at = new Date(time);
   const day = at.toDateString() === new Date().toDateString() ? {} : { day: "numeric", month: "short" };
+  if (at.getFullYear() !== new Date().getFullYear()) day.year = "numeric";
   return h("time", { datetime: time, title: at.toLocaleString() }, at.toLocaleString(undefined, { ...day, hourCycle: "h23", hour: "2-digit", minute: "2-digit", second: "2-digit" }));
 }
 
@@ -93,3 +94,13 @@ export const facts = (entries, within = "") =>
 
 /** Build a URL fragment, encoding each segment separately. */
 export const link = (text, ...parts) => h("a", { href: `#/${parts.map(encodeURIComponent).join("/")}` }, text);
+
+/** Quote a command's last operand for a shell, as `coordd.processes.advice` does. */
+export function quoted(text) {
+  const octal = (letter) => Array.from(new TextEncoder().encode(letter), (byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
+  const separator = text.startsWith("-") ? "-- " : "";
+  if (/^[\w./-]+$/.test(text)) return separator + text;
+  // A page shows several spaces as one.
+  if (/\p{C}|[^\S ]| {2}/u.test(text)) return `${separator}$'${text.replace(/[\p{C}\s'\\]/gu, octal)}'`;
+  return `${separator}'${text.replaceAll("'", "'\\''")}'`;
+}

@@ -4,15 +4,15 @@
 import { Settings, topRow } from "./address.js";
 import { request, follow, get } from "./api.js";
 import { propose } from "./dialog.js";
-import { command, h, link } from "./dom.js";
-import { difference } from "./difference.js";
+import { command, h, link, quoted } from "./dom.js";
+import { difference, differenceView } from "./difference.js";
 import { Rows } from "./list.js";
+import { bytesOf, dump, endOf, keyPath, text, withEnds } from "./values.js";
+import { deletedKeys, versions } from "./versions.js";
 
 const FIRST_KEYS = 100;
+const [MIN_ROWS, MAX_ROWS] = [6, 16]; // a short value leaves room for its versions
 const TYPING_MS = 200;
-const MAX_DUMP_BYTES = 1024;
-/** Control characters, but for tabs and ends of lines: an editor does not show them. */
-const UNSEEN = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/;
 
 /** Unsaved edits by key, so that they survive a switch to another view. */
 const drafts = new Map();
@@ -60,13 +60,16 @@ function browse(main, path, report, signal) {
     event.preventDefault();
     location.hash = `#/keys/${encode(path + name.value)}`;
   };
-  const remove = h("button", { type: "button", class: "danger", hidden: true, onclick: () => removeAll(path, done, signal) }, "Delete directory…");
+  const remove = h("button", { type: "button", class: "danger", hidden: true, onclick: () => removeAll(path, done, look, signal) }, "Delete directory…");
   const done = h("p", { role: "status" });
   const note = h("p", { class: "empty loading" }, "Loading…");
   const more = h("button", { type: "button", hidden: true, onclick: () => (settings.set("rows", (limit *= 4)), look()) }, "Show more");
+  const deleted = h("div");
+  const toggle = h("button", { type: "button", onclick: () => (settings.set("deleted", settings.get("deleted") ? "" : "1"), look()) });
   main.append(
-    h("div", { class: "line" }, begin, h("form", { class: "line", onsubmit: open }, name, h("button", {}, "Create…")), remove),
+    h("div", { class: "line" }, begin, h("form", { class: "line", onsubmit: open }, name, h("button", {}, "Create…")), toggle, remove),
     done,
+    deleted,
     rows.element,
     note,
     more,
@@ -81,6 +84,8 @@ function browse(main, path, report, signal) {
     const wanted = `/v1/coordd/keys?prefix=${encodeURIComponent(path + begin.value)}&limit=${limit}`;
     const onError = (_, error) => report(path, error); // one error slot, whatever the prefix
     follow(wanted, take, onError, following.signal);
+    toggle.textContent = `${settings.get("deleted") ? "Hide" : "Show"} deleted keys`;
+    deleted.replaceChildren(...(settings.get("deleted") ? [deletedKeys(path, path + begin.value, following.signal), h("h2", {}, "Existing keys")] : []));
   }
 
   function take(found) {
@@ -96,7 +101,7 @@ function browse(main, path, report, signal) {
 }
 
 /** Delete the directory's current keys. Keys written while the dialog is open are kept. */
-async function removeAll(path, done, signal) {
+async function removeAll(path, done, refresh, signal) {
   const count = async () => {
     const answer = await request(`/v1/coordd/keys/count?prefix=${encodeURIComponent(path)}`);
     const { Count, More } = await answer.json();
@@ -107,47 +112,14 @@ async function removeAll(path, done, signal) {
     const { until, words } = await count();
     const act = async () => {
       await request(`/v1/kv/?key=${encodeURIComponent(path)}&recurse&until=${until}`, { method: "DELETE" });
+      if (!signal.aborted) refresh();
       const left = await count();
       done.textContent = left.number ? `Deleted. Kept ${left.words} written in the meantime.` : "Deleted.";
     };
-    propose({ text: `This deletes ${words} in ${path}, permanently.`, action: `Delete ${words}`, danger: true, act, signal });
+    propose({ text: `This deletes ${words} in ${path}. Only keys with versions can be restored.`, action: `Delete ${words}`, danger: true, act, signal });
   } catch (error) {
     done.textContent = `The keys can't be counted: ${error.message}`;
   }
-}
-
-/** Quote a command's last operand for a shell, as `coordd.processes.advice` does. */
-function quoted(text) {
-  const octal = (letter) => Array.from(new TextEncoder().encode(letter), (byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
-  const separator = text.startsWith("-") ? "-- " : "";
-  if (/^[\w./-]+$/.test(text)) return separator + text;
-  // A page shows several spaces as one.
-  if (/\p{C}|[^\S ]| {2}/u.test(text)) return `${separator}$'${text.replace(/[\p{C}\s'\\]/gu, octal)}'`;
-  return `${separator}'${text.replaceAll("'", "'\\''")}'`;
-}
-
-const bytesOf = (entry) => Uint8Array.from(atob(entry.Value ?? ""), (letter) => letter.charCodeAt(0));
-
-/** The value as text, or null if it is binary or an editor would change its line endings. */
-function text(entry) {
-  try {
-    const found = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf(entry));
-    return found === withEnds(found, endOf(found)) && !UNSEEN.test(found) ? found : null;
-  } catch {
-    return null;
-  }
-}
-
-/** The first bytes as numbers and letters, eight a line: that fits a phone. */
-function dump(bytes) {
-  const lines = [];
-  for (let at = 0; at < Math.min(bytes.length, MAX_DUMP_BYTES); at += 8) {
-    const part = [...bytes.slice(at, at + 8)];
-    const numbers = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
-    const letters = part.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
-    lines.push(`${at.toString(16).padStart(4, "0")}  ${numbers.padEnd(23)}  ${letters}`);
-  }
-  return lines.join("\n") + (bytes.length > MAX_DUMP_BYTES ? "\n…" : "");
 }
 
 /** Why a string is not a JSON object or array, or "". Other values may be valid JSON by chance. */
@@ -161,26 +133,23 @@ function jsonError(value) {
   }
 }
 
-/** A textarea normalizes line endings, so the original ones are restored on save. */
-const endOf = (value) => (value.includes("\r\n") ? "\r\n" : "\n");
-const withEnds = (value, end) => value.replace(/\r\n?|\n/g, end);
-
 function edit(main, key, report, signal) {
-  const path = `/v1/kv/?key=${encodeURIComponent(key)}`; // browsers and proxies strip empty and dot segments from paths
+  const path = keyPath(key);
   let stored = null; // as the cluster has it now
   let known = ""; // what the editor began with
-  const area = h("textarea", { rows: 16, spellcheck: "false", "aria-label": "Value", disabled: true, oninput: keep });
+  const area = h("textarea", { rows: MIN_ROWS, spellcheck: "false", "aria-label": "Value", disabled: true, oninput: keep });
   const binary = h("pre", { class: "panel", role: "region", tabindex: "0", "aria-label": "Value in bytes", hidden: true });
   const facts = h("p", { class: "facts loading" }, "Loading…");
   const note = h("p", { role: "status" });
   const save = h("button", { type: "button", class: "main", disabled: true, onclick: compare }, "Compare and save…");
   const remove = h("button", { type: "button", class: "danger", disabled: true, onclick: () => confirmChange(`Delete ${key}`, "DELETE", "") }, "Delete…");
   const changes = h("section");
-  main.append(facts, area, binary, h("p", { class: "line" }, save, remove), note, changes);
+  main.append(facts, area, binary, h("p", { class: "line" }, save, remove), note, changes, versions(key, report, signal));
 
   follow(path, take, report, signal);
 
   function keep() {
+    area.rows = Math.min(MAX_ROWS, Math.max(area.rows, area.value.split("\n", MAX_ROWS).length + 1, Math.ceil(area.value.length / 80)));
     if (area.value === known) drafts.delete(key);
     else drafts.set(key, area.value);
   }
@@ -192,7 +161,7 @@ function edit(main, key, report, signal) {
     area.disabled = save.disabled = value === null;
     remove.disabled = !stored;
     facts.classList.remove("loading");
-    facts.textContent = stored ? about(stored) : "There is no such key yet, or this token may not see it.";
+    facts.textContent = stored ? about(stored) : "There is no such key, or this token may not see it.";
     area.hidden = save.hidden = value === null;
     binary.hidden = value !== null;
     if (value === null) {
@@ -241,7 +210,7 @@ function edit(main, key, report, signal) {
     note.textContent = "";
     changes.replaceChildren(
       problem && h("p", { class: "warning", role: "alert" }, `This was valid JSON, and is not any more: ${problem}`),
-      lines.length ? h("pre", { class: "difference" }, lines.map(([kind, line]) => h("span", { class: kind }, `${line}\n`))) : "",
+      lines.length ? differenceView(lines, "Changes") : "",
       h(
         "p",
         { class: "line" },

@@ -6,7 +6,9 @@ from itertools import product
 from pathlib import Path
 
 from coordd.client import Client
+from coordd.messages.key_versions import EnableVersions
 from tests.e2e.ui.browser import DevCluster, browser, dev, resize
+from tests.support.waiting import TIMEOUT_S
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "images"
 VIEWS = {
@@ -37,7 +39,10 @@ def fill(cluster: DevCluster) -> None:
     cluster.coordctl("checks", "warn", "service:api", "--note", "p99 is 1,240 ms, above 1,000 ms")
     cluster.coordctl("checks", "fail", "service:billing", "--note", "connection refused by 10.0.0.7:5432")
     cluster.coordctl("services", "maintenance", "on", "search", "--reason", "Moves to new disks until 14:00")
-    cluster.coordctl("kv", "put", "config/web/limits", "connections = 1000\ntimeout = 5s\n")
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
+        client.write(EnableVersions("config/"))
+        for connections in (200, 500, 1000):
+            client.kv_put("config/web/limits", f"connections = {connections}\ntimeout = 5s\n")
 
 
 def main() -> None:

@@ -22,7 +22,8 @@ VIEWS = {
     "nodes": "127.0.0.1",
     "nodes/dev": "connection refused",
     "keys": "config/",
-    "keys/config/web/limits": "Changed at index",
+    "keys/config/web/limits": "Restore…",
+    "keys/config/?deleted=1": "gone",
     "keys/config/bytes": "00 ff",
     "locks": "deploy",
     "servers": "Elections",
@@ -55,6 +56,8 @@ def page(axe: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     ):
         fill(cluster)
         client.kv_put("config/bytes", b"\x00\xff")
+        client.kv_put("config/gone", b"")
+        client.kv_delete("config/gone")
         with client.lock("deploy", ttl=3600):
             yield Page(driver, cluster.page)
 
@@ -97,6 +100,12 @@ def test_diff_and_token_dialog_are_accessible(page: Page, axe: str) -> None:
     page.wait_for_text("Save it")
     assert findings(page.driver, axe) == set()
     page.click("Token")
+    assert findings(page.driver, axe) == set()
+
+
+def test_restore_dialog_is_accessible(page: Page, axe: str) -> None:
+    page.open("keys/config/web/limits")
+    page.open_dialog("Restore…")
     assert findings(page.driver, axe) == set()
 
 

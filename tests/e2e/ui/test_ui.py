@@ -69,7 +69,7 @@ def test_ui_works_below_a_proxy_path(page: Page, cluster: DevCluster, tmp_path: 
         below.open("services/web")
         below.wait_for_text("web", "dev", "127.0.0.1:80")
         below.open("keys/config/below")
-        below.wait_for_text("There is no such key yet")
+        below.wait_for_text("There is no such key")
         below.driver.find_element(By.TAG_NAME, "textarea").send_keys("a path")
         below.click("Compare and save…")
         below.click("Save it")
@@ -129,7 +129,7 @@ def test_edit_shows_a_diff_and_never_overwrites_a_concurrent_write(page: Page, c
 
 def test_unsaved_draft_survives_navigation(page: Page) -> None:
     page.open("keys/config/draft")
-    page.wait_for_text("There is no such key yet")
+    page.wait_for_text("There is no such key")
     page.driver.find_element(By.TAG_NAME, "textarea").send_keys("half a thought")
     page.go("services")
     page.wait_for_text("web")
@@ -228,7 +228,7 @@ def test_no_click_is_lost_while_a_check_changes_and_the_focus_stays(page: Page, 
 
 def test_focus_returns_after_saving(page: Page) -> None:
     page.open("keys/config/focus")
-    page.wait_for_text("There is no such key yet")
+    page.wait_for_text("There is no such key")
     page.driver.find_element(By.TAG_NAME, "textarea").send_keys("some")
     page.click("Compare and save…")
     page.driver.switch_to.active_element.send_keys(Keys.ENTER)
