@@ -215,6 +215,8 @@ def _targets(incoming: Incoming) -> Iterator[Target]:
 
 def _outcome_fields(reply: Reply) -> dict[str, Any]:
     """Return the outcome as fields of the line, with the reason if the request failed."""
+    if reply.status in (301, 307):
+        return {"outcome": "refused", "reason": "redirected"}
     if reply.status < 400:
         if reply.body in (b"false", b"false\n"):
             return {"outcome": "refused", "reason": "its condition did not hold"}

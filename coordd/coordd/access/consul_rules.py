@@ -31,6 +31,7 @@ from coordd.errors import InvalidError
 from coordd.settings.hcl import read_hcl, read_json
 
 _FAILED = "Failed to parse ACL rules: "
+_RULE_FIELDS = ("policy", "intentions")
 
 
 class UnknownLevelError(InvalidError):
@@ -62,24 +63,31 @@ def translate_rules(text: str) -> Translated:
                 if part.startswith("service") and (intentions := _field(rule, "intentions")):
                     _level(f"{part} intentions", intentions)
                 level = _level(part, _field(rule, "policy"))
+                fields = rule if isinstance(rule, dict) else ()  # a misplaced brace nests a rule in another
+                ignored += [f"{field} inside {part}" for field in fields if field.lower() not in _RULE_FIELDS]
                 names[name] = max(names[name], level, key=LEVELS.index) if name in names else level
         else:
             ignored.append(written)
     rules = json.dumps(merged, ensure_ascii=False, sort_keys=True)
     parse_rules(rules, PRESENT_FORM)  # checks the length of names
-    return Translated(rules, tuple(ignored))
+    return Translated(rules, tuple(dict.fromkeys(ignored)))
 
 
 def rules_of(text: str) -> str:
     """Return rules in the form of `rules.py`, whichever of the two forms they have. Only rules that
     are already in that form can have permissions for locks. Raises: InvalidError."""
+    return read_rules(text).rules
+
+
+def read_rules(text: str) -> Translated:
+    """Return the result of `rules_of`, with the parts of the text that have no effect."""
     try:
         parse_rules(text, PRESENT_FORM)
     except InvalidError as error:
         if isinstance(error, TooManyRulesError) and _is_native(text):
             raise
-        return translate_rules(text).rules
-    return text
+        return translate_rules(text)
+    return Translated(text, ())
 
 
 def _is_native(text: str) -> bool:

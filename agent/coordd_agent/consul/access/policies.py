@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
-from coordd.access.consul_rules import UnknownLevelError, rules_of, translate_rules
+from coordd.access.consul_rules import UnknownLevelError, read_rules, rules_of
 from coordd.access.policy import LARGE_LENGTH
 from coordd.access.policy_text import fitted
 from coordd.errors import InvalidError
@@ -49,6 +49,7 @@ T = TypeVar("T")
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _MAX_NAME = {"Policy": 128, "Role": 256}
+_MAX_IGNORED, _MAX_IGNORED_LENGTH = 32, 128
 _translator = ThreadPoolExecutor(1, "policies")
 """Translates large policies. More threads would take more of the interpreter's time from the loop."""
 
@@ -214,7 +215,8 @@ async def _validate(request: Request) -> Answer[PolicyValidation]:
     text = body(request, PolicyRules, "Policy").rules
 
     def ignored() -> tuple[str, ...]:
-        return translate_rules(text).ignored if rules_of(text) != text else ()
+        names = read_rules(text).ignored[:_MAX_IGNORED]
+        return tuple(name[:_MAX_IGNORED_LENGTH].encode(errors="replace").decode() for name in names)
 
     try:
         return Answer(PolicyValidation(await _run_translation(ignored, text)))

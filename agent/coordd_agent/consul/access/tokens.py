@@ -82,7 +82,7 @@ async def _tokens(request: Request) -> Read[list[AclToken]]:
 
     def wanted(token: TokenInfo) -> bool:
         details = token.details
-        if details.method == AGENT and request.first("authmethod") != AGENT and not request.has("agents"):
+        if details.method == AGENT and request.first("authmethod") != AGENT and not _is_set(request, "agents"):
             return False  # each host has such a token, and Consul's programs don't know them
         return (
             _any(request.first("policy").lower(), (*details.policy_ids, *_management_id(token)))
@@ -189,7 +189,7 @@ async def _create(request: Request) -> Answer[AclToken]:
     accessor, secret = payload.accessor_id or str(uuid.uuid4()), payload.secret_id or str(uuid.uuid4())
     if payload.auth_method:
         raise HttpError(400, "AuthMethod field is disallowed outside of Login")
-    expires = _expiry(payload, _MAX_LONG_LIVED if request.has("long-lived") else DAY)
+    expires = _expiry(payload, _MAX_LONG_LIVED if _is_set(request, "long-lived") else DAY)
     _refuse_datacenters(payload)
     grants, roles = await _permissions(request, payload)
     command = AclSetToken(
@@ -348,6 +348,10 @@ async def _role_ids(request: Request, links: Sequence[AclLink]) -> tuple[str, ..
             raise HttpError(400, f'No such ACL role with name "{link.name}"')
         wanted.append(role.id if role is not None else link.id.lower())
     return tuple(dict.fromkeys(wanted))
+
+
+def _is_set(request: Request, flag: str) -> bool:
+    return request.first(flag, "false").lower() not in ("false", "0")
 
 
 def _expiry(given: GivenToken, max_ttl: int) -> int:

@@ -316,16 +316,16 @@ def write_policy(
     """Create or replace a policy, such as 'key_prefix "app/" { policy = "write" }'."""
     import uuid
 
-    from coordd.access.consul_rules import rules_of, translate_rules
+    from coordd.access.consul_rules import read_rules
     from coordd.access.explain import losses
     from coordd.access.policy_text import fitted
 
     text = read_document(rules)
     try:
-        native = rules_of(text)
+        native, ignored = read_rules(text)
     except InvalidError as error:
         raise InvalidError(error.text + about_file(rules)) from error
-    if native != text and (ignored := translate_rules(text).ignored):
+    if ignored:
         call.render.note(f"unknown rule types are ignored, as in Consul: {', '.join(ignored)}")
     if dry_run:
         explained = call.link.read(ExplainTokens(compact=True, policy=name), ExplainedTokens)

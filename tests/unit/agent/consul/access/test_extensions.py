@@ -17,6 +17,11 @@ async def test_validation_names_the_ignored_rule_types_that_a_policy_may_have(ac
         'KEY_PREFIX "" { policy = "read" }': [],
         '{"lock_prefix": {"": "write"}}': [],
         "": [],
+        'key_prefix "" { policy = "read" key_prefix "shop/" { policy = "deny" } }': ["key_prefix inside key_prefix"],
+        'key "a" { policy = "read" polcy = "deny" }': ["polcy inside key"],
+        'service "a" { Policy = "read" intentions = "read" }': [],
+        '{"\\ud800": 1}': ["?"],
+        " ".join(f"t{number} = 1" for number in range(100)): [f"t{number}" for number in range(32)],
     }
     for number, (rules, ignored) in enumerate(cases.items()):
         assert (await acl_api.as_root("POST", VALIDATE, {"Rules": rules})).json == {"Ignored": ignored}
@@ -31,7 +36,8 @@ async def test_validation_refuses_invalid_rules(acl_api: AclApi) -> None:
 
 
 async def test_only_a_long_lived_token_may_expire_after_a_day(acl_api: AclApi) -> None:
-    assert (await acl_api.as_root("PUT", "/v1/acl/token", {"ExpirationTTL": "720h"})).status == 400
+    for path in ("/v1/acl/token", "/v1/acl/token?long-lived=false"):
+        assert (await acl_api.as_root("PUT", path, {"ExpirationTTL": "720h"})).status == 400
     assert (await acl_api.create("/v1/acl/token?long-lived", ExpirationTTL="720h"))["ExpirationTime"]
     for expiry in ({"ExpirationTTL": "2500000h"}, {"ExpirationTime": "9999-01-01T00:00:00Z"}):
         assert (await acl_api.as_root("PUT", "/v1/acl/token?long-lived", expiry)).status == 400
