@@ -6,7 +6,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from coordd.client.request_types import expect
-from coordd.errors import NotFoundError
+from coordd.errors import NotFoundError, TimedOutError, reworded
 from coordd.messages.client import Consistency
 from coordd.messages.key_versions import MAX_PAGE, KeyVersion, KeyVersions, ListVersions
 from coordd.processes.advice import shell_command
@@ -35,6 +35,9 @@ def read(link: Link, query: ListVersions, limit: float = math.inf, consistency: 
         prefix = query.key if query.recurse else query.key[: query.key.rfind("/") + 1] or query.key
         enable = shell_command("coordctl kv versions on {}", prefix or "PREFIX")
         raise NotFoundError(f"{subject} no versions; to record them from now on: {enable}")
+    if query.key.endswith("/") and not query.recurse:
+        list_changes = shell_command("coordctl kv history {}", query.key)
+        raise NotFoundError(f"{subject} no versions; for a prefix, add --index with an index from: {list_changes}")
     if query.index:
         raise NotFoundError(
             f"{subject} no versions of index {query.index}: it changed none, its versions are gone,"
@@ -47,7 +50,10 @@ def _pages(link: Link, query: ListVersions, limit: float, consistency: Consisten
     versions, is_incomplete = list[KeyVersion](), False
     while True:
         query = replace(query, limit=int(min(MAX_PAGE, limit - len(versions))))
-        result = link.client.read(query, consistency=consistency)
+        try:
+            result = link.client.read(query, consistency=consistency)
+        except TimedOutError as error:
+            raise reworded(error, f"{error}; servers before version 0.4 don't answer queries for versions") from error
         page = expect(result.value, KeyVersions)
         versions += page.versions
         # A cursor promises more versions, so an empty page means that they were dropped meanwhile.

@@ -90,6 +90,7 @@ def test_sync_is_attributed_shown_and_undone(t: Setup, tmp_path: Path) -> None:
 def test_undo_of_a_key_leaves_the_rest_of_its_change(t: Setup) -> None:
     t.write(a=b"1", b=b"1")
     t.write(a=b"2", b=b"2")
+    assert "for a prefix, add --index" in t.user("kv", "undo", t.prefix, status=3)
     assert "other keys in the same change: 1" in t.user("kv", "undo", t.prefix + "a")
     assert t.values() == {"a": b"1", "b": b"2"}
 
@@ -120,12 +121,23 @@ def test_5000_deleted_keys_need_non_atomic_and_the_undo_resumes(t: Setup) -> Non
     assert len(t.root.kv_history(t.prefix, recurse=True, limit=2500)) == 2500
 
 
+def test_key_that_one_deletion_met_twice_gets_its_last_value(t: Setup) -> None:
+    for part in "ab":
+        t.write(**{f"{part}{number}": b"1" for number in range(150)})
+    expected = t.values() | {"a0": b"2"}
+    index = t.root.write(c.KvDeleteTree(t.prefix, in_parts=True)).index
+    t.write(a0=b"2")
+    t.root.kv_delete_prefix(t.prefix)
+    t.user("kv", "undo", "--index", str(index), "--non-atomic")
+    assert t.values() == expected
+
+
 def test_hidden_keys_are_not_shown_counted_or_undone(t: Setup) -> None:
     t.root.transact(tuple(c.Step(change=c.KvPut(key, b"1")) for key in (t.prefix + "a", "hidden/a")))
     assert [row["others"] for row in t.history()] == [0]
     assert "hidden" not in t.user("kv", "history")
     t.user("kv", "history", "hidden/a", status=4)
-    assert "only the keys that the token may read" in t.user("kv", "undo", "--index", t.last_index())
+    assert "and that the token may read" in t.user("kv", "undo", "--index", t.last_index())
     assert (t.values(), t.root.kv_keys("hidden/")) == ({}, ("hidden/a",))
 
 
@@ -177,8 +189,9 @@ def test_history_names_the_command_that_enables_versions(t: Setup) -> None:
 def test_purge_needs_an_operator_and_says_what_remains(t: Setup) -> None:
     t.write(a=b"secret")
     t.write(a=b"harmless")
-    purge = "kv", "versions", "purge", t.prefix + "a"
+    purge = "kv", "versions", "purge", f"/{t.prefix}a"
     t.user(*purge, status=4)
+    assert "nothing was purged" in t.operator("kv", "versions", "purge", t.prefix, status=3)
     assert re.search(r"purged: 2\n.*Raft log, backups", t.operator(*purge))
     assert (t.root.kv_history(t.prefix + "a"), t.values()) == ((), {"a": b"harmless"})
 

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from coordd.errors import ConflictError, InvalidError
+from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.messages import key_versions as m
 from coordd.messages.client import Consistency
 from coordd.messages.command import Done
@@ -93,18 +93,24 @@ def _prefix_cells(row: m.VersionedPrefix) -> dict[str, object]:
 @command
 def purge(call: Call, key: Key) -> None:
     """Delete all versions of a key, such as a secret that was written by mistake. Overwrite or delete the key first."""
-    count = 0
-    while True:
-        done = call.link.write(m.PurgeVersions(key), Done)
-        count += done.version
-        if done.ok:
-            break
+    count, done = _purge(call, key)
+    if not count and key.startswith("/"):  # as in `kv history`
+        count, done = _purge(call, key := key[1:])
+    if not count:
+        raise NotFoundError(f"nothing was purged: the key {key!r} has no versions; purge takes one key, and no prefix")
     call.render.done(f"{key}: versions purged: {count}", key=key, versions=count, index=done.index)
     call.render.note(
         "the Raft log, backups and the history for watches may still hold the values, so replace a leaked secret"
     )
     if call.link.read(KvGet(key), KvPairs, "default").pairs:
         call.render.note("the key keeps its present value, and its next change saves that as a version")
+
+
+def _purge(call: Call, key: str) -> tuple[int, Done]:
+    count = 0
+    while not (done := call.link.write(m.PurgeVersions(key), Done)).ok:
+        count += done.version
+    return count + done.version, done
 
 
 @app.command("history")
@@ -181,8 +187,9 @@ def undo(
         apply(call.link, transactions)
     _show(call, planned, len(transactions), applied=not dry_run)
     call.render.note(obstacle)
-    if key is None and result.is_filtered:
-        call.render.note("this covers only the keys that the token may read")
+    if key is None:
+        readable = ", and that the token may read" if result.is_filtered else ""
+        call.render.note(f"this covers only the keys that have versions{readable}")
     if index is None and (others := result.versions[0].others):
         call.render.note(
             f"other keys in the same change: {others}; --index {planned.change_index} without a key undoes all"
@@ -203,5 +210,10 @@ def _show(call: Call, planned: "Undo", transactions: int, *, applied: bool) -> N
         print(f"undo of index {planned.change_index}: {summary(plan, applied=applied)}")
     if plan.kept:
         call.render.note(f"keys of a session, lease or lock are left out: {shortened(', '.join(plan.kept))}")
+    for change in plan.changes:
+        if change.is_large and change.flags != (change.old.flags if change.old else 0):
+            call.render.note(
+                f"the flags of {change.key} are not restored: its value is too large for a write with flags"
+            )
     for key in planned.now_permanent:
         call.render.note(f"{key} had a session or lease, and without one it does not expire")

@@ -53,6 +53,7 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
     "auth_methods": {"config": _json(dict[str, msgspec.Raw])},
     "binding_rules": {"bind_type": _one_of(BindType)},
     "checks": {"status": _one_of(CheckStatus)},
+    "key_changes": {"lost": _json(list[tuple[str, str]])},
     "key_versions": {"action": _one_of(Action)},
     "later_fields": {"fields": _json(dict[str, FieldValue])},
     "nodes": {"meta": _MAP, "tagged_addresses": _MAP},
@@ -69,6 +70,14 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
 """Parsers for the structured columns, by table. `check_details` and `service_details` are omitted:
 earlier versions accepted any string there, and their backups must remain restorable. Code that
 displays those columns skips malformed values."""
+_COUNTER = range(1 << 62)
+_RANGES: Mapping[str, Mapping[str, range]] = {
+    "key_changes": {"versions": _COUNTER},
+    "key_versions": {"number": _COUNTER[1:], "is_current": range(2)},
+    "version_epochs": {"epoch": _COUNTER},
+    "versioned_prefixes": dict.fromkeys(("keep", "max_age_ms", "max_bytes", "versions", "bytes"), _COUNTER),
+}
+"""The columns that commands calculate with, which could otherwise overflow."""
 
 
 def require_readable(chunk: Portion) -> None:
@@ -115,6 +124,9 @@ def _column_error(table: str, row: tuple[Any, ...]) -> str:
             read(row[_position(table, column)])
         except _PARSE_ERRORS as error:
             return f"column {column} can't be read: {error}"
+    for column, allowed in _RANGES.get(table, {}).items():
+        if row[_position(table, column)] not in allowed:
+            return f"column {column} must be from {allowed.start} to {allowed.stop - 1}"
     return ""
 
 

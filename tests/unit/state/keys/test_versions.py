@@ -1,6 +1,7 @@
 """Recording, retention and listing of key versions."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -8,11 +9,12 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.errors import ConflictError, InvalidError
+from coordd.messages import acl, levels
 from coordd.messages import command as c
 from coordd.messages import key_versions as m
 from coordd.messages import keyspace as k
-from coordd.messages import levels
 from coordd.messages.groups import MoveKeys
+from coordd.state.backups.archived_rows import require_readable
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.keys.versions import store
 from coordd.state.keys.versions.schema import KeyVersionRow, VersionedPrefixRow
@@ -104,6 +106,26 @@ def test_version_has_value_time_and_an_author_that_outlives_its_token(state: Sta
             "a/x", index, 8 * SECOND, "put", "id", "deploy-bot", b"1", 2**64 - 1, 0, "current", modify_index=index
         )
     ]
+
+
+@pytest.mark.parametrize(
+    ("method", "author"), [("sso", "login (sso): deploy-bot"), ("builtin/etcd-user", "deploy-bot")]
+)
+def test_login_cannot_pass_for_a_token_of_an_operator(state: StateHarness, method: str, author: str) -> None:
+    state.done(acl.AclSetToken("id", hashed("secret"), "deploy-bot", method=method))
+    state.author = "id"
+    put(state, "a/x", b"1")
+    assert history(state, "a/x")[0].author == author
+
+
+@pytest.mark.parametrize("gap", [m.DisableVersions("a/"), m.EnableVersions("a/x", max_age_ms=1000)])
+def test_old_deletion_does_not_become_current_again(state: StateHarness, gap: c.Command) -> None:
+    for setting in (gap, m.EnableVersions("a/")):
+        put(state, "a/x", b"1")
+        state.done(c.KvDelete("a/x"))
+        state.done(setting)
+    wait(state, 5)
+    assert history(state, "a/x")[0].status != "current"
 
 
 def test_first_change_saves_the_old_value_and_other_keys_leave_nothing(state: StateHarness) -> None:
@@ -337,6 +359,25 @@ def test_change_is_incomplete_for_those_who_may_read_a_lost_version(state: State
     assert page(state, "", PARTIAL, index=index).is_incomplete
 
 
+@pytest.mark.parametrize("count", [1, 60])
+def test_lost_versions_on_both_sides_do_not_affect_a_token(state: StateHarness, count: int) -> None:
+    token = with_rules('{"key_prefix": {"a/mine/": "read"}}')
+    hidden = [f"a/{team}/{number}" for number in range(count) for team in ("hidden", "secret")]
+    index = transact(state, *(c.KvPut(key, b"") for key in (*hidden, "a/mine/x")))
+    before = page(state, "", token, index=index)
+    for key in hidden:
+        state.done(m.PurgeVersions(key))
+    assert page(state, "", token, index=index) == before
+    assert page(state, "", index=index).is_incomplete
+
+
+def test_last_page_has_the_marker_while_versions_are_off(state: StateHarness) -> None:
+    state.restore_tables()
+    put(state, "a/x", b"1")
+    state.done(m.DisableVersions("a/"))
+    assert [version.action for version in history(state, "a/x", limit=1)] == ["put", "restore"]
+
+
 @pytest.mark.parametrize("cursor", ["x", "1 2 3", "1 -2 3 k", f"1 {2**63} 3 k"])
 def test_invalid_cursor_is_refused(state: StateHarness, cursor: str) -> None:
     with pytest.raises(InvalidError, match="cursor"):
@@ -371,13 +412,33 @@ def test_restore_of_an_older_backup_leaves_versions_on(state: StateHarness) -> N
 
 def test_archive_with_wrong_counts_breaks_no_write_or_cleanup() -> None:
     state = new_state()
-    orphan = KeyVersionRow("a/x", 1, 0, 5, 5, 1, "put", "", "", 0, 0, "missing/", 1, 1, 0, b"1")
+    orphan = KeyVersionRow("a/x", 1, 0, 5, 5, 1, "put", "", "", 0, 0, "missing/", 1, 1, 1, 0, b"1")
     state.restore_tables(
         key_versions=[orphan], versioned_prefixes=[VersionedPrefixRow("a/", 2, 1000, 4096, bytes=10**9)]
     )
     assert wait(state, 5) == 1
     put(state, "a/x", b"2")
     assert values(state, "a/x") == [b"2", None, b"1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [-(2**63), -1, 0, 2, 2**62 - 1, 2**63 - 1])
+def test_any_number_in_an_archive_is_refused_or_harmless(number: int) -> None:
+    source = new_state()
+    source.restore_tables()
+    put(source, "a/x", b"1", b"2")
+    names = "versioned_prefixes", "key_versions", "key_changes", "version_epochs"
+    tables = {name: getattr(source.machine._rows, name).select() for name in names}
+    for name, (*others, row) in tables.items():
+        for column in (column for column, value in row._asdict().items() if isinstance(value, int)):
+            edited = tables | {name: [*others, row._replace(**{column: number})]}
+            with suppress(InvalidError):
+                require_readable(tuple(edited.items()))
+                (state := new_state()).restore_tables(**edited)
+                put(state, "a/x", b"3")
+                history(state, "", PARTIAL)
+                wait(state, 100 * DAY_S)
+                assert state.machine.fault is None, column
 
 
 def test_raft_groups_refuse_versions() -> None:

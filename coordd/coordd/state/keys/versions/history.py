@@ -62,8 +62,8 @@ def listed(rows: Rows, query: ListVersions, authorizer: Authorizer, accessor: st
         positions = _newest(rows, ranges, after, limit + 1)
     elif (change := _find_change(rows, query.index)) is not None:
         positions = _in_change(rows, change, ranges, after, limit + 1)
-        is_incomplete = bool(positions or after) and _has_lost(change, ranges)
-    if is_enabled or positions:
+        is_incomplete = bool(positions) and _has_lost(change, ranges)
+    if is_enabled or positions or (after and _newest(rows, ranges, None, 1)):
         positions = sorted([*positions, *_markers(rows, query.index, after)], reverse=True)
     versions = _page(rows, positions[:limit], authorizer, with_previous=query.previous)
     cursor = positions[len(versions) - 1].cursor() if len(versions) < len(positions) else ""
@@ -104,8 +104,8 @@ def _in_change(
 
 
 def _has_lost(change: KeyChangeRow, ranges: list[Span]) -> bool:
-    first, last = change.first_lost, change.last_lost
-    return bool(last) and any(low <= last and not "" < high <= first for low, high in ranges)
+    lost = store.lost_ranges(change.lost)
+    return any(low <= last and not "" < high <= first for first, last in lost for low, high in ranges)
 
 
 def _markers(rows: Rows, index: int, after: _Position | None) -> list[_Position]:
@@ -149,10 +149,6 @@ def _count_others(rows: Rows, authorizer: Authorizer, epoch: int, index: int) ->
     return sum(count(f"{where} AND {_OF_CHANGE}", (*bounds, epoch, index)) for where, bounds in readable) - 1
 
 
-def _is_latest(rows: Rows, row: KeyVersionRow) -> bool:
-    return row.number == store.latest_number(rows, row.key) if row.action in store.DELETIONS else bool(row.is_current)
-
-
 def _version(
     rows: Rows, row: KeyVersionRow, before: KeyVersionRow | None, others: int, *, with_previous: bool
 ) -> KeyVersion:
@@ -160,7 +156,7 @@ def _version(
     status: Status = "replaced"
     if row.epoch != rows.version_epoch:
         status = "archived"
-    elif content(row) == content(present) and _is_latest(rows, row):
+    elif content(row) == content(present) and row.is_latest:
         status = "current"
     elif row.change and (before is not None or not row.existed) and content(before) == content(present):
         status = "undone"

@@ -34,7 +34,7 @@ def record(rows: Rows, key: str, old: KvRow | None, new: KvRow | None) -> None:
             old.modify_index if old is not None else 0,
             has_expired or (session is not None and session.behavior == "delete"),
             last.number if last is not None else 0,
-            (last.prefix, last.since) if last is not None and last.is_current else None,
+            (last.prefix, last.since) if last is not None and last.is_latest else None,
         )
     replaced, written = content(old), content(new)
     if replaced == written:
@@ -44,24 +44,26 @@ def record(rows: Rows, key: str, old: KvRow | None, new: KvRow | None) -> None:
         replaced = _withdraw(rows, last)
         last = rows.key_versions.get(key, before.number)
     prefix = prefixes.of_key(rows, key)
-    current = last if before.current else None
-    if current is not None and before.current:
-        owner, since = before.current
-        if not (is_current := content(current) == written):
+    if last is not None and before.latest:
+        owner, since = before.latest
+        if not (is_latest := content(last) == written):
             owner, since = owner if prefix is None else prefix, rows.now
-        store.replace(rows, current, current._replace(prefix=owner, is_current=int(is_current), since=since))
+        is_current = int(is_latest and written is not None)
+        store.replace(
+            rows, last, last._replace(prefix=owner, is_latest=int(is_latest), is_current=is_current, since=since)
+        )
     if prefix is None or replaced == written:
         return
     epoch, number, change = rows.version_epoch, before.number + 1, rows.continued_change or rows.index
-    if replaced is not None and replaced != content(current):
+    if replaced is not None and not (before.latest and replaced == content(last)):
         unknown = epoch, before.modify_index, 0, 0, "initial", "", ""
-        store.replace(rows, None, KeyVersionRow(key, number, *unknown, 0, 0, prefix, 0, rows.now, *replaced))
+        store.replace(rows, None, KeyVersionRow(key, number, *unknown, 0, 0, prefix, 0, 0, rows.now, *replaced))
         number += 1
     if rows.key_changes.get(epoch, change) is None:
         rows.key_changes.put(KeyChangeRow(epoch, change, rows.index, rows.author))
     action = "put" if new is not None else "expire" if has_expired else "delete"
     origin = epoch, rows.index, change, wall_clock.date(rows), action, rows.author, description(rows)
-    state = int(replaced is not None), int(before.was_ephemeral), prefix, int(new is not None), rows.now
+    state = int(replaced is not None), int(before.was_ephemeral), prefix, 1, int(new is not None), rows.now
     store.replace(rows, None, KeyVersionRow(key, number, *origin, *state, *(written or (0, b""))))
 
 
@@ -76,9 +78,14 @@ def _withdraw(rows: Rows, version: KeyVersionRow) -> tuple[int, bytes] | None:
 
 
 def description(rows: Rows) -> str:
-    """Return the description of the token that sent this entry, or ""."""
+    """Return the description of the token that sent this entry, or "". A client that logs in
+    chooses its own description, so that follows the name of the auth method."""
     token = rows.tokens.get(rows.author) if rows.author not in ("", ANONYMOUS) else None
-    return token.description[:_MAX_AUTHOR] if token is not None else ""
+    if token is None:
+        return ""
+    details = rows.token_details.get(token.accessor)
+    method = details.method if details is not None and not details.method.startswith("builtin/") else ""
+    return (f"login ({method}): {token.description}" if method else token.description)[:_MAX_AUTHOR]
 
 
 @contextmanager

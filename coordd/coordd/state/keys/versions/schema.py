@@ -38,10 +38,12 @@ class KeyVersionRow(NamedTuple):
     was_ephemeral: int
     prefix: str
     """The prefix whose retention applies."""
+    is_latest: int
+    """0 once the version is replaced."""
     is_current: int
-    """0 once the version is replaced. A deletion is never current, so that it expires."""
+    """Whether it is the latest version and no deletion. Only such a version does not expire."""
     since: int
-    """The replicated time at which the version was written or, if it is not current, replaced."""
+    """The replicated time at which the version was written or, if it is not the latest, replaced."""
     flags: int
     value: bytes
 
@@ -54,9 +56,8 @@ class KeyChangeRow(NamedTuple):
     last_entry: int
     accessor: str
     versions: int = 0
-    first_lost: str = ""
-    last_lost: str = ""
-    """The lowest and the highest key whose version of this change was dropped."""
+    lost: str = "[]"
+    """JSON list of inclusive key ranges that cover the dropped versions of this change."""
     tree: str = ""
     open_until: int = 0
     """Until this time, the same token's next deletion of the prefix `tree` continues the change."""
@@ -79,5 +80,5 @@ class TouchedKey(NamedTuple):
     was_ephemeral: bool
     number: int
     """The number of its latest version, or 0."""
-    current: tuple[str, int] | None
-    """`prefix` and `since` of that version, if it was current."""
+    latest: tuple[str, int] | None
+    """`prefix` and `since` of that version, unless it was replaced."""

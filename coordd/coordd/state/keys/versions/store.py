@@ -3,12 +3,17 @@
 A restored archive may have been edited, so a missing prefix or change is no error.
 """
 
-from coordd.state.keys.schema import KvRow
+import msgspec
+
+from coordd.state.keys import deleted_ranges
+from coordd.state.keys.schema import DeletedRangeRow, KvRow
 from coordd.state.keys.versions.schema import KeyChangeRow, KeyVersionRow
-from coordd.state.rows import Rows
+from coordd.state.rows import Rows, to_json
 
 TOPIC = "versions"
 DELETIONS = frozenset(("delete", "expire"))
+lost_ranges = msgspec.json.Decoder(list[tuple[str, str]]).decode
+_LOST_RANGES = 8
 _ROW_BYTES = 256
 _FLUSH_ROWS, _FLUSH_VALUE_BYTES = 256, 16 << 10
 """A large change flushes after this many rows, and after each larger value."""
@@ -27,12 +32,8 @@ def content(row: KeyVersionRow | KvRow | None) -> tuple[int, bytes] | None:
 
 
 def latest(rows: Rows, key: str) -> KeyVersionRow | None:
-    number = latest_number(rows, key)
+    number = rows.key_versions.scalar("max(number)", "WHERE key = ?", (key,), among=lambda _: True)
     return rows.key_versions.get(key, number) if number else None
-
-
-def latest_number(rows: Rows, key: str) -> int:
-    return rows.key_versions.scalar("max(number)", "WHERE key = ?", (key,), among=lambda _: True)
 
 
 def replace(rows: Rows, old: KeyVersionRow | None, new: KeyVersionRow | None) -> None:
@@ -59,9 +60,15 @@ def drop(rows: Rows, row: KeyVersionRow) -> None:
     """Delete a version, and mark its change as incomplete."""
     replace(rows, row, None)
     if (change := _change_of(rows, row)) is not None:
-        first, last = min(change.first_lost or row.key, row.key), max(change.last_lost, row.key)
-        rows.key_changes.put(change._replace(first_lost=first, last_lost=last))
+        rows.key_changes.put(change._replace(lost=to_json(_coarsened([*lost_ranges(change.lost), (row.key, row.key)]))))
     rows.touch(TOPIC)
+
+
+def _coarsened(ranges: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    if len(ranges) <= 2 * _LOST_RANGES:
+        return ranges
+    encoded = sorted(DeletedRangeRow(first.encode(), last.encode(), 0) for first, last in ranges)
+    return [(row.low.decode(), row.high.decode()) for row in deleted_ranges.merged(encoded, _LOST_RANGES)]
 
 
 def _change_of(rows: Rows, row: KeyVersionRow) -> KeyChangeRow | None:

@@ -99,7 +99,7 @@ class Checker:
         previous = version.replaced.content if version.replaced and version.replaced.is_kept else None
         is_initial = version.action == "initial"
         status: m.Status = "replaced"
-        if version.is_current or (version is self._model.history[version.key][-1] and not (version.content or pair)):
+        if version.is_latest:
             status = "current"
         elif not is_initial and (previous or not version.replaced) and previous == content_of(pair):
             status = "undone"

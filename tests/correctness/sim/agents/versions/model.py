@@ -49,10 +49,14 @@ class Version:
     prefix: str
     since: int
     """The replicated time at which the version was written or replaced."""
-    is_current: bool = False
+    is_latest: bool = False
     replaced: "Version | None" = None
     was_ephemeral: bool = False
     is_kept: bool = True
+
+    @property
+    def is_current(self) -> bool:
+        return self.is_latest and self.content is not None
 
     @property
     def size(self) -> int:
@@ -116,9 +120,9 @@ class Model:
 
     def _record(self, key: str, old: Pair | None, new: Content | None, change: Change, action: m.Action) -> None:
         versions, prefix = self.history[key], self.prefix_of(key)
-        replaced = versions[-1] if versions and versions[-1].is_current else None
+        replaced = versions[-1] if versions and versions[-1].is_latest else None
         if replaced:
-            replaced.is_current, replaced.since, replaced.prefix = False, self.now, prefix or replaced.prefix
+            replaced.is_latest, replaced.since, replaced.prefix = False, self.now, prefix or replaced.prefix
         if prefix is None:
             return
         if old and not replaced:
@@ -126,7 +130,9 @@ class Model:
             versions.append(replaced := Version(key, origin, "initial", old.content, prefix, self.now))
             self._counts["versions: initial"] += 1
         was_ephemeral = old is not None and old.is_ephemeral
-        versions.append(Version(key, change, action, new, prefix, self.now, new is not None, replaced, was_ephemeral))
+        versions.append(
+            Version(key, change, action, new, prefix, self.now, True, replaced if old else None, was_ephemeral)
+        )
         self._counts[f"versions: {action}"] += 1
         self._drop(versions[: -self.prefixes[prefix].keep], "count")
 
