@@ -336,6 +336,12 @@ def audited(consul: ConsulApi) -> list[bytes]:
     return lines
 
 
+async def test_redirected_write_is_not_audited_as_done(acl_api: AclApi) -> None:
+    lines = audited(acl_api)
+    assert (await acl_api.as_root("PUT", "/v1/kv//a", b"1")).status == 307
+    assert [json.loads(line)["outcome"] for line in lines] == ["refused"]
+
+
 async def test_audit_log_records_http_writes_and_denials(acl_api: AclApi) -> None:
     authorizer_of, lines = acl_api.application._authorizer, audited(acl_api)
     narrow = await acl_api.create("/v1/acl/token")
