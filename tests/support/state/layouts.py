@@ -35,4 +35,4 @@ def rowid_tables(path: Path) -> set[str]:
         return {name for (name,) in names} - {"digests", "sqlite_schema"}
 
 
-ROWID_TABLES = {"kv", "restored_kv", "key_events"}
+ROWID_TABLES = {"kv", "restored_kv", "key_events", "key_versions", "restored_key_versions"}

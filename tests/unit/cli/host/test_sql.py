@@ -24,6 +24,7 @@ DAY_MS = 86_400_000
 SENSITIVE = re.compile("secret|sealed|password|token$|key$|config$|replies|^client$|^run$|^taken_from$|^refused$")
 """Names of columns that may hold a secret."""
 TABLES_OF_KEYS = ("kv", "kv_delays", "restored_kv", "key_events", "copy_doubts", "kept_aside")
+TABLES_OF_KEYS += ("key_versions", "restored_key_versions")
 HARMLESS = {(table, "key") for table in TABLES_OF_KEYS} | {
     (table, "token") for table in ("locks", "lock_grants", "lost_locks")
 }

@@ -33,7 +33,9 @@ def random_row(rng: random.Random, table: Table[Any], width: int) -> Row:
     """Return a row whose key is probably new, and whose other columns have few distinct values."""
     values: list[Any] = []
     for place, (name, kind) in enumerate(table.columns.items()):
-        if kind is int:
+        if name == "last_entry":  # an index compares it with a column of the key
+            values.append(rng.choice((0, 10**9)))
+        elif kind is int:
             values.append(rng.randrange(10**9) if place < width else rng.choice((0, 0, 1, 2)))
         elif name in SPECIAL and (place >= width or table.name == "checks"):
             values.append(rng.choice(SPECIAL[name] * 6 + WORDS))
