@@ -10,6 +10,7 @@ from coordd.client.protocol.calls import follower_can_serve
 from coordd.messages import client as wire
 from coordd.messages import command as c
 from coordd.messages.codec import decode_request, encode_request
+from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
 from coordd.messages.peer import ForwardedReply, ForwardedRequest, ReadIndexRequest
 from coordd.messages.query import KvGet
 from coordd.server import forwarding
@@ -19,6 +20,7 @@ from coordd.server.requests.audit import Audit
 from coordd.transport.peers import Lane
 from tests.support.server.builders import hello, key, write
 from tests.support.server.harness import MakeServer, RequestHarness
+from tests.support.state.harness import result_of
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 from tests.unit.server.requests.examples import BODIES
 
@@ -162,3 +164,12 @@ def test_forwarded_requests_leave_room_for_renewals_and_the_socket(make_server: 
     requests = [deliver(leader, large, USER, runs=False) for _ in range(inbox.MAX_BYTES // 500_000)]
     assert (leader.codes(requests[-1]), leader.clients.inbox.is_full) == (["busy"], False)
     assert leader.codes(deliver(leader, wire.RenewSession("session1"), USER)) == ["Renewed"]
+
+
+def test_author_of_a_forwarded_write_is_its_token(make_server: MakeServer) -> None:
+    leader = secured(make_server)
+    leader.write_all(EnableVersions("mine/"), token=ROOT)
+    deliver(leader, PUT, USER)
+    deliver(leader, write(c.KvDelete("mine/a")), ROOT)
+    versions = result_of(leader.node.machine, KeyVersions, ListVersions("mine/a")).versions
+    assert [(version.value, version.accessor) for version in versions] == [(None, "root"), (b"2", "user"), (b"1", "")]

@@ -15,6 +15,7 @@ from coordd.messages.archive import SaveRequest, StateChunk
 from coordd.messages.client import Error, Read, ReadResult, ReplyBody, Write, Written
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, BelongTo, MoveKeys
+from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, CopyKeys, CopyPart, FollowKeys
 from coordd.messages.query import Keys, KvGet, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
@@ -24,6 +25,7 @@ from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.file.meter import OverBudgetError
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, upgrade
+from tests.support.state.harness import result_of
 from tests.unit.server.acl_setup import hashed
 from tests.unit.server.rpc.group_harness import GroupAndRoot
 
@@ -531,3 +533,15 @@ def test_errors_of_steps_in_a_group_keep_their_reasons(clusters: Clusters) -> No
     result = clusters.result(request)
     assert isinstance(result, Transacted)
     assert [error.reason for error in result.errors] == ["SET_INDEX_STALE", "FLAGS_RANGE"]
+
+
+def test_version_has_its_author_even_if_versions_are_enabled_during_the_prepare(clusters: Clusters) -> None:
+    root, user = clusters.root, c.AclPutToken("user", hashed(USER), ("keys",), description="deploy-bot")
+    policy = c.AclPutPolicy("keys", '{"key_prefix": {"": "write"}}')
+    root.write_all(c.AclBootstrap("root", hashed(ROOT)), policy, user, token=ROOT)
+    root.send(write(BOTH), token=USER)
+    root.write_all(EnableVersions("root"), token=ROOT)
+    clusters.deliver_all()
+    assert clusters.values() == [b"new", b"new"]
+    [version] = result_of(root.node.machine, KeyVersions, ListVersions(recurse=True)).versions
+    assert (version.key, version.accessor, version.author) == ("root", "user", "deploy-bot")

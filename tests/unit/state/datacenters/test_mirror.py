@@ -8,6 +8,7 @@ from coordd.errors import ConflictError, HistoryOffError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
+from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import (
     MAX_EPOCHS,
@@ -538,3 +539,19 @@ def test_leased_key_overwritten_after_a_promotion_is_kept_as_a_conflict(
     pull(source, replica)
     assert pairs(source) == pairs(replica) | {"app/untouched": (b"db1", 0)}
     assert conflicts(source) == ({"app/primary": b"db1"} if level >= 11 else {})
+
+
+def test_mirror_records_versions_without_an_author_and_refuses_their_undo(
+    replica: StateHarness, source: StateHarness
+) -> None:
+    replica.raise_level()
+    replica.done(EnableVersions(APP))
+    source.done(c.KvPut("app/1", b"new"))
+    pull(replica, source)
+    query = ListVersions("app/1", previous=True)
+    latest, initial = replica.get(KeyVersions, query).versions
+    assert (latest.value, latest.previous, latest.accessor, latest.author) == (b"new", b"1", "", "")
+    undo = c.Transaction((c.Step(change=c.KvPut("app/1", b"1", cas=latest.modify_index)),))
+    [error] = replica.run(undo).errors
+    assert "read-only mirror of datacenter 'dc1'; write there" in error.text
+    assert replica.get(KeyVersions, query).versions == (latest, initial)
