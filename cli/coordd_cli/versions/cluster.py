@@ -34,7 +34,8 @@ def read(link: Link, query: ListVersions, limit: float = math.inf, consistency: 
     if not history.is_enabled:
         prefix = query.key if query.recurse else query.key[: query.key.rfind("/") + 1] or query.key
         enable = shell_command("coordctl kv versions on {}", prefix or "PREFIX")
-        raise NotFoundError(f"{subject} no versions; to record them from now on: {enable}")
+        readable = " that the token may read" if query.recurse and query.key and history.is_filtered else ""
+        raise NotFoundError(f"{subject} no versions{readable}; to record them from now on: {enable}")
     if query.key.endswith("/") and not query.recurse:
         list_changes = shell_command("coordctl kv history {}", query.key)
         raise NotFoundError(f"{subject} no versions; for a prefix, add --index with an index from: {list_changes}")

@@ -62,6 +62,11 @@ def test_deleting_all_keys_can_be_cancelled_and_needs_no_answer(root: Cli) -> No
     assert (finished.status, finished.lines[-1], key_count(root)) == (0, "keys deleted: 3", 0)
 
 
+def test_mirror_that_replaces_all_keys_can_be_cancelled(root: Cli) -> None:
+    cancelled = on_screen(root.environment, "kv", "follow", "", "--from", "dc2", "--delete-missing", cancel=True)
+    assert (cancelled.status, "about to replace ALL keys" in cancelled.written) == (130, True)
+
+
 def test_no_grace_period_for_a_prefix_with_yes_or_without_keys(root: Cli) -> None:
     for arguments in (("kv", "delete", "--recurse", "app/"), (*DELETE_ALL, "--yes"), DELETE_ALL):
         assert on_screen(user(root, "keys"), *arguments, cancel=True).status == 0

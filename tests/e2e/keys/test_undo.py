@@ -137,6 +137,7 @@ def test_hidden_keys_are_not_shown_counted_or_undone(t: Setup) -> None:
     assert [row["others"] for row in t.history()] == [0]
     assert "hidden" not in t.user("kv", "history")
     t.user("kv", "history", "hidden/a", status=4)
+    assert "that the token may read" in t.user("kv", "history", "hidden/", status=3)
     assert "and that the token may read" in t.user("kv", "undo", "--index", t.last_index())
     assert (t.values(), t.root.kv_keys("hidden/")) == ({}, ("hidden/a",))
 
@@ -189,8 +190,9 @@ def test_history_names_the_command_that_enables_versions(t: Setup) -> None:
 def test_purge_needs_an_operator_and_says_what_remains(t: Setup) -> None:
     t.write(a=b"secret")
     t.write(a=b"harmless")
-    purge = "kv", "versions", "purge", f"/{t.prefix}a"
+    purge = "kv", "versions", "purge", t.prefix + "a"
     t.user(*purge, status=4)
+    assert "is a different key" in t.operator("kv", "versions", "purge", f"/{t.prefix}a", status=3)
     assert "nothing was purged" in t.operator("kv", "versions", "purge", t.prefix, status=3)
     assert re.search(r"purged: 2\n.*Raft log, backups", t.operator(*purge))
     assert (t.root.kv_history(t.prefix + "a"), t.values()) == ((), {"a": b"harmless"})

@@ -70,7 +70,7 @@ ACCEPTED = (
     ("history", GROUPS, '*"what": "moved"*', MOVED),
     ("versions", RESTORED, f'*"restore"{VERSIONS} | refused: *restore* | * yes 7 90d 4 *', MARKER),
     ("versions", COPIED, f'*"value": "two"*"delete"{VERSIONS} | {{*"gone"* | * yes 7 90d 6 *', RECORDED),
-    ("versions", "followed promoted", "refused: *no versions; to record them*", NOT_MIRRORED),
+    ("versions", "followed promoted", "refused: *no versions*; to record them*", NOT_MIRRORED),
     ("timeline", "upgraded", "*", LEVEL),
     ("history", "upgraded", "*", LEVEL),
     ("transaction-across-groups", "upgraded", '{ "keys": * | refused: *permission denied* | {"Results":*', ACROSS),

@@ -395,7 +395,7 @@ def test_endless_file_is_refused(line: str, cli: Cli, tmp_path: Path) -> None:
     assert any(reason in error for reason in ("exceeds", "invalid header", "not a regular file", "no such file")), error
 
 
-MAXIMA = ("sql rows", "timeline limit", "lock run limit", "backup save keep", "snapshot save keep")
+MAXIMA = ("sql rows", "timeline limit", "kv history limit", "lock run limit", "backup save keep", "snapshot save keep")
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from coordd.messages.mirror import (
     UnfollowKeys,
 )
 from coordd.processes.advice import shell_command
+from coordd_cli import grace_period
 from coordd_cli.call import Call, command
 from coordd_cli.commands.keys.kv import app
 from coordd_cli.documents import text_or_base64
@@ -37,11 +38,14 @@ def follow(
     delete_missing: Annotated[
         bool, typer.Option("--delete-missing", help="Delete local keys that the source lacks, however many there are.")
     ] = False,
+    yes: grace_period.Yes = False,
 ) -> None:
     """Mirror a prefix from another datacenter, or resume a mirror that has stopped.
 
     The keys become read-only here. Keys that exist only here are saved as conflicts: see `kv conflicts`.
     """
+    if delete_missing and not prefix and grace_period.applies(yes=yes):
+        grace_period.wait(call, f"replace ALL keys of {grace_period.target(call)} with those of {source}")
     _done(call, FollowKeys(prefix, source, delete_missing))
     if not all(mirror.returns for mirror in call.link.read(ListCopies(prefix), Mirrors).copies):
         promote = shell_command("coordctl kv promote {}", prefix)

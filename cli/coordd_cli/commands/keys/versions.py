@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from coordd import limits
 from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.messages import key_versions as m
 from coordd.messages.client import Consistency
@@ -36,7 +37,10 @@ def on(
     call: Call,
     prefix: Prefix,
     keep: Annotated[
-        int | None, typer.Option(min=0, show_default=str(m.DEFAULT_KEEP), help="How many versions a key keeps.")
+        int | None,
+        typer.Option(
+            min=0, max=limits.KEY_VERSIONS.size, show_default=str(m.DEFAULT_KEEP), help="How many versions a key keeps."
+        ),
     ] = None,
     max_age: Annotated[
         int | None,
@@ -94,10 +98,9 @@ def _prefix_cells(row: m.VersionedPrefix) -> dict[str, object]:
 def purge(call: Call, key: Key) -> None:
     """Delete all versions of a key, such as a secret that was written by mistake. Overwrite or delete the key first."""
     count, done = _purge(call, key)
-    if not count and key.startswith("/"):  # as in `kv history`
-        count, done = _purge(call, key := key[1:])
     if not count:
-        raise NotFoundError(f"nothing was purged: the key {key!r} has no versions; purge takes one key, and no prefix")
+        hint = f"{key[1:]} is a different key" if key.startswith("/") else "purge takes one key, and no prefix"
+        raise NotFoundError(f"nothing was purged: the key {key!r} has no versions; {hint}")
     call.render.done(f"{key}: versions purged: {count}", key=key, versions=count, index=done.index)
     call.render.note(
         "the Raft log, backups and the history for watches may still hold the values, so replace a leaked secret"
