@@ -17,7 +17,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.access.host_proofs import proofs_of_host
 from coordd.client.aio import AsyncClient
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
@@ -433,12 +433,20 @@ class Agent:
         if self._tasks is None:
             work.close()
             raise RuntimeError("the agent does not run")
-        return self._tasks.create_task(work)
+        try:
+            return self._tasks.create_task(work)
+        except RuntimeError:  # the tasks are cancelled, but a callback of a socket was already scheduled
+            work.close()
+            raise TransportError("the agent is stopping") from None
 
     def _spawn(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
         """Start a task that handles a request or external data. Its exceptions are logged instead
         of stopping the agent."""
-        task = self._start(log_exceptions(work))
+        try:
+            task = self._start(log_exceptions(work))
+        except TransportError:
+            work.close()
+            raise
         task.add_done_callback(lambda _: work.close())  # it may have been cancelled before it began
         return task
 
