@@ -10,7 +10,7 @@ from tests.bench.calls import Cost, count
 
 pytestmark = pytest.mark.processes
 
-LEADER, FOLLOWER = 310, 128
+LEADER, FOLLOWER = 313, 128
 """The calls of Python functions for one write of one client."""
 KUBERNETES_FOLLOWER = 185
 _MARGIN = 1.05

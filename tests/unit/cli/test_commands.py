@@ -638,7 +638,7 @@ def test_help_loads_neither_zeromq_nor_rich(environment: Environment) -> None:
 def test_command_imports_no_other_command(environment: Environment) -> None:
     loaded = loaded_by("kv", "--help", environment=environment)
     commands = {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
-    assert commands == {"keys", "keys.kv", "keys.mirror", "keys.sync"}
+    assert commands == {"keys", "keys.kv", "keys.mirror", "keys.sync", "keys.versions"}
 
 
 def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:

@@ -10,7 +10,9 @@ import pytest
 from coordd.client import KvGet
 from coordd.errors import CoorddError, DeniedError, NotFoundError
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.query import ListSessions, Transacted
+from tests.e2e.clients.deployment import PREFIX
 from tests.e2e.clients.differences import Situation
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
 from tests.support.waiting import TIMEOUT_S
@@ -135,6 +137,18 @@ async def reads_return_the_latest_write(t: Trial) -> None:
     assert [pair.value for pair in await t.client.kv_list(t.name, consistency="consistent")] == [b"a/x", b"a/y", b"new"]
     assert await t.client.kv_keys(f"{t.name}/", "/") == (f"{t.name}/a/", f"{t.name}/b")
     assert await t.client.kv_get(t.name) is None
+
+
+async def versions_are_read(t: Trial) -> None:
+    prefix = f"{PREFIX}versions/"  # one for all trials, because the number of such prefixes is limited
+    await t.admin.write(EnableVersions(prefix))
+    for value in ("old", "new"):
+        await t.admin.kv_put(prefix + t.name, value)
+    if t.variant.route == "released_agent":  # it does not know the query
+        assert (await t.read(lambda: t.client.kv_get(prefix + t.name))).value == b"new"
+        return
+    versions = await t.read(lambda: t.client.kv_history(prefix + t.name))
+    assert [version.value for version in versions] == [b"new", b"old"]
 
 
 async def stale_read_needs_no_quorum(t: Trial) -> None:
