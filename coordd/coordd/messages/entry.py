@@ -74,6 +74,13 @@ def decode_command(entry: bytes) -> tuple[CommandHeader, bytes]:
     return CommandHeader(state_time, client, number, lowest, author.decode(errors="replace")), command
 
 
+def command_view(entry: bytes) -> memoryview:
+    """Return the command in an entry, without copying it or decoding the header."""
+    has_author = entry.startswith(_AUTHOR_MARK, COMMAND_BEGIN)
+    begin = entry.find(_AUTHOR_MARK, COMMAND_BEGIN + 1) + 1 if has_author else COMMAND_BEGIN
+    return memoryview(entry)[begin:]
+
+
 def encode_configuration(configuration: Configuration) -> bytes:
     return bytes([CONFIGURATION]) + msgspec.msgpack.encode(configuration)
 

@@ -1,7 +1,7 @@
 """Key versions: the past values of keys under chosen prefixes, with time and author.
 
 - A version is recorded when a key is created or deleted, or its value or flags change. A change of
-  only its session is no version, and neither are a transaction's intermediate values.
+  only its session creates no version, and neither do a transaction's intermediate values.
 - The versions of one log entry form one *change*, as do those of a recursive deletion that takes
   several entries. A change has the index of the entry that recorded its first version.
 - A key's first change also saves the value that it had, as a version of unknown time and author.
@@ -22,6 +22,7 @@ from coordd.types import Index
 DAY_MS = 86_400_000
 DEFAULT_KEEP, DEFAULT_MAX_AGE_MS, DEFAULT_MAX_BYTES = 20, 90 * DAY_MS, 256 << 20
 MAX_PAGE = 1_000
+MAX_INDEX = (1 << 63) - 1
 
 Action: TypeAlias = Literal["put", "delete", "expire", "initial", "restore"]
 Status: TypeAlias = Literal["current", "undone", "replaced", "archived"]
@@ -62,7 +63,7 @@ class ListVersions(Wire, frozen=True, tag="qkv"):
     key: str = ""
     recurse: bool = False
     """Treat `key` as a prefix."""
-    index: Annotated[Index, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
+    index: Annotated[Index, msgspec.Meta(ge=0, le=MAX_INDEX)] = 0
     """Only the change since the last full restore that began or ended at this index."""
     previous: bool = False
     """Include the value that each version replaced."""

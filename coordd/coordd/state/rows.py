@@ -260,7 +260,7 @@ class Rows(Tables):
 
     @CachedAttribute
     def versioned(self) -> tuple[str, ...]:
-        """The prefixes with versions, including disabled ones. Of those that match a key, the longest is first."""
+        """Return the prefixes with versions, including disabled ones. A key's longest prefix comes first."""
         return tuple(row.prefix for row in self.versioned_prefixes.select("ORDER BY prefix DESC"))
 
     @CachedAttribute

@@ -11,13 +11,12 @@ fields, see `coordd/messages/key_versions.py`.
 from typing import TypedDict
 
 from coordd.messages.durations import moment
-from coordd.messages.key_versions import MAX_PAGE, Action, KeyVersion, KeyVersions, ListVersions, Status
+from coordd.messages.key_versions import MAX_INDEX, MAX_PAGE, Action, KeyVersion, KeyVersions, ListVersions, Status
 from coordd_agent.consul.endpoint import Endpoint, Parameter, Read, Request
 from coordd_agent.consul.keys.kv import number
 from coordd_agent.httpserver.errors import HttpError
 
 _DEFAULT_PAGE = 100
-_MAX_INDEX = (1 << 63) - 1
 
 
 class VersionOfKey(TypedDict):
@@ -50,8 +49,8 @@ def _list(request: Request) -> Read[VersionPage]:
     key, recurse, only_deleted = request.first("key"), request.has("recurse"), request.has("deleted")
     if not key and not recurse:
         raise HttpError(400, "Missing key name")
-    if (change := number(request.first("change", "0"))) > _MAX_INDEX:
-        raise HttpError(400, f"Invalid change {change}: expected at most {_MAX_INDEX}")
+    if (change := number(request.first("change", "0"))) > MAX_INDEX:
+        raise HttpError(400, f"Invalid change {change}: expected at most {MAX_INDEX}")
     limit = max(1, min(number(request.first("limit")), MAX_PAGE)) if request.has("limit") else _DEFAULT_PAGE
 
     def show(page: KeyVersions) -> VersionPage:

@@ -28,7 +28,6 @@ Prefix = Annotated[str, typer.Argument(help="The key prefix; '' for all keys.", 
 KeyOrPrefix = Annotated[
     str, typer.Argument(help="A key, or a prefix that ends with /.", autocompletion=completion.keys)
 ]
-_MAX_INDEX = (1 << 63) - 1
 
 
 @versions.command("on")
@@ -158,7 +157,8 @@ def undo(
         typer.Argument(help="The key. With --index, also a prefix that ends with /.", autocompletion=completion.keys),
     ] = None,
     index: Annotated[
-        int | None, typer.Option(min=1, max=_MAX_INDEX, help="Undo everything that this index of `kv history` changed.")
+        int | None,
+        typer.Option(min=1, max=m.MAX_INDEX, help="Undo everything that this index of `kv history` changed."),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the difference.")] = False,
     non_atomic: Annotated[

@@ -26,6 +26,7 @@ from coordd.messages.timeline import MAX_ROWS, Before, BringPast
 from coordd.state.backups import export
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.schema import KeyHistoryRow
+from coordd.state.keys.versions.store import lost_ranges
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
 
 Reader: TypeAlias = Callable[[str], object]
@@ -53,7 +54,7 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
     "auth_methods": {"config": _json(dict[str, msgspec.Raw])},
     "binding_rules": {"bind_type": _one_of(BindType)},
     "checks": {"status": _one_of(CheckStatus)},
-    "key_changes": {"lost": _json(list[tuple[str, str]])},
+    "key_changes": {"lost": lost_ranges},
     "key_versions": {"action": _one_of(Action)},
     "later_fields": {"fields": _json(dict[str, FieldValue])},
     "nodes": {"meta": _MAP, "tagged_addresses": _MAP},

@@ -4,13 +4,12 @@ This helps when there are more keys than fit in the row cache. Only the cache is
 rows are read on demand.
 """
 
-import struct
 from collections.abc import Iterator, Sequence
 
 import msgspec
 
 from coordd.messages.command import KvPut
-from coordd.messages.entry import UNREADABLE, decode_command
+from coordd.messages.entry import UNREADABLE, command_view
 from coordd.state.file.tables import CACHED_ROWS, READ_AT_ONCE
 from coordd.state.rows import Rows
 from coordd.types import Index, Term
@@ -49,6 +48,6 @@ class ReadAhead:
 def _key_put(entry: bytes) -> str | None:
     """Return the key that the entry puts, or None for other entries."""
     try:
-        return _decode(decode_command(entry)[1]).key
-    except (struct.error, *UNREADABLE):
+        return _decode(command_view(entry)).key
+    except UNREADABLE:
         return None

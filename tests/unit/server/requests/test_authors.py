@@ -7,7 +7,7 @@ from coordd.messages import key_versions as m
 from coordd.messages import keyspace as k
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Read
-from coordd.messages.entry import decode_command, pack_author
+from coordd.messages.entry import command_view, decode_command, pack_author
 from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, code, upgrade
@@ -61,6 +61,13 @@ def test_deletion_that_the_leader_splits_is_one_change_of_one_author(leader: Req
     leader.write_all(c.KvDeleteTree("mine/"), token=USER)
     assert leader.last_index == first + 2
     assert [version.accessor for version in versions(leader, index=first, limit=1000)] == ["user"] * 601
+
+
+@pytest.mark.parametrize("author", ["", "user"])
+def test_command_is_found_after_any_author(author: str) -> None:
+    command = c.KvPut("a", pack_author("value"))
+    data = entry(command, author=author)
+    assert command_view(data) == decode_command(data)[1] == c.encode(command)
 
 
 def test_client_cannot_supply_an_author(leader: RequestHarness) -> None:

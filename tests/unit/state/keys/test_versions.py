@@ -139,7 +139,7 @@ def test_first_change_saves_the_old_value_and_other_keys_leave_nothing(state: St
     assert initial == m.KeyVersion("b/x", written, 0, "initial", value=b"1")
 
 
-def test_identical_put_and_a_change_of_the_session_are_no_versions(state: StateHarness) -> None:
+def test_identical_put_and_a_change_of_the_session_create_no_version(state: StateHarness) -> None:
     state.done(k.SetHistory())
     put(state, "a/x", b"1", b"1")
     state.run(k.KvChange(k.Put("a/x", b"1")))

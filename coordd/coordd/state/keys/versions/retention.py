@@ -61,8 +61,14 @@ def _least_recent(rows: Rows, prefix: str) -> KeyVersionRow | None:
 
 def next_cleanup(rows: Rows) -> int | None:
     """Return the state time at which the leader should propose an entry for `clean_up`, or None."""
-    times = (_due(owner) for owner in rows.versioned_prefixes.select())
-    return min((later(time, _CLEANUP_DELAY_MS) for time in times if time is not None), default=None)
+    first = _first_due(rows)
+    return None if first is None else later(first[0], _CLEANUP_DELAY_MS)
+
+
+def _first_due(rows: Rows) -> tuple[int, str] | None:
+    """Return the time and the prefix of the earliest cleanup, or None."""
+    owners = rows.versioned_prefixes.select()
+    return min(((time, owner.prefix) for owner in owners if (time := _due(owner)) is not None), default=None)
 
 
 def _due(owner: VersionedPrefixRow) -> int | None:
@@ -76,10 +82,9 @@ def _due(owner: VersionedPrefixRow) -> int | None:
 
 def clean_up(rows: Rows) -> None:
     """Drop a chunk of the versions of the prefix that has been due longest."""
-    times = [(time, owner.prefix) for owner in rows.versioned_prefixes.select() if (time := _due(owner)) is not None]
-    if not times or min(times)[0] > rows.now:
+    if (first := _first_due(rows)) is None or first[0] > rows.now:
         return
-    prefix, count, size = min(times)[1], 0, 0
+    prefix, count, size = first[1], 0, 0
     while count < rows.chunk and size < _CHUNK_BYTES and (row := _next_to_drop(rows, prefix)) is not None:
         store.drop(rows, row)
         count, size = count + 1, size + store.size(row)

@@ -41,7 +41,7 @@ class KeyVersionRow(NamedTuple):
     is_latest: int
     """0 once the version is replaced."""
     is_current: int
-    """Whether it is the latest version and no deletion. Only such a version does not expire."""
+    """Whether it is the latest version and not a deletion. Only such a version does not expire."""
     since: int
     """The replicated time at which the version was written or, if it is not the latest, replaced."""
     flags: int
@@ -74,7 +74,7 @@ class VersionEpochRow(NamedTuple):
 
 
 class TouchedKey(NamedTuple):
-    """What a key and its versions were before the entry that is being applied. This is no row."""
+    """What a key and its versions were before the entry that is being applied. It is not stored."""
 
     modify_index: int
     was_ephemeral: bool

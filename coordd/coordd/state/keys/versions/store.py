@@ -1,6 +1,6 @@
 """Reads and writes the rows of versions, and keeps the counts of their prefixes and changes.
 
-A restored archive may have been edited, so a missing prefix or change is no error.
+A restored archive may have been edited, so a missing prefix or change is ignored.
 """
 
 import msgspec
