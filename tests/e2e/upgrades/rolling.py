@@ -3,8 +3,11 @@
 An old and a new agent run throughout, so both meet old and new leaders and followers. Several writers
 use each agent's Consul API, etcd API and local socket at once, so that requests travel in batches
 where both sides support that. Each writer has its own key, and checks after every acknowledged put
-that the other agent shows its value, and a version that counts each put exactly once. The first
-server is also rolled back once, so that the new agent finds an old server at the same address.
+that the other agent shows its value, and a version that counts each put exactly once. Each agent
+also holds a lock, a Consul session and an etcd lease.
+
+The upgrade is held, rolled back on all servers, repeated and finalized. So the new agent also finds
+an old server at the address of a new one.
 """
 
 import argparse
@@ -64,6 +67,21 @@ class VersionedAgent:
         """Return a key's value and version, by a linearizable read."""
         (pair,) = self._call("range", key=_base64(key))["kvs"]
         return base64.b64decode(pair["value"]).decode(), int(pair["version"])
+
+    @contextmanager
+    def holding(self) -> Iterator[None]:
+        """Hold a lock, a session's key and a lease's key, and check at the end that none was lost."""
+        api, key = f"{self._process.http}/v1", f"{self.name}/held"
+        session = _http("PUT", f"{api}/session/create", b'{"TTL": "1h"}')["ID"]
+        assert _http("PUT", f"{api}/kv/{key}/session?acquire={session}", b"")
+        lease = _http("POST", f"http://{self._etcd}/v3/lease/grant", b'{"TTL": 3600}')["ID"]
+        self._call("put", key=_base64(f"{key}/lease"), value=_base64("held"), lease=lease)
+        with self._client.lock(f"{key}/lock") as lock:
+            yield
+            lock.check()
+            assert self._client.kv_put(f"{key}/fenced", "", fence=lock.fence).ok
+        assert _http("GET", f"{api}/kv/{key}/session", b"")[0]["Session"] == session
+        assert self.get(f"{key}/lease") == ("held", 1)
 
     def _call(self, method: str, **request: str) -> Any:
         return _http("POST", f"http://{self._etcd}/v3/kv/{method}", json.dumps(request).encode())
@@ -141,24 +159,29 @@ def _restart_as_leader(cluster: ServerCluster, server: ServerProcess, environmen
 
 def upgrade_under_load(directory: Path, old_source: str) -> None:
     with ExitStack() as stack:
-        cluster = stack.enter_context(ServerCluster(directory))
+        cluster = stack.enter_context(ServerCluster(directory, fails_nodes=True))
         for server in cluster.servers:
             server.environment["PYTHONPATH"] = old_source
         cluster.bootstrap()
         agents = VersionedAgent(stack, cluster, "old", old_source), VersionedAgent(stack, cluster, "new")
-        with _load(agents) as progress:
-            old = wait_for(partial(cluster.info, cluster.leader()), "the leader's metrics")
-            progress(f"old servers that support level {old['feature_level_supported']}")
-            first = cluster.servers[0]
-            _restart_as_leader(cluster, first, {})
-            progress(f"new leader {first.name}, before its rollback")
-            _restart_as_leader(cluster, first, {"PYTHONPATH": old_source})
-            for server in cluster.servers:
-                cluster.make_leader(server)
-                progress(f"old leader {server.name}")
-                _restart_as_leader(cluster, server, {})
-                progress(f"new leader {server.name}")
-            wait_for(lambda: (cluster.info(server) or {}).get("feature_level") == SUPPORTED, "the new feature level")
+        old_level = cluster.metrics(cluster.leader())["feature_level"]
+
+        def levels() -> set[int]:
+            return {cluster.metrics(server)["feature_level"] for server in cluster.servers}
+
+        with agents[0].holding(), agents[1].holding(), _load(agents) as progress:
+            progress(f"old servers at level {old_level}")
+            for stage, environment in (("upgraded", {}), ("rolled back", {"PYTHONPATH": old_source}), ("upgraded", {})):
+                for server in cluster.servers:
+                    cluster.make_leader(server)
+                    progress(f"leader {server.name}, before it is {stage}")
+                    _restart_as_leader(cluster, server, environment)
+                    if stage == "upgraded" and server is cluster.servers[0]:
+                        run_coordctl(cluster, "operator", "upgrade", "hold")
+                    progress(f"leader {server.name}, {stage}")
+                assert levels() == {old_level}
+            run_coordctl(cluster, "operator", "upgrade", "finalize")
+            wait_for(lambda: levels() == {SUPPORTED}, "the new feature level")
             progress(f"feature level {SUPPORTED}")
         cluster.assert_equal_states()
 
