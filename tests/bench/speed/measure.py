@@ -97,10 +97,10 @@ def compare(case: Case, idle: Sequence[Mapping[str, float]], rounds: int, second
         for side in (1, 0) if number % 2 else (0, 1):
             samples[side].append(_sample(targets[side], idle[side], seconds))
     ratios = [ours.rate / peer.rate for ours, peer in zip(*samples, strict=True)]
-    return Result(case.name, _median(samples[0]), _median(samples[1]), ratios)
+    return Result(case.name, median_sample(samples[0]), median_sample(samples[1]), ratios)
 
 
-def _median(samples: list[Sample]) -> Sample:
+def median_sample(samples: list[Sample]) -> Sample:
     cpu_us = {role: statistics.median(sample.cpu_us[role] for sample in samples) for role in samples[0].cpu_us}
     generator_us = statistics.median(sample.generator_us for sample in samples)
     return Sample(statistics.median(sample.rate for sample in samples), cpu_us, generator_us)
