@@ -20,11 +20,11 @@ class Job(NamedTuple):
     """Whether it needs a third-party program that its registry may drop."""
 
 
-PACKAGES = """chromium chromium-driver dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 libc6-dev mmdebstrap
-    musl-tools nginx openssl postgresql prometheus python3-venv systemd systemd-container unbound"""
+PACKAGES = """chromium chromium-driver curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 libc6-dev
+    mmdebstrap musl-tools nginx openssl postgresql prometheus python3-venv systemd systemd-container unbound"""
 """The programs that tests need beyond Python (tests/support/runner/needs.py)."""
 ENGINES = (
-    "aardvark-dns conntrack containerd containernetworking-plugins curl iptables jq netavark podman podman-compose runc"
+    "aardvark-dns conntrack containerd containernetworking-plugins iptables jq netavark podman podman-compose runc"
 )
 
 PYTEST = "pytest -q --dist loadgroup"
@@ -164,7 +164,7 @@ JOBS = (
         f"{DIFFERENTIAL}.datacenters --seeds 1..3",
         f"{DIFFERENTIAL}.logins --seeds 1..5",
     ),
-    third_party("clients", "third-party clients of Consul and etcd", CLIENTS, packages="curl jq"),
+    third_party("clients", "third-party clients of Consul and etcd", CLIENTS, packages="jq"),
     third_party("patroni", "Patroni's own acceptance tests", f"{CLIENTS} patroni"),
     third_party(
         "engines",

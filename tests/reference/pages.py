@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.reference import cli, http, limits, metrics, python, settings
+from tests.reference import cli, http, limits, metrics, python, settings, sql
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "reference"
 PAGES = {
@@ -12,4 +12,5 @@ PAGES = {
     "limits": limits.page,
     "metrics": metrics.page,
     "python": python.page,
+    "sql": sql.page,
 }

@@ -11,9 +11,9 @@ NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
 SERVERS = ("alpha", "beta", "gamma")
 
 
-def blocks() -> list[tuple[list[str], str]]:
+def blocks(page: str = "install.md") -> list[tuple[list[str], str]]:
     """Return the host names and the commands of each block in the guide that names hosts."""
-    matches = re.findall(r"^```sh (.+)\n((?:.*\n)*?)```$", (DOCS / "install.md").read_text(), re.MULTILINE)
+    matches = re.findall(r"^```sh (.+)\n((?:.*\n)*?)```$", (DOCS / page).read_text(), re.MULTILINE)
     return [(names.split(), lines) for names, lines in matches]
 
 
