@@ -1,4 +1,4 @@
-"""Tests that every feature gate is a named row of `messages/levels.py`, and is in the upgrade guide."""
+"""Tests that every feature gate is a named row of `messages/levels.py`, and is in the table of feature levels."""
 
 import ast
 import re
@@ -52,6 +52,6 @@ def test_every_feature_gates_something() -> None:
     assert not set(FEATURES) - words
 
 
-def test_upgrade_guide_is_current() -> None:
+def test_table_of_levels_is_current() -> None:
     assert PAGE.read_text(encoding="utf-8") == page(), "run `python -m tests.reference.feature_levels`"
     assert "|  |" not in page(), "a level has no description"

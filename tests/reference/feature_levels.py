@@ -1,5 +1,6 @@
-"""Write the table of feature levels in docs/upgrade.md: `python -m tests.reference.feature_levels`."""
+"""Write the table in docs/reference/feature-levels.md: `python -m tests.reference.feature_levels`."""
 
+import posixpath
 import re
 from pathlib import Path
 
@@ -7,7 +8,7 @@ from coordd.messages import levels
 from package_version import HISTORY, NEXT
 from tests.reference.markdown import table
 
-PAGE = Path(__file__).parents[2] / "docs" / "upgrade.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "feature-levels.md"
 FEATURES = {name: row for name, row in vars(levels).items() if isinstance(row, levels.Feature)}
 _NEW_COMMANDS = {
     1: "The first version.",
@@ -27,15 +28,20 @@ def _releases(level: int) -> str:
     return ", ".join([*releases, NEXT] if level == levels.SUPPORTED else releases) or "none"
 
 
+def _rebase_links(text: str) -> str:
+    """Rewrite links that are relative to docs/ for a page in docs/reference/."""
+    return re.sub(r"(?<=\]\()[\w./-]+\.md", lambda link: posixpath.relpath(link[0], "reference"), text)
+
+
 def page() -> str:
     """Return the page with a current table."""
     rows = []
     for level in range(levels.FIRST, levels.SUPPORTED + 1):
         changes = [feature.description for feature in FEATURES.values() if feature == level]
         summary = " ".join([_NEW_COMMANDS.get(level, ""), *changes])
-        rows.append((str(level), _releases(level), _commits(level), summary))
+        rows.append((str(level), _releases(level), _commits(level), _rebase_links(summary)))
     current = table(("Level", "Release", "Commits", "Changes"), rows) + "\n"
-    return re.sub(r"\| Level \|.*\n(\|.*\n)+", lambda _: current, PAGE.read_text(encoding="utf-8"))
+    return re.sub(r"\| Level \| Release \|.*\n(\|.*\n)+", lambda _: current, PAGE.read_text(encoding="utf-8"))
 
 
 if __name__ == "__main__":
