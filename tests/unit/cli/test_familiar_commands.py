@@ -172,7 +172,7 @@ def test_suggested_commands_exist() -> None:
 
 
 def test_suggestions_match_the_manual() -> None:
-    page = (Path(__file__).parents[3] / "docs/from-consul.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/consul.md").read_text(encoding="utf-8")
     for typed, here in suggestions.CONSUL.items():
         assert f"| `{typed}` | {here} |" in page, f"| `{typed}` | {here} |"
 

@@ -63,10 +63,10 @@ def test_endpoint_table_has_no_duplicate_paths() -> None:
     assert all(endpoint.path == "/" or endpoint.path.startswith(("/v1/", "/ui/", "/metrics")) for endpoint in ENDPOINTS)
 
 
-# --- docs/from-consul.md ---
+# --- docs/reference/consul.md ---
 
 
-PAGE = Path(__file__).parents[4] / "docs" / "from-consul.md"
+PAGE = Path(__file__).parents[4] / "docs" / "reference" / "consul.md"
 
 
 def test_table_of_differences_names_only_existing_endpoints() -> None:

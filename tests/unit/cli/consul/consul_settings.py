@@ -1,4 +1,4 @@
-"""Generates the tables of Consul's settings in docs/from-consul.md from `coordd_cli.consul.settings`."""
+"""Generates the tables of Consul's settings in docs/reference/consul.md from `coordd_cli.consul.settings`."""
 
 import re
 from collections.abc import Iterable
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from coordd_cli.consul.settings import SETTINGS
 
-PAGE = Path(__file__).parents[4] / "docs" / "from-consul.md"
+PAGE = Path(__file__).parents[4] / "docs" / "reference" / "consul.md"
 TAKEN = "| Consul's setting | Here | What differs |\n|---|---|---|\n"
 OTHERS = "| Consul's setting | Why, or what to do |\n|---|---|\n"
 
