@@ -43,7 +43,7 @@ HISTORY = (
     Milestone(14, "396f1da1"),
     Milestone(14, "a5af06c4", "0.3.0"),
 )
-"""Oldest first. The table in docs/upgrade.md is generated from it."""
+"""Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}
 
 ROOT = Path(__file__).parent

@@ -158,3 +158,9 @@ def test_links_between_pages_resolve() -> None:
         if not target.exists() or (anchor and anchor not in anchors(target.resolve())):
             dead.append(f"{page.relative_to(ROOT)}: {path}#{anchor}")
     assert dead == []
+
+
+def test_reference_index_lists_every_page() -> None:
+    index = ROOT / "docs" / "reference" / "README.md"
+    linked = {path for path, _ in LINK.findall(text_of(index))}
+    assert linked == {page.name for page in index.parent.glob("*.md")} - {index.name}

@@ -26,7 +26,7 @@ Levels = Mapping[str, str]
 
 _INTRODUCTION = """\
 These are the endpoints of an agent's HTTP API. Paths that Consul has work as Consul documents them, with
-[these differences](../from-consul.md). `GET /v1/openapi.json` has the schemas of requests and responses.
+[these differences](consul.md). `GET /v1/openapi.json` has the schemas of requests and responses.
 
 With [access control](../access.md), a token needs the listed permissions on the service, node or key that the request
 concerns. For a check, that is its service, or its node if it has none. *Filtered by* means that any

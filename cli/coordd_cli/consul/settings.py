@@ -1,6 +1,6 @@
 """The mapping of Consul's agent settings to coordd's, with the differences. Pure.
 
-`SETTINGS` is the single source for the conversion, its report and the table in docs/from-consul.md.
+`SETTINGS` is the single source for the conversion, its report and the table in docs/reference/consul.md.
 """
 
 from collections.abc import Callable, Mapping

@@ -44,7 +44,7 @@ CONSUL: Mapping[str, str] = {
     "snapshot agent": "backup follow DIR",
     "snapshot decode": "backup check FILE",
 }
-"""Consul's commands that have another name here. The table in docs/from-consul.md has all of them."""
+"""Consul's commands that have another name here. The table in docs/reference/consul.md has all of them."""
 
 ABSENT: Mapping[str, str] = {
     "acl translate-rules": "rules in the form before Consul 1.4 are not read",

@@ -13,11 +13,11 @@ stop. The active level never falls.
 To add a kind of command, a field, a limit, or anything else that decides what a command does:
 
 1. Raise `SUPPORTED` by one, unless the newest level was never in use. Levels that have been in
-   use never change (docs/upgrade.md lists them).
+   use never change (docs/reference/feature-levels.md lists them).
 2. Base a new kind on the shape of that level (`shapes.py`). Mark a new field with
    `since(level)` (`versioned_fields.py`).
 3. Where behaviour changes, declare a `Feature` below, and keep the old way for older logs:
-   `if rows.feature_level >= levels.BYTE_ORDER_RANGES`. The table in docs/upgrade.md is generated
+   `if rows.feature_level >= levels.BYTE_ORDER_RANGES`. The table on that page is generated
    from these rows.
 4. Record the log of the new level: `python -m tests.unit.state.recording`.
 """
@@ -92,7 +92,7 @@ MIRRORS_SKIP_EPHEMERAL_KEYS = Feature(10, "Keys that expire with a session or le
 UNCONFIRMED_STEP_DOWN = Feature(10, "A source that steps down to a mirror deletes keys without confirmation.")
 REPORTED_ADDRESSES = Feature(10, "Servers report the address at which they reach each other.")
 
-ETCD_LIMITS = Feature(11, "Values, deletions, leases and transactions have [etcd's limits](from-etcd.md#limits).")
+ETCD_LIMITS = Feature(11, "Values, deletions, leases and transactions have [etcd's limits](reference/etcd.md#limits).")
 EXACT_REVISIONS = Feature(11, "Reads, transactions and watches see exact revisions around a compaction or write.")
 SESSION_CHECKS = Feature(11, "Checks of type `session` follow a session.")
 INSTANCE_TOPICS = Feature(11, "Changes of an instance wake watchers of the instance and check lists.")

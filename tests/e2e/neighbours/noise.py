@@ -426,7 +426,7 @@ def _limit(numbers: tuple[int, ...], *operations: Operation) -> Limit:
 
 
 LIMITS = {
-    "from-etcd.md": {
+    "reference/etcd.md": {
         "Key": _limit((2048, 4), put_longest_keys, read_longest_binary_keys),
         "Keys in one deletion, and on one lease": _limit((100_000,), delete_max_keys, revoke_largest_lease),
         "Values that one request deletes or replaces": _limit((256,), delete_max_bytes),

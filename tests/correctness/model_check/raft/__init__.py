@@ -7,5 +7,5 @@
     search     breadth-first search with symmetry and partial-order reduction
     bugs       planted bugs that the search must find
 
-docs/guarantees.md has the results and their limits.
+docs/dev/checkers.md has the results and their limits.
 """
