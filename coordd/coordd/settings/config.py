@@ -29,6 +29,7 @@ import difflib
 import functools
 import os
 import re
+import sys
 import tomllib
 import types
 import typing
@@ -282,6 +283,8 @@ def _describe_toml_error(error: Exception, text: str) -> str:
 
 def _toml_version_hint(text: str, position: int) -> str:
     """Return a hint if the syntax at an error's position is new in TOML 1.1, or ""."""
+    if sys.version_info >= (3, 15):  # its tomllib reads TOML 1.1
+        return ""
     before, after = text[:position].rstrip(" \t"), text[position:]
     line = before.rpartition("\n")[2]
     unquoted = re.sub(r""""[^"]*"?|'[^']*'?""", "", line)

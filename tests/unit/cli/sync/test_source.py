@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -213,16 +214,34 @@ def test_list_items_keep_their_type(tmp_path: Path, name: str, text: str, value:
     assert read(tmp_path / name, text) == {"r": value}
 
 
-@pytest.mark.parametrize(
-    "value",
-    ["{\nb = 1 }", "{ # c\r\nb = 1 }", "{b = 1\r\n}", "{b = 1, }", r'"\e"', r'"\x41"', "07:32", "2026-01-02 07:32Z"],
-)
-def test_toml_1_1_is_named_as_the_cause(tmp_path: Path, value: str) -> None:
-    with pytest.raises(ConfigError, match=r"line 1.*only TOML 1\.0 is read"):
-        read(tmp_path / "a.toml", f"a = {value}\n")
+TOML_1_1 = {
+    "{\nb = 1 }": {"a/b": "1"},
+    "{ # c\r\nb = 1 }": {"a/b": "1"},
+    "{b = 1\r\n}": {"a/b": "1"},
+    "{b = 1, }": {"a/b": "1"},
+    "{\n1 = 1.10, # }\n2.3 = [0x1F],\n}": {"a/1": "1.10", "a/2/3": '["0x1F"]'},
+    r'"\e"': {"a": "\x1b"},
+    r'"\x41"': {"a": "A"},
+    "07:32": {"a": "07:32"},
+    "2026-01-02 07:32Z": {"a": "2026-01-02 07:32Z"},
+}
 
 
-@pytest.mark.parametrize("value", ["", "{= 1}", r'"C:\Users"', "10.0.0.10:8080", "1\nb."])
+@pytest.mark.parametrize("value", TOML_1_1)
+def test_toml_1_1_is_read_or_named_as_the_cause(tmp_path: Path, value: str) -> None:
+    if sys.version_info >= (3, 15):
+        assert read(tmp_path / "a.toml", f"a = {value}\n") == TOML_1_1[value]
+    else:
+        with pytest.raises(ConfigError, match=r"line 1.*only TOML 1\.0 is read"):
+            read(tmp_path / "a.toml", f"a = {value}\n")
+
+
+INVALID_TOML = ["", "{= 1}", r'"C:\Users"', "10.0.0.10:8080", "1\nb."]
+if sys.version_info >= (3, 15):
+    INVALID_TOML += [r'"C:\xampp"', "25:61", "{b\n= 1}"]
+
+
+@pytest.mark.parametrize("value", INVALID_TOML)
 def test_other_toml_errors_do_not_blame_the_version(tmp_path: Path, value: str) -> None:
     with pytest.raises(ConfigError, match=r"^(?!.*TOML 1\.0)"):
         read(tmp_path / "a.toml", f"a = {value}\n")
