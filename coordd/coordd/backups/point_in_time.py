@@ -4,7 +4,8 @@ The replay runs in a temporary directory, with the same state machine as on a se
 restored like any other archive, through the cluster's log.
 
 Each Raft group is replayed to the same time by its own log. `RootCommits` corrects that cut, so that
-a group has exactly those transactions across groups that the root cluster had committed.
+a group has exactly those transactions across groups that the root cluster had committed, and the keys
+that the root's shard map assigns to it.
 
 A log must reach the moment: by a later entry, or by its record of completeness (`log_file.py`).
 Otherwise the restore is refused, because writes may be missing.
@@ -15,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import islice, takewhile
+from itertools import groupby, islice, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -29,6 +30,7 @@ from coordd.messages import levels
 from coordd.messages.command import Command, DecideTransaction, command_decoder, encode
 from coordd.messages.entry import COMMAND, UNREADABLE, CommandHeader, decode_command, encode_command
 from coordd.messages.groups import Groups, ListGroups, MoveKeys
+from coordd.messages.mirror import YieldKeys
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
@@ -203,13 +205,16 @@ class RootCommits:
     committed: set[str] = field(default_factory=set)
     moves: dict[str, Index] = field(default_factory=dict)
     """By prefix, the entry that began its last handover to a group."""
+    epochs: dict[str, dict[str, int]] = field(default_factory=dict)
+    """By group, the prefixes that it owns, each with the epoch of its handover."""
 
     def replay_root(self, machine: Applier, entries: Iterator[LoggedEntry]) -> None:
         """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
         which the group may have accepted writes before the root learned that it had taken over."""
         _apply(machine, map(self._noted, entries))
-        groups = machine.query(ListGroups(), ALLOW_ALL).value
-        for owner in groups.homes if isinstance(groups, Groups) else ():
+        for owner in machine.shards().values():
+            if owner.cluster and owner.stage:
+                self.epochs.setdefault(owner.cluster, {})[owner.prefix] = owner.epoch
             if owner.prefix in self.moves and owner.cluster and not owner.stage:
                 raise NotFoundError(
                     f"at that moment the keys under {owner.prefix} were being handed over to {owner.cluster}:"
@@ -231,9 +236,11 @@ class RootCommits:
     def replay_group(self, group: str, machine: Applier, entries: Iterator[LoggedEntry], log: Path) -> None:
         """Apply `entries`, but go on to the last decided intent, and stop before any later commit.
         An intent precedes its decision in real time, so these two never contradict each other.
-        Raises: InvalidError if the log is too short."""
-        needed = self.prepared.get(group, 0)
-        _apply(machine, takewhile(self._is_early, entries))
+        The same holds for the arrival and the deletion of moved keys. Raises: InvalidError if the
+        log is too short, NotFoundError if it has no state with the group's keys."""
+        needed, epochs = self.prepared.get(group, 0), self.epochs.get(group, {})
+        _apply_while_owner(machine, takewhile(self._is_early, entries), epochs)
+        _apply_until_owner(machine, log, epochs, group)
         if machine.applied < needed and exists(log):
             _apply(machine, (entry for entry in read_entries(log) if machine.applied < entry.index <= needed))
         if machine.applied < needed:
@@ -263,6 +270,37 @@ def _command_in(entry: LoggedEntry) -> Command | None:
 def _apply(machine: Applier, entries: Iterator[LoggedEntry]) -> None:
     while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
         machine.apply(batch[0].index, [(entry.term, entry.entry) for entry in batch])
+
+
+def _apply_while_owner(machine: Applier, entries: Iterator[LoggedEntry], epochs: dict[str, int]) -> None:
+    """Apply a group's entries, but stop before it deletes one of these prefixes after a later handover."""
+
+    def yielded_prefix(entry: LoggedEntry) -> str:
+        command = _command_in(entry)
+        return command.prefix if isinstance(command, YieldKeys) else ""
+
+    for prefix, run in groupby(entries, yielded_prefix):
+        if prefix in epochs and (shard := machine.shards().get(prefix)) and shard.epoch > epochs[prefix]:
+            return
+        _apply(machine, run)
+
+
+def _apply_until_owner(machine: Applier, log: Path, epochs: dict[str, int], group: str) -> None:
+    """Apply further entries until these prefixes have arrived. Raises: NotFoundError if the log
+    ends first, or if the group's backup was saved after one of them had left."""
+    later = (entry for entry in (read_entries(log) if exists(log) else ()) if entry.index > machine.applied)
+    for prefix, epoch in epochs.items():
+        while (shard := machine.shards().get(prefix)) is None or shard.epoch < epoch:
+            if (entry := next(later, None)) is None:
+                break
+            machine.apply(entry.index, [(entry.term, entry.entry)])
+        is_owner = shard is not None and shard.epoch == epoch
+        is_handing_over = shard is not None and shard.epoch == epoch + 1 and not shard.stage
+        if not (is_owner or is_handing_over):
+            raise NotFoundError(
+                f"at that moment the keys under {prefix} were moving to or from {group}:"
+                " choose a moment before or after the move"
+            )
 
 
 def state_at(

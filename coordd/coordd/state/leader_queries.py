@@ -29,7 +29,7 @@ from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
 from coordd.state.locks.sessions import SessionAlive
 from coordd.state.rows import Rows
-from coordd.state.schema import DatacenterRow, GroupRow
+from coordd.state.schema import DatacenterRow, GroupRow, HomeRow
 from coordd.state.services import catalog, health, ownership
 from coordd.state.services.case_folding import known_ids
 from coordd.state.stream.topic_history import TopicHistory
@@ -223,6 +223,10 @@ class LeaderQueries:
 
     def groups(self) -> list[GroupRow]:
         return self._rows.groups.select("ORDER BY name")
+
+    def shards(self) -> dict[str, HomeRow]:
+        """Return the shard map by prefix."""
+        return {row.prefix: row for row in self._rows.homes.select("ORDER BY prefix")}
 
     def is_colocated_with(self, cluster: str) -> bool:
         return groups.is_colocated(self._rows, cluster)

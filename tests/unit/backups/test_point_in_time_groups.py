@@ -11,13 +11,14 @@ from coordd.backups.log_file import BackupLog, Start, complete_until, log_of, ma
 from coordd.backups.point_in_time import Moment, RootCommits, state_at
 from coordd.client.transactions import put
 from coordd.errors import InvalidError, NotFoundError
-from coordd.messages.command import DecideTransaction, PrepareTransaction
+from coordd.messages.command import DecideTransaction, KvPut, PrepareTransaction
 from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import SetHistory
+from coordd.messages.mirror import YieldKeys
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from tests.support.state.harness import StateHarness
 from tests.unit.backups.support import saved
-from tests.unit.state.raft_groups import clusters
+from tests.unit.state.raft_groups import PREFIX, clusters, move
 
 
 class Backup:
@@ -87,6 +88,50 @@ def test_moment_during_a_handover_of_keys_is_refused(tmp_path: Path) -> None:
     backup.names_at(moved - 1, RootCommits())
     with pytest.raises(NotFoundError, match=f"being handed over to metrics: choose index {moved - 1}"):
         backup.names_at(moved, RootCommits())
+
+
+@pytest.mark.slow
+def test_group_has_the_keys_that_the_root_assigns_to_it(tmp_path: Path) -> None:
+    """The clocks of two logs can differ by more than a move takes."""
+    states = clusters()
+    states[1].done(KvPut("metrics/a", b""))
+    root, group = Backup(states[0], tmp_path / "root.snap"), Backup(states[1], tmp_path / "group.snap")
+    move(group.state, root.state, "metrics", "main")
+    root.state.done(KvPut("metrics/b", b""))
+    move(root.state, group.state, "main", "metrics")
+    root.write_log()
+    group.write_log()
+    for root_index, expected in ((root.first, {"a"}), (root.state.index, {"a", "b"})):
+        commits = RootCommits()
+        root.names_at(root_index, commits)
+        for group_index in range(group.first, group.state.index + 1):
+            assert group.names_at(group_index, commits, "metrics") == expected, (root_index, group_index)
+
+
+def test_group_backup_that_can_not_reach_its_keys_is_refused(tmp_path: Path) -> None:
+    states = clusters()
+    root = Backup(states[0], tmp_path / "root.snap")
+    move(states[1], states[0], "metrics", "main")
+    group = Backup(states[1], tmp_path / "group.snap")
+    move(*states, "main", "metrics")
+    root.write_log()
+    group.write_log(entries=1)
+    for root_index in (root.first, root.state.index):
+        commits = RootCommits()
+        root.names_at(root_index, commits)
+        with pytest.raises(NotFoundError, match="metrics/ were moving to or from metrics: choose"):
+            group.names_at(group.first, commits, "metrics")
+
+
+def test_refused_claim_does_not_end_the_replay(tmp_path: Path) -> None:
+    states = clusters()
+    root, group = Backup(states[0], tmp_path / "root.snap"), Backup(states[1], tmp_path / "group.snap")
+    group.state.refused(YieldKeys(PREFIX, "main", 9, "id-of-main", ""))
+    group.state.done(KvPut("metrics/a", b""))
+    group.write_log()
+    commits = RootCommits()
+    root.names_at(root.first, commits)
+    assert group.names_at(group.state.index, commits, "metrics") == {"a"}
 
 
 def test_completeness_mark_counts_only_if_intact_and_within_the_log(tmp_path: Path) -> None:

@@ -94,6 +94,12 @@ def test_server_knows_its_colocated_clusters(main: StateHarness, group: StateHar
     assert group.machine.is_colocated_with("main")
 
 
+def test_both_shard_maps_have_the_epoch_of_a_move(main: StateHarness, group: StateHarness) -> None:
+    move(main, group, "main", "metrics")
+    shards = [state.machine.shards()[PREFIX] for state in (main, group)]
+    assert [(shard.cluster, shard.epoch) for shard in shards] == [("metrics", 1), ("", 1)]
+
+
 def test_group_list_watcher_learns_the_server_addresses(main: StateHarness) -> None:
     before = main.ask(ListGroups()).index
     main.done(RenewDatacenter("metrics", "id-of-metrics", (ServerElsewhere("10.0.0.9:8321", "9" * 40),)))
