@@ -40,6 +40,7 @@ def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(programs: P
         h1 = hosts["h1"]
         assert "exit code 4 " in follow_checklist(hosts)
         assert "coordd-backup.timer" in h1.shell("systemctl list-timers")
+        wait_for(lambda: ".log" in h1.shell("ls /var/lib/coordd-backups"), "the archived log")
         wait_for(lambda: len(series(h1, "up == 1")) == 3, "all three scrapes")
         wait_for(lambda: series(h1, "coordd_has_backup == 1"), "the backup in the metrics")
         wait_for(lambda: series(h1, 'coordd_service_instances{service="web"} == 1'), "the service in the metrics")
