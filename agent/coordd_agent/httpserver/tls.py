@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from coordd import limits
 from coordd.errors import ConfigError
@@ -39,6 +39,29 @@ class _Files:
     client_ca: bytes
 
 
+class _AlertingObject(ssl.SSLObject):
+    """Lets the event loop send the alert of a failed handshake, which tells the client the reason.
+
+    asyncio and uvloop discard pending output after an error, but send it if the handshake needs more
+    input. So the error is deferred until the client sends more. A client that neither does that nor
+    disconnects meets the handshake's deadline.
+    """
+
+    outgoing: ssl.MemoryBIO
+    _failure: tuple[Any, ...] | None = None
+
+    def do_handshake(self) -> None:
+        if self._failure is not None:
+            raise ssl.SSLError(*self._failure)
+        try:
+            super().do_handshake()
+        except ssl.SSLError as error:
+            if error.errno != ssl.SSL_ERROR_SSL or not self.outgoing.pending:
+                raise
+            self._failure = error.args
+            raise ssl.SSLWantReadError from None
+
+
 class _ReloadableContext(ssl.SSLContext):
     """Delegates new connections to the most recently loaded context, `current`.
 
@@ -49,8 +72,12 @@ class _ReloadableContext(ssl.SSLContext):
 
     current: ssl.SSLContext
 
-    def wrap_bio(self, *arguments: Any, **named: Any) -> ssl.SSLObject:
-        return self.current.wrap_bio(*arguments, **named)
+    def wrap_bio(
+        self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **named: Any
+    ) -> ssl.SSLObject:
+        wrapped = cast(_AlertingObject, self.current.wrap_bio(incoming, outgoing, *arguments, **named))
+        wrapped.outgoing = outgoing
+        return wrapped
 
 
 class Certificates:
@@ -79,6 +106,7 @@ class Certificates:
 
         def build(settings: TlsSettings) -> ssl.SSLContext:
             context = _create_context(settings)
+            context.sslobject_class = _AlertingObject
             if protocols:
                 context.set_alpn_protocols(protocols)
             if defer_client_check and context.verify_mode == ssl.CERT_REQUIRED:

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -86,6 +87,38 @@ async def test_client_certificates_are_verified_and_the_server_certificate_is_re
         renewed.key.replace(server.key)
         certificates.reload()
         assert (await ask(port, authority.certificate, ann))[1] == "h1-renewed"
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
+@pytest.mark.parametrize(
+    ("version", "alert"),
+    [(ssl.TLSVersion.TLSv1_2, "ALERT_HANDSHAKE_FAILURE"), (ssl.TLSVersion.TLSv1_3, "ALERT_CERTIFICATE_REQUIRED")],
+)
+def test_client_without_a_certificate_gets_an_alert(
+    tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop], version: ssl.TLSVersion, alert: str
+) -> None:
+    authority = create_authority(tmp_path, "ours", 1)
+    certificates = Certificates(settings(issue(tmp_path, authority, "h1"), authority.certificate))
+    context = ssl.create_default_context(cafile=str(authority.certificate))
+    context.maximum_version = version
+    address, request = ("127.0.0.1", own_ports(1)[0]), b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
+    def connect() -> None:
+        with socket.create_connection(address, timeout=60) as plain:
+            with (
+                pytest.raises(ssl.SSLError, match=alert),
+                context.wrap_socket(plain.dup(), server_hostname="localhost") as secure,
+            ):
+                secure.recv(1)
+            plain.sendall(request)
+            assert plain.recv(1) == b"", "a client that ignores the alert is disconnected"
+
+    async def main() -> None:
+        async with HttpServer(Echo(), HttpSettings(), bind(f"127.0.0.1:{address[1]}"), certificates.context):
+            await asyncio.to_thread(connect)
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
 
 
 def test_unusable_file_is_named_in_the_error(tmp_path: Path) -> None:
