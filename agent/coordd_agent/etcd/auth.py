@@ -244,6 +244,13 @@ async def _protect_root(caller: Caller, name: str) -> None:
         raise EtcdError(INVALID, "etcdserver: invalid auth management")
 
 
+def _new_password(request: Message) -> str:
+    """Raises: EtcdError if the request has only a bcrypt hash, from which no token can be derived."""
+    if request.hashedPassword and not request.password:
+        raise EtcdError(INVALID, "coordd: hashedPassword is not supported; send the password")
+    return str(request.password)
+
+
 async def _add_user(caller: Caller, request: Message) -> Message:
     """Add a user. The accessor id is derived from the name, so if two clients add it at the same
     time, one is refused."""
@@ -252,7 +259,7 @@ async def _add_user(caller: Caller, request: Message) -> Message:
     already_exists = EtcdError(PRECONDITION, "etcdserver: user name already exists")
     if request.name in await _users(caller):
         raise already_exists
-    secret = await _secret(caller, request.name, "" if request.options.no_password else request.password)
+    secret = await _secret(caller, request.name, "" if request.options.no_password else _new_password(request))
     accessor = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd user {request.name}"))
     try:
         added = await caller.write(AclSetToken(accessor, hash_of(secret), request.name, method=USER, cas=0))
@@ -294,7 +301,7 @@ async def _change_password(caller: Caller, request: Message) -> Message:
     """Replace the secret of the user's token. The user's leases belong to the token, so they
     survive."""
     user = await _user(caller, request.name)
-    secret = await _secret(caller, request.name, request.password)
+    secret = await _secret(caller, request.name, _new_password(request))
     await _delete_tokens(caller, request.name, keep=user.accessor)
     try:
         await _change_user(

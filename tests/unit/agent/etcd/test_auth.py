@@ -16,7 +16,7 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.passwords import derive_secret
 from tests.support.state.exported import export_of, restore
-from tests.unit.agent.etcd.served import EtcdApi
+from tests.unit.agent.etcd.served import EtcdApi, enable_auth
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import command_of
@@ -213,3 +213,13 @@ async def test_binary_key_ranges_can_be_granted(etcd: EtcdApi) -> None:
         await etcd.call("RoleGrantPermission", name="web", perm={"key": key, "range_end": end})
     shown = (await etcd.call("RoleGet", role="web")).perm
     assert [(permission.key, permission.range_end) for permission in shown] == wanted
+
+
+async def test_hashed_password_alone_is_refused(etcd: EtcdApi) -> None:
+    root = await enable_auth(etcd)
+    for method, user in (("UserChangePassword", "root"), ("UserAdd", "ann")):
+        with pytest.raises(EtcdError, match="hashedPassword is not supported"):
+            await etcd.call(method, root, name=user, hashedPassword="aGFzaA==")
+    assert list((await etcd.call("UserList", await etcd.login("root", "r"))).users) == ["root"]
+    await etcd.call("UserChangePassword", root, name="root", password="new", hashedPassword="aGFzaA==")
+    assert await etcd.login("root", "new")
