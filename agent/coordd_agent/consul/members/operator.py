@@ -169,6 +169,8 @@ def _cas(request: Request) -> int | None:
         index = min(number(request.first("cas")), _HIGHEST_INDEX)
     except HttpError as error:
         raise HttpError(400, f"Bad request: Error parsing cas value: {error.text}") from error
+    if index == 0:  # the state has the defaults at index 0, but to Consul's clients the settings always exist
+        return _HIGHEST_INDEX
     return 0 if index == _SINCE_THE_BEGINNING else index
 
 

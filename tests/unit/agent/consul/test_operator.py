@@ -70,7 +70,8 @@ async def test_autopilot_configuration_supports_cas(consul: ConsulApi) -> None:
     assert (await consul.get(SETTINGS)).json["LastContactThreshold"] == "200ms"
     given = {"CleanupDeadServers": False, "LastContactThreshold": "1m", "serverstabilizationtime": 5 * 10**9}
     assert (await consul.put(f"{SETTINGS}?cas=7", given)).json is False
-    assert (await consul.put(f"{SETTINGS}?cas=0", given)).json is True
+    assert (await consul.put(f"{SETTINGS}?cas=0", given)).json is False
+    assert (await consul.put(f"{SETTINGS}?cas=1", given)).json is True
     shown = (await consul.get(SETTINGS)).json
     assert shown["CleanupDeadServers"] is False
     assert (shown["LastContactThreshold"], shown["ServerStabilizationTime"]) == ("1m0s", "5s")
