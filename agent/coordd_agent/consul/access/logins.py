@@ -63,6 +63,8 @@ class _Rule(msgspec.Struct, rename="pascal"):
     selector: str = ""
     bind_type: str = ""
     bind_name: str = ""
+    bind_vars: dict[str, str] | None = None
+    """Only for templated policies, which are refused."""
     create_index: int = 0
     modify_index: int = 0
 
@@ -237,6 +239,12 @@ async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
         if not value:
             raise HttpError(400, f"Invalid Binding Rule: no {name} is set")
     kind: Any = given.bind_type
+    if kind == "templated-policy" or any((given.bind_vars or {}).values()):
+        raise HttpError(
+            400,
+            'Invalid Binding Rule: BindType "templated-policy" and its BindVars are not supported; '
+            'use BindType "service" or "node", or bind a role that has the templated policy',
+        )
     if kind not in _BIND_TYPES:
         raise HttpError(400, f'Invalid Binding Rule: unknown BindType "{kind}"; known are {", ".join(_BIND_TYPES)}')
     if not is_satisfiable(kind, given.bind_name, method.config):

@@ -287,3 +287,15 @@ async def test_auth_method_config_keys_are_case_insensitive(sso: AclApi) -> None
     twice = {"JWTValidationPubKeys": [pem(KEY)], "JWTValidationPubkeys": [pem(OTHER)]}
     response = await sso.as_root("PUT", "/v1/acl/auth-method/any", {"Config": twice})
     assert (response.status, response.text[:43]) == (400, "Invalid Auth Method: 'JWTValidationPubkeys'")
+
+
+async def test_templated_policy_binding_rule_is_refused_with_the_reason(sso: AclApi) -> None:
+    rule = {"AuthMethod": "sso", "BindType": "service", "BindName": "web"}
+    created = await sso.create("/v1/acl/binding-rule", **rule, BindVars=None)
+    variables = {"BindVars": {"Name": "${value.team}"}}
+    templated = {"BindType": "templated-policy", "BindName": "builtin/service"}
+    for path in ("/v1/acl/binding-rule", f"/v1/acl/binding-rule/{created['ID']}"):
+        for fields in (templated | variables, templated, variables):
+            response = await sso.as_root("PUT", path, rule | fields)
+            assert response.status == 400
+            assert 'BindType "templated-policy" and its BindVars are not supported' in response.text
