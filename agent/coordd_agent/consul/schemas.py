@@ -246,7 +246,7 @@ class QueryFailover(Document):
     nearest_n: int = always(int)
     datacenters: tuple[str, ...] | None = always(lambda: None)
     targets: tuple[QueryTarget, ...] = ()
-    """Another form of `datacenters`, which can also name peers. It is only read."""
+    """Another form of `datacenters`, which can also name peers."""
 
 
 class QueryService(Document):

@@ -211,7 +211,11 @@ def _queries(old: OldState, present: Present) -> _Rows:
         )
         known = present.queries.get(source["ID"])
         command = PutPreparedQuery(
-            source["ID"], query, create=known is None, secret_hash=hash_of(token) if token else b""
+            source["ID"],
+            query,
+            create=known is None,
+            secret_hash=hash_of(token) if token else b"",
+            as_targets=bool(targets),
         )
         yield name, command, _SAME if known == query else known
 

@@ -7,6 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
+
 from coordd.access.builtin import ANONYMOUS
 from coordd.access.policy_text import read_policies
 from coordd.access.sealing import first_token, unseal_key
@@ -23,7 +25,7 @@ from coordd.errors import (
 from coordd.messages.acl import AclConfigure
 from coordd.messages.acl_query import ListRoles, OwnToken, Roles
 from coordd.messages.command import Done
-from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries
+from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries, PutPreparedQuery
 from coordd.messages.query import (
     Catalog,
     KvList,
@@ -34,6 +36,7 @@ from coordd.messages.query import (
     TokenRules,
     Tokens,
 )
+from coordd.messages.reasons import UNREADABLE_COMMAND
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_toml
 from coordd_cli import progress
@@ -158,8 +161,20 @@ def _present(link: Link, old: OldState, secret: str) -> Present:
 def _write(link: Link, planned: list[Change]) -> Iterator[Change]:
     """Write the changes, and yield each with its outcome, refused or not. Raises: DeniedError."""
     outcomes = link.outcomes(change.command for change in planned if change.command is not None)
+    for_older_servers = []
     for step in progress.counted(planned):
         outcome = next(outcomes) if step.command is not None else None
         if isinstance(outcome, DeniedError):
             raise outcome
-        yield step._replace(state="refused", reason=outcome.text) if isinstance(outcome, RequestError) else step
+        if not isinstance(outcome, RequestError):
+            yield step
+        elif (
+            outcome.reason == UNREADABLE_COMMAND
+            and isinstance(step.command, PutPreparedQuery)
+            and step.command.as_targets
+        ):
+            for_older_servers.append(step._replace(command=msgspec.structs.replace(step.command, as_targets=False)))
+        else:
+            yield step._replace(state="refused", reason=outcome.text)
+    if for_older_servers:
+        yield from _write(link, for_older_servers)

@@ -70,6 +70,8 @@ class PutPreparedQuery(CommandOfLevel2, frozen=True, tag="pp"):
     owner: Annotated[str, since(4, dispensable=True)] = ""
     """Accessor of the token that creates the query, set by the leader; "" for a management token.
     The number of queries is limited for each token."""
+    as_targets: Annotated[bool, since(15, dispensable=True)] = False
+    """Whether `query.datacenters` was written as Consul's `Failover.Targets`, and is to be shown so."""
 
 
 class DeletePreparedQuery(CommandOfLevel2, frozen=True, tag="pd"):
@@ -99,6 +101,8 @@ class PreparedQueryInfo(Row, frozen=True):
     query: PreparedQuery
     create_index: Index
     modify_index: Index
+    as_targets: bool = False
+    """As in `PutPreparedQuery`."""
 
 
 class PreparedQueries(Wire, frozen=True, tag="rb"):

@@ -277,6 +277,13 @@ class PreparedQueryOwnerRow(NamedTuple):
     accessor: str
 
 
+class PreparedQueryDetailsRow(NamedTuple):
+    """Exists only for a prepared query whose failover was written as Consul's `Failover.Targets`."""
+
+    id: str
+    as_targets: int
+
+
 class EventRow(NamedTuple):
     fired: int
     """Index of the command that fired the event."""
@@ -507,6 +514,9 @@ class Tables:
     key_versions: Annotated[Table[versions.KeyVersionRow], Facts(key=2, since=15, archived="state", has_rowid=True)]
     key_changes: Annotated[Table[versions.KeyChangeRow], Facts(key=2, since=15, archived="state")]
     version_epochs: Annotated[Table[versions.VersionEpochRow], Facts(since=15, archived="state")]
+    prepared_query_details: Annotated[
+        Table[PreparedQueryDetailsRow], Facts(since=15, archived="state", refers=("id", "prepared_queries"))
+    ]
 
 
 class Declared(NamedTuple):

@@ -764,6 +764,11 @@ STORY += [  # from level 15 on, keys have versions
     key_versions.DisableVersions("kept"),
     key_versions.EnableVersions("a", max_age_ms=60_000),  # for the random commands
 ]
+STORY += [  # from level 15 on, a query's failover keeps its form
+    PutPreparedQuery("q15", PreparedQuery("web", "targets", datacenters=("dc2",)), create, as_targets=as_targets)
+    for create, as_targets in ((True, True), (False, False), (False, True))
+]
+STORY += [DeletePreparedQuery("q15")]
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

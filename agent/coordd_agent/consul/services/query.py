@@ -122,9 +122,10 @@ def _fault(given: schemas.PreparedQuery) -> str:
 def _document(prepared: PreparedQueryInfo, secrets: Mapping[str, str] = {}) -> schemas.PreparedQuery:
     """`secrets` has the secrets of those tokens that the caller may see."""
     query = prepared.query
+    targets = tuple(map(schemas.QueryTarget, query.datacenters)) if prepared.as_targets else ()
     service = schemas.QueryService(
         query.service,
-        schemas.QueryFailover(query.nearest_datacenters, query.datacenters or None),
+        schemas.QueryFailover(query.nearest_datacenters, None if targets else query.datacenters or None, targets),
         query.only_passing,
         query.ignore_checks or None,
         query.near,
@@ -154,8 +155,7 @@ async def _create(request: Request) -> Answer[schemas.Identity]:
     if payload.id:
         raise HttpError(500, "ID must be empty when creating a new prepared query")
     query_id = str(uuid.uuid4())
-    query = await _query(request, payload)
-    await _write(request, PutPreparedQuery(query_id, query, secret_hash=_hash(request, payload.token)))
+    await _write(request, query_id, payload, create=True)
     return Answer({"ID": query_id})
 
 
@@ -164,8 +164,7 @@ async def _replace(request: Request) -> Answer:
     query_id = _id_to_change(request)
     if not await _stored(request, query_id):
         raise _not_there(query_id)
-    query = await _query(request, payload)
-    await _write(request, PutPreparedQuery(query_id, query, create=False, secret_hash=_hash(request, payload.token)))
+    await _write(request, query_id, payload, create=False)
     return _NO_BODY
 
 
@@ -203,8 +202,10 @@ def _hash(request: Request, token: str) -> bytes:
     return hash_of(token) if request.agent.acl_enabled and token else b""
 
 
-async def _write(request: Request, command: PutPreparedQuery) -> None:
+async def _write(request: Request, query_id: str, given: schemas.PreparedQuery, *, create: bool) -> None:
     """Store a query. A rejection by the cluster becomes a 500, as in Consul."""
+    query, as_targets = await _query(request, given), bool(given.service.failover.targets)
+    command = PutPreparedQuery(query_id, query, create, _hash(request, given.token), as_targets=as_targets)
     try:
         await request.cluster.write(command)
     except RequestError as error:

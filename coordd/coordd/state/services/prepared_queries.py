@@ -32,7 +32,7 @@ from coordd.services.query_templates import render
 from coordd.state.access import visible
 from coordd.state.limits import check_name, check_text, refuse_for
 from coordd.state.rows import Rows, to_json
-from coordd.state.schema import PreparedQueryOwnerRow, PreparedQueryRow
+from coordd.state.schema import PreparedQueryDetailsRow, PreparedQueryOwnerRow, PreparedQueryRow
 from coordd.state.topics import fold
 
 _FOR_ONE_TOKEN = 1 / 4
@@ -82,6 +82,10 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     )
     if command.owner:
         rows.prepared_query_owners.put(PreparedQueryOwnerRow(command.id, command.owner))
+    if command.as_targets:
+        rows.prepared_query_details.put(PreparedQueryDetailsRow(command.id, as_targets=1))
+    else:
+        rows.prepared_query_details.delete(command.id)
     rows.touch("prepared-queries")
     return Done(rows.index)
 
@@ -175,6 +179,7 @@ def delete(rows: Rows, command: DeletePreparedQuery) -> Done:
         return Done(rows.index, ok=False)
     rows.prepared_queries.delete(command.id)
     rows.prepared_query_owners.delete(command.id)
+    rows.prepared_query_details.delete(command.id)
     rows.touch("prepared-queries")
     return Done(rows.index)
 
@@ -198,7 +203,7 @@ def listed(rows: Rows, query: ListPreparedQueries, authorizer: Authorizer, acces
         matches = rows.prepared_queries.select(
             f"WHERE {readable.text}{ruled} ORDER BY create_index, id", readable.values
         )
-    return PreparedQueries(tuple(shown(row) for row in matches if may(authorizer, row, "read", by_id=query.id)))
+    return PreparedQueries(tuple(shown(rows, row) for row in matches if may(authorizer, row, "read", by_id=query.id)))
 
 
 def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryInfo, ...]:
@@ -212,7 +217,7 @@ def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryIn
     matches = matches or _longest_template(rows, name)
     if not matches:
         return ()
-    info = shown(matches[0])
+    info = shown(rows, matches[0])
     if info.query.template:
         info = msgspec.structs.replace(info, query=render(info.query, name))
     if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < levels.PREPARED_QUERY_OWNERS:
@@ -262,8 +267,10 @@ def choosing(rows: Rows, request: ServiceHealth) -> PreparedQuery | None:
     return matches[0].query if matches and fold(matches[0].query.service) == fold(request.service) else None
 
 
-def shown(row: PreparedQueryRow) -> PreparedQueryInfo:
-    return PreparedQueryInfo(row.id, _definition(row.definition), row.create_index, row.modify_index)
+def shown(rows: Rows, row: PreparedQueryRow) -> PreparedQueryInfo:
+    details = rows.prepared_query_details.get(row.id) if rows.prepared_query_details.count else None
+    as_targets = details is not None and bool(details.as_targets)
+    return PreparedQueryInfo(row.id, _definition(row.definition), row.create_index, row.modify_index, as_targets)
 
 
 def is_ruled(row: PreparedQueryRow) -> bool:

@@ -10,15 +10,17 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, TypeAlias
+from unittest.mock import Mock
 
 import pytest
 
 from coordd.access.builtin import ANONYMOUS_ID
 from coordd.client.http_client import Tls
-from coordd.errors import ConfigError, ConflictError, DeniedError, TransportError
+from coordd.errors import ConfigError, ConflictError, DeniedError, InvalidError, TransportError
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import encode
 from coordd.messages.prepared_query import PutPreparedQuery
+from coordd.messages.reasons import UNREADABLE_COMMAND
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe, load
 from coordd_agent.services.services_files import read_files
@@ -33,7 +35,7 @@ from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
-from coordd_cli.consul.transfer import transfer
+from coordd_cli.consul.transfer import _write, transfer
 from coordd_cli.settings import resolve
 from tests.support.interfaces import run_in_network
 from tests.support.policies import hcl_policy
@@ -638,7 +640,11 @@ def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
     taken, left = (change for kind in KINDS for change in changes(kind, state, present))
     assert isinstance(taken.command, PutPreparedQuery)
     assert taken.command.query.datacenters == ("dc2", "dc3")
+    assert taken.command.as_targets
     assert (left.command, "peer" in left.reason) == (None, True)
+    unreadable = InvalidError("unreadable command", reason=UNREADABLE_COMMAND)
+    older_server = Mock(outcomes=lambda commands: (unreadable if put.as_targets else None for put in commands))
+    assert [change.state for change in _write(older_server, [taken])] == [taken.state]
 
 
 RECORDED = json.loads((TEAM / "responses.json").read_bytes())

@@ -23,6 +23,7 @@ from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.two_phase import PauseCommits
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
@@ -44,6 +45,7 @@ EXTRA_COMMANDS: list[c.Command] = [
         external=True,
     ),
     c.UpdateCoordinates((("details", Coordinate()),)),
+    PutPreparedQuery("q15", PreparedQuery("web", "targets", datacenters=("dc2",)), as_targets=True),
     SetHistory(),
     c.KvPut("event", b""),
     c.KvDelete("event"),

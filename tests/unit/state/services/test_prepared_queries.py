@@ -7,6 +7,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
 from coordd.messages.prepared_query import (
     OUTLINE,
@@ -19,6 +20,7 @@ from coordd.messages.prepared_query import (
     PutPreparedQuery,
 )
 from coordd.messages.query import Health, ServiceHealth
+from coordd.messages.versioned_fields import without_dispensable
 from coordd.state.limits import Limits
 from tests.support.state.harness import StateHarness, hashed, with_rules
 
@@ -40,6 +42,17 @@ def test_query_is_listed_with_its_indexes(state: StateHarness) -> None:
     assert state.value(ListPreparedQueries()) == PreparedQueries((PreparedQueryInfo("id-1", query, 1, 2),))
     assert state.value(ListPreparedQueries("id-2")) == PreparedQueries(())
     assert state.ask(ListPreparedQueries()).index == 2
+
+
+def test_failover_form_is_stored_and_deleted_with_its_query(state: StateHarness) -> None:
+    command = PutPreparedQuery("id-1", PreparedQuery("web", "a", datacenters=("dc2",)), as_targets=True)
+    assert levels.level_of(command) == levels.FAILOVER_TARGETS
+    assert not without_dispensable(command, levels.FAILOVER_TARGETS - 1).as_targets
+    state.done(command)
+    put(state, "id-2", "web", "b")
+    assert [info.as_targets for info in state.get(PreparedQueries, ListPreparedQueries()).queries] == [True, False]
+    state.done(DeletePreparedQuery("id-1"))
+    assert state.machine.row_counts["prepared_query_details"] == 0
 
 
 def test_names_are_unique(state: StateHarness) -> None:

@@ -219,3 +219,16 @@ async def test_invalid_query_reads_get_consuls_errors(consul: ConsulApi, target:
     response = await consul.get(target)
     assert response.status == status
     assert text in response.text
+
+
+async def test_failover_is_returned_as_written(consul: ConsulApi) -> None:
+    def query(failover: object) -> object:
+        return {"Name": "geo", "Service": {"Service": "web", "Failover": failover}}
+
+    targets = {"NearestN": 0, "Datacenters": None, "Targets": [{"Datacenter": "dc3"}, {"Datacenter": "dc2"}]}
+    path = "/v1/query/" + (await consul.ask("POST", "/v1/query", query(targets))).json["ID"]
+    assert (await consul.get(path)).json[0]["Service"]["Failover"] == targets
+    for failover in ({"NearestN": 0, "Datacenters": ["dc3", "dc2"]}, targets):
+        await consul.put(path, query(failover))
+        assert (await consul.get("/v1/query")).json[0]["Service"]["Failover"] == failover
+        assert (await consul.get(path + "/explain")).json["Query"]["Service"]["Failover"] == failover
