@@ -14,11 +14,13 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from coordd import limits
 from coordd.access.host_proofs import FIELD, mark_of, proofs_of_host
 from coordd.errors import CoorddError
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.messages.validation import is_unspecified
 from coordd.services.check_kinds import NODE_CHECK
+from coordd.services.server_instances import CONSUL_VERSION
 from coordd.settings.host_address import current_host_address, is_reachable, source_towards
 from coordd.version import version
 from coordd_agent.catalog.diff import LocalNode
@@ -123,6 +125,8 @@ def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalN
     meta = settings.meta
     if settings.http is not None:
         meta = {"consul-network-segment": "", **meta}
+        if len(meta) < limits.METADATA.size:  # or the servers would refuse the node
+            meta.setdefault("consul-version", CONSUL_VERSION)
         tagged = {**_tagged(address), **tagged}
     later = {**inherited(settings), "agent_version": version(), **etcd_endpoint(settings, address).node_fields()}
     return LocalNode(settings.node or socket.gethostname(), address, node_id, meta, tagged, later)

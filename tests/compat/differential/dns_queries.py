@@ -12,6 +12,8 @@ import dns.rdatatype
 __all__ = ["ask"]
 
 _NO_ANSWER_AFTER_S = 5
+_VERSION = 'TXT "consul-version='
+"""Node metadata that Consul 1.8 lacks."""
 
 
 def ask(port: int, name: str, options: dict[str, Any], node: str) -> dict[str, Any]:
@@ -28,7 +30,7 @@ def ask(port: int, name: str, options: dict[str, Any], node: str) -> dict[str, A
     except (OSError, dns.exception.DNSException) as error:
         return {"rcode": f"no answer: {error!r}"}
     strings = {
-        section: sorted(_text(record, node) for record in getattr(answer, section))
+        section: sorted(_text(record, node) for record in getattr(answer, section) if _VERSION not in record.to_text())
         for section in ("answer", "authority", "additional")
     }
     if options.get("drawn"):

@@ -81,9 +81,11 @@ class Side:
         status, headers, raw = self._send(step)
         text = raw.decode(errors="backslashreplace")
         try:
-            body = json.loads(text)
+            body = json.loads(text, object_hook=_without_version)
         except ValueError:
             body = text
+        if step.path.startswith("acl/policies") and isinstance(body, list):  # Consul 1.8 lacks this policy
+            body = [policy for policy in body if policy["Name"] != "builtin/global-read-only"]
         if step.keep and isinstance(body, dict):
             self._kept[step.keep] = str(body.get("ID") or body.get("AccessorID", ""))
         self._index = max(_indexes_in(body), default=0) or self._index
@@ -202,6 +204,11 @@ class Side:
         if match[0] in self._given or match[0].startswith(_BUILT_IN):
             return match[0]
         return self._ids.setdefault(match[0], f"<id {len(self._ids):03}>")
+
+
+def _without_version(fields: dict[str, Any]) -> dict[str, Any]:
+    """Drop the node metadata that Consul 1.8 lacks."""
+    return {name: value for name, value in fields.items() if name != "consul-version"}
 
 
 def _is_index(name: str) -> bool:

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from coordd import limits
 from coordd.errors import ConflictError
 from coordd.messages.client import AgentBeat, HeartbeatAck
 from coordd.messages.command import CheckDefinition, NodeStatus, Register, SetNodeStatus
@@ -52,9 +53,15 @@ def test_wildcard_address_is_not_a_host_address(address: str, warned: bool, capl
 def test_node_with_http_has_consuls_tagged_addresses(address: str, tags: list[str]) -> None:
     settings = AgentSettings(node="h1", servers=SERVERS, http=HttpSettings(), tagged_addresses={"wan": "192.0.2.1"})
     node = describe_node(settings, address, "id")
-    assert node.meta == {"consul-network-segment": ""}
+    assert node.meta == {"consul-network-segment": "", "consul-version": "1.21.0"}
     assert sorted(node.tagged_addresses) == tags
     assert node.tagged_addresses["wan"] == "192.0.2.1"
+
+
+def test_consul_version_does_not_push_node_metadata_over_its_limit() -> None:
+    meta = {f"key{number}": "" for number in range(limits.METADATA.size - 1)}
+    settings = AgentSettings(node="h1", servers=SERVERS, http=HttpSettings(), meta=meta)
+    assert len(describe_node(settings, "10.0.0.1", "id").meta) == limits.METADATA.size
 
 
 class FakeRoutes:
