@@ -62,6 +62,8 @@ class _CacheEntry:
     """None if there is no such token."""
     resolved_at: float
     rules: TokenRules | None = None
+    before_bootstrap: bool = False
+    """Whether the token was unknown to a cluster whose ACLs were not bootstrapped yet."""
 
     @property
     def size(self) -> int:
@@ -146,6 +148,8 @@ class Authorizers:
         else:
             authorizer = known.authorizer
         if authorizer is None:
+            if (known := self._cached(token)) is not None and known.before_bootstrap:
+                raise DeniedError(reasons.BEFORE_BOOTSTRAP_TEXT, reason=reasons.UNKNOWN_TOKEN)
             raise DeniedError("ACL token not found: it is unknown, or was deleted", reason=reasons.UNKNOWN_TOKEN)
         return authorizer
 
@@ -289,8 +293,9 @@ class Authorizers:
             if not self._cluster.connected and time.monotonic() > self._connects_until:
                 raise NoLeaderError("no server can be reached")
             rules = await self._rules(token)
-        except DeniedError:
-            return _CacheEntry(time.monotonic(), None, time.monotonic())
+        except DeniedError as error:
+            now = time.monotonic()
+            return _CacheEntry(now, None, now, before_bootstrap=error.text == reasons.BEFORE_BOOTSTRAP_TEXT)
         except CoorddError as error:
             # This is cached like an answer. Otherwise each request would wait for servers that
             # can't be reached.

@@ -30,7 +30,7 @@ _STATUS: tuple[tuple[type[CoorddError], int], ...] = (
     (BusyError, 503),
 )
 _BY_REASON: dict[str, tuple[int, Callable[[str, str], str]]] = {
-    reasons.UNKNOWN_TOKEN: (403, lambda text, subject: UNKNOWN_TOKEN),
+    reasons.UNKNOWN_TOKEN: (403, lambda text, subject: unknown_token_text(text)),
     reasons.UNKNOWN_LOGIN_METHOD: (403, lambda text, subject: UNKNOWN_TOKEN),
     # Patroni looks for this text in a 500.
     Invalid.UNKNOWN_SESSION.name: (
@@ -61,6 +61,13 @@ def from_request_error(error: CoorddError, subject: str = "") -> HttpError:
     elif isinstance(error, NoPathError):
         text = "No path to datacenter"
     return HttpError(next((status for kind, status in _STATUS if isinstance(error, kind)), 500), text, reason=reason)
+
+
+def unknown_token_text(text: str) -> str:
+    """Return Consul's text for the cluster's refusal of an unknown token."""
+    if text != reasons.BEFORE_BOOTSTRAP_TEXT:
+        return UNKNOWN_TOKEN
+    return f"ACL system must be bootstrapped before making any requests that require authorization: {UNKNOWN_TOKEN}"
 
 
 def _capitalized(text: str) -> str:

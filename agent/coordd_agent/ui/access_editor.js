@@ -9,7 +9,6 @@ import { difference, differenceView } from "./difference.js";
 import { h } from "./dom.js";
 
 /** Tokens and roles can link to this policy, but the API does not list it. */
-const READ_ONLY = { ID: "00000000-0000-0000-0000-000000000002", Name: "builtin/global-read-only" };
 
 export const isBuiltin = (policy) => policy.ID.startsWith("00000000-0000-0000-0000-0000000000");
 
@@ -105,7 +104,7 @@ async function fieldsOf(kind, isNew = false) {
   const description = textField("Description", "Description", line({ required: isNew && kind === "token" }));
   if (kind === "policy") return [name, rulesField(isNew), description];
   const [policies, roles, datacenters] = await Promise.all([get("/v1/acl/policies"), kind === "token" ? get("/v1/acl/roles") : [], get("/v1/catalog/datacenters")]);
-  const links = linksField("Policies", [...policies.filter(isBuiltin), READ_ONLY, ...policies.filter((policy) => !isBuiltin(policy))]);
+  const links = linksField("Policies", policies);
   return [...(kind === "token" ? [description, links, linksField("Roles", roles)] : [name, description, links]), ...identityFields(datacenters[0])];
 }
 

@@ -54,6 +54,7 @@ function report(error) {
   const lost = Boolean(error) && !(error instanceof ApiError);
   if (lost && !main.classList.contains("old")) state.textContent = `The agent has been unreachable since ${new Date().toLocaleTimeString()}. Showing the last known state; retrying.`;
   if (denied && error.message.startsWith("ACL not found")) state.textContent = "There is no such token, or it has expired.";
+  else if (denied && error.message.startsWith("ACL system must be bootstrapped")) state.textContent = "There are no tokens yet. Create the first one with coordctl acl bootstrap.";
   else if (denied) state.textContent = `Not allowed: ${error.message}. Try a token with more permissions.`;
   else if (error && !lost) state.textContent = `The agent returned ${error.status}: ${error.message}`;
   state.hidden = !error;

@@ -13,6 +13,7 @@ ANONYMOUS = "anonymous"
 """Accessor of the token that counts for requests without a secret, and its secret in Consul's API."""
 ANONYMOUS_ID = "00000000-0000-0000-0000-000000000002"
 """Accessor of the same token in Consul's API."""
+GLOBAL_READ_ONLY = "builtin/global-read-only"
 GLOBAL_MANAGEMENT = "global-management"
 AGENT = "builtin/agent"
 """The policy for an agent: what it needs for its host's node and services. It is also the `method`
@@ -52,7 +53,7 @@ BUILTIN = (
     ),
     BuiltinPolicy(
         "00000000-0000-0000-0000-000000000002",
-        "builtin/global-read-only",
+        GLOBAL_READ_ONLY,
         "Builtin Policy that grants unlimited read-only access to all components",
         _all("read"),
     ),

@@ -46,6 +46,10 @@ UNREADABLE_COMMAND = "UNREADABLE_COMMAND"
 UNREADABLE_REQUEST = "UNREADABLE_REQUEST"
 """The agent can't decode the request. It says so with HTTP status 400, and not in a reply."""
 
+BEFORE_BOOTSTRAP_TEXT = "ACL token not found: create the first token with `coordctl acl bootstrap`"
+"""The whole text of `UNKNOWN_TOKEN` before the ACL bootstrap. Agents compare it, so it must not change.
+It has no reason of its own, because clients must treat it like any unknown token."""
+
 RELEASED_TEXTS: dict[type[RequestError], dict[str, tuple[str, ...]]] = {
     BusyError: {
         Busy.TOO_MANY_HELD_KEYS.name: ("session {word} holds {n} keys already; release some first",),

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from coordd import limits
-from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
+from coordd.access.builtin import GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY, TEMPLATES, Template, as_hcl, builtin
 from coordd.access.consul_rules import UnknownLevelError, read_rules, rules_of
 from coordd.access.policy import LARGE_LENGTH
 from coordd.access.policy_text import fitted
@@ -60,8 +60,8 @@ _translator = ThreadPoolExecutor(1, "policies")
 def _policies(request: Request) -> Read[list[AclPolicyInList]]:
 
     def show(result: Policies) -> Json:
-        management = built_in(GLOBAL_MANAGEMENT)
-        return [_in_list(policy_document(policy)) for policy in (management, *result.policies) if policy is not None]
+        policies = built_in(GLOBAL_MANAGEMENT), built_in(GLOBAL_READ_ONLY), *result.policies
+        return [_in_list(policy_document(policy)) for policy in policies if policy is not None]
 
     return Read(ListPolicies(brief=True), show)
 

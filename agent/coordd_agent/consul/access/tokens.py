@@ -38,6 +38,7 @@ from coordd_agent.consul.access.shared import (
     with_hash,
 )
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import unknown_token_text
 from coordd_agent.consul.replies import FAILED_READ_HEADERS
 from coordd_agent.httpserver.errors import HttpError
 
@@ -46,6 +47,7 @@ _MAX_LONG_LIVED = 100 * 365 * DAY
 """Keeps an expiry in nanoseconds within 64 bits."""
 _RESERVED = "00000000-0000-0000-0000-0000000000"
 """The id prefix of built-in tokens and policies."""
+_FILTERS = ("policy", "role", "authmethod", "servicename")
 _BY_ACCESSOR = "Failed acl token lookup by accessor: "
 
 
@@ -92,6 +94,8 @@ async def _tokens(request: Request) -> Read[list[AclToken]]:
         )
 
     def show(result: Tokens) -> Json:
+        if sum(bool(request.first(name)) for name in _FILTERS) > 1:  # here, the servers have authorized the caller
+            raise HttpError(400, "can only filter by one of policy, role, serviceName, or methodName at a time")
         return (token_document(token, vault.secret_of(token)) for token in _with_anonymous(result) if wanted(token))
 
     return Read(ListTokens(), show)
@@ -154,15 +158,16 @@ async def _spelled(request: Request, accessor: str) -> str | None:
 
 
 async def _self(request: Request) -> Read[AclToken] | Answer:
+    text = NOT_FOUND
     try:
         known = bool(request.token and await request.cluster.read(OwnToken()))
-    except DeniedError:
-        known = False
+    except DeniedError as error:
+        known, text = False, unknown_token_text(error.text)
     if not known:
         # In Consul, only this read resolves the token on the leader; other reads reject it earlier.
         # So this reply reports a known leader.
         about = FAILED_READ_HEADERS | {"X-Consul-KnownLeader": "true"}
-        return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about, error_reason=UNKNOWN_TOKEN)
+        return Answer(text.encode(), 403, "text/plain; charset=utf-8", headers=about, error_reason=UNKNOWN_TOKEN)
 
     def show(result: Tokens) -> Json:
         own = result.tokens[0] if result.tokens else DEFAULT_ANONYMOUS_TOKEN

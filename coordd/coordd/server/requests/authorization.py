@@ -120,6 +120,8 @@ class Authority:
         self.require_state()
         identity = self.find(token)
         if identity is None:
+            if self.delegated_acl is None and not self._node.machine.is_acl_bootstrapped():
+                raise DeniedError(reasons.BEFORE_BOOTSTRAP_TEXT, reason=reasons.UNKNOWN_TOKEN)
             raise DeniedError("ACL token not found: it is unknown here, or was deleted", reason=reasons.UNKNOWN_TOKEN)
         return identity
 

@@ -22,7 +22,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, KvGet, Query, QueryResult, ServiceHealth
 from coordd.services.query_selection import select_instances
 from coordd.state import queries, refusals, views
-from coordd.state.access.acl import accessor_is_free
+from coordd.state.access.acl import accessor_is_free, started
 from coordd.state.access.authorizers import Authorizers
 from coordd.state.commands import Commands
 from coordd.state.datacenters import mirror
@@ -169,6 +169,9 @@ class StateView(LeaderQueries):
         """Return the accessor and the authorizer of the token with this secret, or None if there is
         none. "" stands for the anonymous token."""
         return self._authorizers.of(secret)
+
+    def is_acl_bootstrapped(self) -> bool:
+        return bool(started(self._rows))
 
     def accessor_is_free(self, accessor: str) -> bool:
         return accessor_is_free(self._rows, accessor)

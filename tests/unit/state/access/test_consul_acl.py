@@ -402,3 +402,10 @@ def test_policies_accept_key_ranges_from_level_5(state: StateHarness) -> None:
     state.done(c.AclBootstrap("root", hashed("root")))
     token(state, Grants(("etcd-web",)))
     assert state.authorizer("t").allows("key", "app/a", "read")
+
+
+def test_enabling_acls_does_not_bootstrap_them(state: StateHarness) -> None:
+    state.done(acl.AclConfigure("deny"))
+    assert not state.machine.is_acl_bootstrapped()
+    state.done(acl.AclStart("root", hashed("root")))
+    assert state.machine.is_acl_bootstrapped()

@@ -8,6 +8,7 @@ import pytest
 from coordd.access.authorizer import Authorizer
 from coordd.access.sealing import hash_of
 from coordd.client import request_types
+from coordd.messages.acl import AclConfigure
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read
 from coordd.messages.codec import decode_reply
 from coordd.messages.command import AclPutToken, KvPut, ServiceDefinition, Step
@@ -21,6 +22,7 @@ from coordd_agent.httpserver.request import Incoming
 from coordd_agent.requests.dispatch import AnyBody
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
+from tests.unit.agent.support.cluster import UnitCluster
 
 _UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
 READ = 'key_prefix "app/" { policy = "read" }'
@@ -466,3 +468,29 @@ async def test_unnamed_query_is_visible_by_its_id(acl_api: AclApi) -> None:
     for query, status in ((named, 403), (unnamed, 200)):
         assert (await acl_api.get(f"/v1/query/{query}")).status == status
     assert (await acl_api.get("/v1/query")).json == []
+
+
+async def test_policy_list_has_consuls_builtin_policies(acl_api: AclApi) -> None:
+    listed = (await acl_api.as_root("GET", "/v1/acl/policies")).json
+    assert [policy["Name"] for policy in listed] == ["global-management", "builtin/global-read-only"]
+
+
+async def test_token_list_takes_one_filter(acl_api: AclApi) -> None:
+    target = "/v1/acl/tokens?servicename=s&authmethod="
+    assert (await acl_api.as_root("GET", target)).json == []
+    refused = await acl_api.as_root("GET", target + "a")
+    assert refused.status == 400
+    assert refused.text.startswith("can only filter by one of")
+    assert (await acl_api.get(target + "a")).status == 403
+
+
+@pytest.mark.parametrize("path", ["/v1/acl/tokens", "/v1/acl/token/self", "/v1/kv/a", "/v1/agent/self"])
+async def test_unknown_token_error_names_a_missing_bootstrap(cluster: UnitCluster, path: str) -> None:
+    cluster.state.done(AclConfigure("deny"))
+    api = AclApi(cluster)
+    text = "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
+    for _ in ("from a server", "from the agent's cache"):
+        response = await api.get(path + "?token=unknown")
+        assert (response.status, response.text) == (403, text)
+    await api.begin()
+    assert (await api.get(path + "?token=other")).text == "ACL not found"
