@@ -183,3 +183,19 @@ class GrpcClient:
 def framed(message: Any) -> bytes:
     data = message.SerializeToString()
     return b"\0" + len(data).to_bytes(4, "big") + cast(bytes, data)
+
+
+async def responses(client: GrpcClient, stream: int, kind: str = "RangeResponse") -> list[wire.Message]:
+    assert await client.grpc_status(stream) == "0", client.status(stream)
+    data, decoded = client.data(stream), []
+    while data:
+        end = 5 + int.from_bytes(data[1:5], "big")
+        assert end <= len(data)
+        decoded.append(wire.message_class(kind).FromString(data[5:end]))
+        data = data[end:]
+    return decoded
+
+
+def resume(client: GrpcClient, stream: int) -> None:
+    client.reads = True
+    client.client.acknowledge_received_data(len(client.data(stream)), stream)

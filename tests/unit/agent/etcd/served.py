@@ -5,7 +5,8 @@ from contextlib import aclosing
 from typing import Any, cast
 
 from coordd.errors import CoorddError
-from coordd.messages.keyspace import SetHistory
+from coordd.messages.client import Read
+from coordd.messages.keyspace import KvRead, SetHistory
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.etcd.caller import Backend, Caller
@@ -86,3 +87,7 @@ async def enable_auth(etcd: EtcdApi) -> str:
     await etcd.root()
     await etcd.call("AuthEnable")
     return await etcd.login("root", "r")
+
+
+def pages_read(etcd: EtcdApi) -> int:
+    return sum(isinstance(body, Read) and isinstance(body.query, KvRead) for body in etcd.proxy.bodies)

@@ -8,15 +8,14 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.messages.client import Read
-from coordd.messages.keyspace import KvChange, KvRead, Put
+from coordd.messages.keyspace import KvChange, Put
 from coordd.quotas import Quota
 from coordd_agent.etcd import caller, chunks, kv
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EXHAUSTED, OUT_OF_RANGE, UNIMPLEMENTED
 from coordd_agent.etcd.keys import key_of
-from tests.unit.agent.etcd.grpc_client import GrpcClient
-from tests.unit.agent.etcd.served import EtcdApi, ask
+from tests.unit.agent.etcd.grpc_client import GrpcClient, responses, resume
+from tests.unit.agent.etcd.served import EtcdApi, ask, pages_read
 
 KEYS = [b"big/\xfd%02d" % number for number in range(24)]
 VALUE = bytes(400_000)
@@ -36,32 +35,12 @@ async def client(etcd: EtcdApi) -> GrpcClient:
     return client
 
 
-def pages_read(etcd: EtcdApi) -> int:
-    return sum(isinstance(body, Read) and isinstance(body.query, KvRead) for body in etcd.proxy.bodies)
-
-
-async def responses(client: GrpcClient, stream: int, kind: str = "RangeResponse") -> list[wire.Message]:
-    assert await client.grpc_status(stream) == "0", client.status(stream)
-    data, decoded = client.data(stream), []
-    while data:
-        end = 5 + int.from_bytes(data[1:5], "big")
-        assert end <= len(data)
-        decoded.append(wire.message_class(kind).FromString(data[5:end]))
-        data = data[end:]
-    return decoded
-
-
 async def stall(client: GrpcClient) -> int:
     """Start a range, and stop reading once its response begins."""
     client.reads = False
     stream = client.call("Range", wire.RangeRequest(**PREFIX))
     await client.wait(lambda: len(client.data(stream)) == 65_535 or client.status(stream))
     return stream
-
-
-def resume(client: GrpcClient, stream: int) -> None:
-    client.reads = True
-    client.client.acknowledge_received_data(len(client.data(stream)), stream)
 
 
 @pytest.mark.slow
