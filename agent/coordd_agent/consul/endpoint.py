@@ -25,10 +25,11 @@ called again after the `Read`.
 text (`errors.py`). For wrong input the function raises `HttpError`, whose text goes to the client.
 
 The function's return type declares the form of the JSON, as in `Read[list[Session]]`. It goes into
-the OpenAPI document (`openapi.py`).
+the OpenAPI document (`openapi.py`). An endpoint of Consul's must declare one, with the types of Consul's
+Go client. If its body is empty or not one JSON document, it declares `Answer[bytes]` or `Answer[Stream]`.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 
 import msgspec
@@ -57,6 +58,9 @@ U = TypeVar("U")
 
 Json: TypeAlias = Any
 """What `msgspec.json` can encode: dicts, lists, text, numbers, None."""
+
+Stream: TypeAlias = AsyncIterable[bytes]
+"""A body that is sent piece by piece."""
 
 Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
 

@@ -113,7 +113,7 @@ class Kind(NamedTuple):
     """The field that holds the items, or "" if the document itself is the list or map."""
 
 
-_NOT_ASKED = frozenset(("CreateIndex", "ModifyIndex", "ExposedPort"))
+_NOT_ASKED = frozenset(("CreateIndex", "ModifyIndex", "ExposedPort", "Definition"))
 _LEAVES: Mapping[Any, Shape] = {str: Text, int: Number, bool: Flag, Sequence[str]: Strings}
 
 

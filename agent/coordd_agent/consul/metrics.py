@@ -15,8 +15,9 @@ from coordd.messages.client import ClusterHealth, HealthRequest, Info, InfoReque
 from coordd.messages.query import HealthEntry, ListServices, ServiceNames
 from coordd.messages.results import status_of
 from coordd.types import server_name
-from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request, Stream
 from coordd_agent.consul.host.access import READ, while_allowed
+from coordd_agent.consul.host.schemas import Counter, Gauge, Metrics
 from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has_tags, instances_of, node_meta
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.metrics import labelled
@@ -62,29 +63,29 @@ def _wants_prometheus(request: Request) -> bool:
     return False
 
 
-def _agent_metrics(request: Request) -> Answer:
+def _agent_metrics(request: Request) -> Answer[Metrics]:
     """Return the metrics as Consul's JSON, or in Prometheus' format if the request asks for that."""
     if _wants_prometheus(request):
         return _metrics(request)
     return Answer(_summary(request.agent.metrics()))
 
 
-def _summary(values: Mapping[str, str | int | float | bool]) -> Json:
-    gauges: list[Json] = []
-    counters: list[Json] = []
+def _summary(values: Mapping[str, str | int | float | bool]) -> Metrics:
+    gauges: list[Gauge] = []
+    counters: list[Counter] = []
     for key, value in values.items():
         if isinstance(value, str):
             continue
         metric = describe("coordd_agent", key)
         if metric.kind == "counter":
-            counters.append({"Name": f"coordd.agent.{key}", "Count": value, "Sum": value, "Labels": {}})
+            counters.append({"Name": f"coordd.agent.{key}", "Count": int(value), "Sum": value, "Labels": {}})
         if metric.kind != "counter" or metric.keeps_gauge:
             gauges.append({"Name": f"coordd.agent.{key}", "Value": float(value), "Labels": {}})
     now = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
     return {"Timestamp": now, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": []}
 
 
-def _stream(request: Request) -> Answer:
+def _stream(request: Request) -> Answer[Stream]:
     """Send a summary every 10 s. `consul debug` collects metrics in this way."""
 
     async def summaries() -> AsyncGenerator[bytes]:

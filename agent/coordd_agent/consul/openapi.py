@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgspec
 
 from coordd.version import version
-from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Read, Request, Write
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Read, Request, Stream, Write
 from coordd_agent.consul.schemas import Document
 
 _READING = (
@@ -38,7 +38,13 @@ _REFERENCE = "#/components/schemas/"
 
 
 def answer_type(endpoint: Endpoint) -> Any:
-    """Return the type of the endpoint's JSON response, or None if its function declares none."""
+    """Return the type of the endpoint's JSON response, or None if it has none or declares none."""
+    kind = body_type(endpoint)
+    return None if kind in (bytes, Stream) else kind
+
+
+def body_type(endpoint: Endpoint) -> Any:
+    """Return the type of the response body that the endpoint's function declares, or None."""
     run = endpoint.run.func if isinstance(endpoint.run, partial) else endpoint.run
     declared = get_type_hints(run).get("return")
     for candidate in (declared, *get_args(declared)):
@@ -51,7 +57,7 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
     table = tuple(endpoints)
     declared = {endpoint.run: kind for endpoint in table if (kind := answer_type(endpoint)) is not None}
     schemas, components = msgspec.json.schema_components(declared.values(), ref_template=_REFERENCE + "{name}")
-    for kind in Document.__subclasses__():
+    for kind in _subclasses(Document):
         if kind.__name__ in components:  # msgspec requires no field that may be missing in a request
             always = [field.encode_name for field in msgspec.structs.fields(kind) if field.default is msgspec.NODEFAULT]
             components[kind.__name__]["required"] = always
@@ -72,6 +78,10 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
         },
         "security": [{}, {"token": []}],
     }
+
+
+def _subclasses(base: type[Document]) -> list[type[Document]]:
+    return [kind for child in base.__subclasses__() for kind in (child, *_subclasses(child))]
 
 
 def _operation(endpoint: Endpoint, answer: Json) -> Json:

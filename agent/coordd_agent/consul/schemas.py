@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NotRequired, TypeAlias, TypedD
 import msgspec
 
 from coordd.types import Index
+from coordd_agent.services.consul_checks import definition_fields
 from coordd_agent.services.consul_fields import document_fields
 
 if TYPE_CHECKING:
@@ -22,7 +23,10 @@ if TYPE_CHECKING:
         Node: str
 
     class _Check(TypedDict): ...
+
+    class _Definition(TypedDict): ...
 else:
+    _Definition = definition_fields()
     _AtAgent, _InEntry, _Flat, _Node, _Check = map(document_fields, ("agent", "entry", "flat", "node", "check"))
 """The fields of services, nodes and checks that `consul_fields` defines."""
 
@@ -182,9 +186,9 @@ class CatalogService(_Flat):
 class Check(_Check):
     Node: str
     ServiceName: str
-    ServiceTags: Sequence[str]
+    ServiceTags: Sequence[str] | None
     ExposedPort: int
-    Definition: Any
+    Definition: _Definition
     CreateIndex: Index
     ModifyIndex: Index
 
@@ -232,6 +236,40 @@ class Event(TypedDict):
     TagFilter: str
     Version: int
     LTime: int
+
+
+# --- transactions -------------------------------------------------------------------------------------------------------
+
+
+class TxnService(Service):
+    Tags: Sequence[str] | None
+
+
+class TxnResult(TypedDict, total=False):
+    """Exactly one field is set."""
+
+    KV: Key
+    Node: Node
+    Service: TxnService
+    Check: Check
+
+
+class TxnError(TypedDict):
+    OpIndex: int
+    What: str
+
+
+class TxnResponse(TypedDict):
+    """Only a read-only transaction has the query metadata."""
+
+    Results: Sequence[TxnResult] | None
+    Errors: Sequence[TxnError] | None
+    Index: NotRequired[Index]
+    LastContact: NotRequired[int]
+    KnownLeader: NotRequired[bool]
+    ConsistencyLevel: NotRequired[str]
+    NotModified: NotRequired[bool]
+    Backend: NotRequired[int]
 
 
 # --- prepared queries ---------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from coordd import limits
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, ReplyBody
 from coordd_agent.cluster import backups
-from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request, Stream
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.httpserver.errors import HttpError
 
@@ -19,7 +19,7 @@ _PIECE = 256 * 1024
 _IN_MEMORY = 4 * 1024 * 1024
 
 
-async def _save(request: Request) -> Answer:
+async def _save(request: Request) -> Answer[Stream]:
     stale = read_options(request.parameters).consistency == "stale"
     with ExitStack() as stack:
         packed = stack.enter_context(tempfile.SpooledTemporaryFile(_IN_MEMORY))
@@ -39,7 +39,7 @@ async def _pieces(packed: IO[bytes], on_sent: Callable[[], None]) -> AsyncGenera
     on_sent()
 
 
-async def _restore(request: Request) -> Answer:
+async def _restore(request: Request) -> Answer[bytes]:
     if request.has("stale"):
         raise HttpError(500, "stale not allowed for restore")
     request.cluster.audited = None  # it would keep every unpacked chunk in memory

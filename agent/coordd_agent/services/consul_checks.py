@@ -3,7 +3,7 @@ Invalid definitions raise `InvalidError` with Consul's messages, which clients m
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, ClassVar, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, TypedDict, get_args
 
 import msgspec
 
@@ -226,6 +226,13 @@ _stored_definition = msgspec.json.Decoder(
         forbid_unknown_fields=True,
     )
 )
+
+
+def definition_fields() -> Any:
+    """Return the type of a definition in responses."""
+    kinds = {field.encode_name: _stored(field.type) for field in msgspec.structs.fields(Definition)}
+    typed_dict: Any = TypedDict  # called with runtime data, which mypy does not support
+    return typed_dict("CheckDefinition", kinds | {"Header": kinds["Header"] | None}, total=False)
 
 
 def definition_json(text: str) -> msgspec.Raw | dict[str, Any]:

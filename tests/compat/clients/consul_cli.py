@@ -48,6 +48,7 @@ def run() -> bool:
         _services(consul, Path(directory))
         _access_control(consul)
         _locks(consul)
+        _debug(consul, Path(directory) / "debug")
         consul("snapshot", "save", f"{directory}/saved")
         consul("kv", "put", "late", "1")
         consul("snapshot", "restore", f"{directory}/saved")
@@ -111,3 +112,14 @@ def _locks(consul: _Consul) -> None:
     outer = " ".join((*ours, "--wait", "1", "--", "true"))
     assert "was not granted" in consul("lock", "-child-exit-code", "job", outer, fails=True)
     consul("lock", "job", "true")
+
+
+def _debug(consul: _Consul, output: Path) -> None:
+    """Check that Go decodes the agent's metrics and details. The command succeeds even if a capture fails."""
+    targets = ("metrics", "agent", "host", "cluster")
+    options = ("-duration=10s", "-interval=5s", "-archive=false", f"-output={output}")
+    printed = consul("debug", *options, *(f"-capture={target}" for target in targets))
+    assert "unmarshal" not in printed, printed
+    assert {file.stem for file in output.rglob("*.json")} >= set(targets), printed
+    counters = json.loads(min(output.rglob("metrics.json")).read_text())["Counters"]
+    assert any(counter["Name"].endswith("process_cpu_seconds") and counter["Sum"] > 0 for counter in counters)

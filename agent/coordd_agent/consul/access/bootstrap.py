@@ -17,6 +17,7 @@ from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, TokenDetai
 from coordd.messages.query import TokenInfo
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access import logins, policies, tokens
+from coordd_agent.consul.access.schemas import AclAuthorization, AclBootstrapToken, AclReplication
 from coordd_agent.consul.access.tokens import token_document
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
@@ -36,7 +37,7 @@ class _Permission(msgspec.Struct, rename="pascal"):
     access: str = ""
 
 
-async def _bootstrap(request: Request) -> Answer:
+async def _bootstrap(request: Request) -> Answer[AclBootstrapToken]:
     """Create the first management token, and the key that encrypts the secrets of all tokens."""
     payload = (
         request.decoded(_Bootstrap, "Bad request: Request decode failed") if request.body.strip() else _Bootstrap()
@@ -50,11 +51,10 @@ async def _bootstrap(request: Request) -> Answer:
     except DeniedError as error:
         raise HttpError(403, f"Permission denied: {error.text}") from error
     token = TokenInfo(accessor, command.description, (), True, index, index, TokenDetails(created=time.time_ns()))
-    # Programs written for Consul's first ACLs look for the secret under `ID`.
-    return Answer({"ID": secret} | msgspec.to_builtins(token_document(token, secret)))
+    return Answer(AclBootstrapToken(**msgspec.structs.asdict(token_document(token, secret)), id=secret))
 
 
-def _replication(request: Request) -> Answer:
+def _replication(request: Request) -> Answer[AclReplication]:
     """Report that nothing is replicated, because each datacenter has its own tokens."""
     return Answer(
         {
@@ -71,19 +71,18 @@ def _replication(request: Request) -> Answer:
     )
 
 
-async def _authorize(request: Request) -> Answer:
+async def _authorize(request: Request) -> Answer[list[AclAuthorization]]:
     """Return for each action in the body whether the caller's token allows it."""
     payload = request.decoded(list[_Permission], "Bad request: Failed to decode request body")
     if len(payload) > _MAX_CHECKS:
         raise HttpError(400, f"Bad request: Refusing to process more than {_MAX_CHECKS} authorizations at once")
     authorizer = await request.cluster.authorizer()
-    answers = []
-    for action in payload:
-        segment = {"Segment": action.segment} if action.segment else {}
-        answers.append(
-            {"Resource": action.resource, **segment, "Access": action.access, "Allow": _allows(authorizer, action)}
-        )
-    return Answer(answers)
+    return Answer(
+        [
+            AclAuthorization(action.resource, action.segment, action.access, _allows(authorizer, action))
+            for action in payload
+        ]
+    )
 
 
 def _allows(authorizer: Authorizer, permission: _Permission) -> bool:

@@ -19,9 +19,9 @@ from coordd.access.rules import Rules
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, RoleInfo
 from coordd.messages.query import PolicyInfo, TokenInfo
-from coordd_agent.consul.access.schemas import AclPolicy, AclRole
+from coordd_agent.consul.access.schemas import AclExpandedToken, AclPolicy, AclRole
 from coordd_agent.consul.access.shared import grants_document, stored_policies, stored_roles, with_hash, with_rules
-from coordd_agent.consul.endpoint import Json, Request
+from coordd_agent.consul.endpoint import Request
 
 
 def policy_document(policy: PolicyInfo) -> AclPolicy:
@@ -65,8 +65,8 @@ def role_document(role: RoleInfo) -> AclRole:
     return with_hash(document)
 
 
-async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
-    """Return the fields that `?expanded` adds to a token's document. Raises: DeniedError."""
+async def expanded(request: Request, token: TokenInfo) -> AclExpandedToken:
+    """Return a document with only the fields that `?expanded` adds. Raises: DeniedError."""
     grants = token.details.grants
     if token.management:
         grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
@@ -74,15 +74,15 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
     policies = {info.id: policy_document(await with_rules(request, info)) for info in policy_infos}
     policies |= {policy.id: policy for each in granted for policy in _of_identities(each)}
     explained = await request.cluster.find(ExplainTokens(token.accessor, compact=True), ExplainedTokens)
-    return {
-        "ExpandedPolicies": list(policies.values()),
-        "ExpandedRoles": [role_document(role) for role in roles],
-        "NamespaceDefaultPolicies": None,
-        "NamespaceDefaultRoles": None,
-        "AgentACLDefaultPolicy": explained.default,
-        "AgentACLDownPolicy": "extend-cache",
-        "ResolvedByAgent": request.agent.node,
-    }
+    return AclExpandedToken(
+        expanded_policies=list(policies.values()),
+        expanded_roles=[role_document(role) for role in roles],
+        namespace_default_policies=None,
+        namespace_default_roles=None,
+        default_policy=explained.default,
+        down_policy="extend-cache",
+        resolved_by_agent=request.agent.node,
+    )
 
 
 async def may_write_acl(request: Request, grants: Grants, roles: Sequence[str]) -> bool:

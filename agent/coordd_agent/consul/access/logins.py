@@ -33,9 +33,10 @@ from coordd.messages.command import AclDeleteToken, Failure
 from coordd.messages.durations import format_duration
 from coordd.messages.query import Tokens
 from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access.schemas import AclAuthMethod, AclBindingRule, AclToken
 from coordd_agent.consul.access.shared import ACL_WRITE, NOT_FOUND, body, lookup_error
 from coordd_agent.consul.access.tokens import DAY, MINUTE, token_document
-from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import Duration
 
@@ -78,22 +79,22 @@ class _Login(msgspec.Struct, rename="pascal"):
 # --- auth methods -------------------------------------------------------------------------------------------------------
 
 
-def _method(method: AuthMethodInfo, *, listed: bool = False) -> dict[str, Json]:
+def _method(method: AuthMethodInfo, *, listed: bool = False) -> AclAuthMethod:
     ttl = method.max_ttl_ms * _MILLISECOND
-    return {
-        "Name": method.name,
-        "Type": method.kind,
-        **({"DisplayName": method.display_name} if method.display_name else {}),
-        **({"Description": method.description} if method.description else {}),
-        **({"MaxTokenTTL": format_duration(ttl)} if ttl else {}),
-        **({"TokenLocality": method.locality} if method.locality else {}),
-        **({} if listed else {"Config": json.loads(method.config)}),
-        "CreateIndex": method.create_index,
-        "ModifyIndex": method.modify_index,
-    }
+    return AclAuthMethod(
+        method.name,
+        method.kind,
+        method.display_name,
+        method.description,
+        format_duration(ttl) if ttl else "",
+        method.locality,
+        msgspec.UNSET if listed else json.loads(method.config),
+        method.create_index,
+        method.modify_index,
+    )
 
 
-def _methods(request: Request) -> Read:
+def _methods(request: Request) -> Read[list[AclAuthMethod]]:
     return Read(ListAuthMethods(), lambda result: [_method(method, listed=True) for method in result.methods])
 
 
@@ -101,7 +102,7 @@ async def _known(request: Request, name: str) -> AuthMethodInfo | None:
     return next(iter((await request.cluster.find(ListAuthMethods(name), AuthMethods)).methods), None)
 
 
-def _one_method(request: Request) -> Read:
+def _one_method(request: Request) -> Read[AclAuthMethod]:
     name = _named(request, "name", "auth method name")
     return Read(ListAuthMethods(name), lambda result: _method(result.methods[0]) if result.methods else ABSENT)
 
@@ -112,7 +113,7 @@ def _named(request: Request, argument: str, what: str) -> str:
     return name
 
 
-async def _put_method(request: Request) -> Answer:
+async def _put_method(request: Request) -> Answer[AclAuthMethod]:
     """Create or update an auth method, whose name may be in the path or in the body."""
     name = request.arguments.get("name", "")
     payload = body(request, _Method, "AuthMethod")
@@ -130,7 +131,7 @@ async def _put_method(request: Request) -> Answer:
     return await _set_method(request, payload)
 
 
-async def _set_method(request: Request, given: _Method) -> Answer:
+async def _set_method(request: Request, given: _Method) -> Answer[AclAuthMethod]:
     for limit, wrong, what in (
         (DAY, given.max_token_ttl > DAY, "more"),
         (MINUTE, given.max_token_ttl and given.max_token_ttl < MINUTE, "less"),
@@ -161,7 +162,7 @@ async def _set_method(request: Request, given: _Method) -> Answer:
     return Answer(_method(result)) if result is not None else ABSENT
 
 
-async def _delete_method(request: Request) -> Answer:
+async def _delete_method(request: Request) -> Answer[bool]:
     name = _named(request, "name", "auth method name")
     await request.cluster.write(AclRemoveMethod(name))
     return Answer(True)
@@ -170,20 +171,20 @@ async def _delete_method(request: Request) -> Answer:
 # --- binding rules ------------------------------------------------------------------------------------------------------
 
 
-def _rule(rule: BindingRuleInfo) -> dict[str, Json]:
-    return {
-        "ID": rule.id,
-        "Description": rule.description,
-        "AuthMethod": rule.method,
-        "Selector": rule.selector,
-        "BindType": rule.bind_type,
-        "BindName": rule.bind_name,
-        "CreateIndex": rule.create_index,
-        "ModifyIndex": rule.modify_index,
-    }
+def _rule(rule: BindingRuleInfo) -> AclBindingRule:
+    return AclBindingRule(
+        rule.id,
+        rule.description,
+        rule.method,
+        rule.selector,
+        rule.bind_type,
+        rule.bind_name,
+        rule.create_index,
+        rule.modify_index,
+    )
 
 
-def _rules(request: Request) -> Read:
+def _rules(request: Request) -> Read[list[AclBindingRule]]:
     method = request.first("authmethod")
     return Read(
         ListBindingRules(method=method),
@@ -195,21 +196,21 @@ async def _known_rule(request: Request, rule: str) -> BindingRuleInfo | None:
     return next(iter((await request.cluster.find(ListBindingRules(rule), BindingRules)).rules), None)
 
 
-def _one_rule(request: Request) -> Read:
+def _one_rule(request: Request) -> Read[AclBindingRule]:
     rule = _named(request, "id", "binding rule ID").lower()
     if problem := lookup_error("binding rule", rule):
         raise HttpError(400, problem, read=True)
     return Read(ListBindingRules(rule), lambda result: _rule(result.rules[0]) if result.rules else ABSENT)
 
 
-async def _create_rule(request: Request) -> Answer:
+async def _create_rule(request: Request) -> Answer[AclBindingRule]:
     payload = body(request, _Rule, "BindingRule")
     if payload.id:
         raise HttpError(400, "Bad request: BindingRule ID in URL and payload do not match")
     return await _set_rule(request, str(uuid.uuid4()), payload)
 
 
-async def _change_rule(request: Request) -> Answer:
+async def _change_rule(request: Request) -> Answer[AclBindingRule]:
     if not (rule := request.arguments["id"].lower()):
         return await _create_rule(request)
     payload = body(request, _Rule, "BindingRule")
@@ -224,7 +225,7 @@ async def _change_rule(request: Request) -> Answer:
     return await _set_rule(request, rule, payload)
 
 
-async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
+async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer[AclBindingRule]:
     if not given.auth_method:
         raise HttpError(400, "Invalid Binding Rule: no AuthMethod is set")
     if (method := await _known(request, given.auth_method)) is None:
@@ -256,7 +257,7 @@ async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
     return Answer(_rule(result)) if result is not None else ABSENT
 
 
-async def _delete_rule(request: Request) -> Answer:
+async def _delete_rule(request: Request) -> Answer[bool]:
     rule = _named(request, "id", "binding rule ID").lower()
     if not is_id(rule):
         raise HttpError(400, "failed binding rule lookup: index error: UUID must be 36 characters")
@@ -267,7 +268,7 @@ async def _delete_rule(request: Request) -> Answer:
 # --- login and logout -------------------------------------------------------------------------------------------------
 
 
-async def _log_in(request: Request) -> Answer:
+async def _log_in(request: Request) -> Answer[AclToken]:
     payload = request.decoded(_Login, "Bad request: Failed to decode request body")
     check_length(payload.bearer_token)
     accessor, secret = str(uuid.uuid4()), str(uuid.uuid4())
@@ -295,7 +296,7 @@ async def _log_in(request: Request) -> Answer:
     raise error
 
 
-async def _log_out(request: Request) -> Answer:
+async def _log_out(request: Request) -> Answer[bool]:
     """Delete the caller's token, if a login has created it."""
     if not request.token:
         raise HttpError(403, NOT_FOUND)

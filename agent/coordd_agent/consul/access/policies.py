@@ -25,6 +25,7 @@ from coordd_agent.consul.access.schemas import (
     AclPolicy,
     AclPolicyInList,
     AclRole,
+    AclTemplate,
     AclTemplateVariables,
     PolicyRules,
     PolicyValidation,
@@ -241,28 +242,24 @@ def _template(name: str) -> Template:
     return template
 
 
-def _shown_template(name: str) -> dict[str, Json]:
+def _shown_template(name: str) -> AclTemplate:
     template = TEMPLATES[name]
     schema = {"type": "object", "properties": {"name": {"type": "string"}}, "required": ["name"]}
-    return {
-        "TemplateName": name,
-        "Schema": json.dumps(schema) if template.named else "",
-        "Template": as_hcl(template.filled("{{.Name}}")),
-        "Description": template.description,
-    }
+    rules = as_hcl(template.filled("{{.Name}}"))
+    return AclTemplate(name, json.dumps(schema) if template.named else "", rules, template.description)
 
 
-def _templates(request: Request) -> Answer:
+def _templates(request: Request) -> Answer[dict[str, AclTemplate]]:
     return Answer({name: _shown_template(name) for name in TEMPLATES})
 
 
-def _one_template(request: Request) -> Answer:
+def _one_template(request: Request) -> Answer[AclTemplate]:
     name = request.arguments["name"]
     _template(name)
     return Answer(_shown_template(name))
 
 
-def _preview(request: Request) -> Answer:
+def _preview(request: Request) -> Answer[AclPolicy]:
     """Return the policy that a template gives with these variables, without storing it."""
     name = request.arguments["name"]
     template = _template(name)

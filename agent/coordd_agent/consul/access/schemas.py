@@ -5,8 +5,10 @@ change something.
 """
 
 from datetime import datetime
+from typing import Any, TypedDict
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from coordd.types import Index
 from coordd_agent.consul.schemas import Document, always
@@ -115,3 +117,71 @@ class GivenToken(AclToken):
     """Sent by clients for versions after Consul 1.21, and not stored."""
     expiration_ttl: Duration = msgspec.field(name="ExpirationTTL", default=0)
     expiration_time: datetime | None = None  # type: ignore[assignment]  # a string in responses, for nanoseconds
+
+
+class AclBootstrapToken(AclToken):
+    id: str = always(str, "ID")
+    """The secret again, where programs written for Consul's first ACLs look for it."""
+
+
+class AclExpandedToken(AclToken):
+    """A token, with further fields if the request has `?expanded`."""
+
+    expanded_policies: list[AclPolicy] | UnsetType = UNSET
+    expanded_roles: list[AclRole] | UnsetType = UNSET
+    namespace_default_policies: UnsetType | None = UNSET
+    namespace_default_roles: UnsetType | None = UNSET
+    default_policy: str = msgspec.field(name="AgentACLDefaultPolicy", default="")
+    down_policy: str = msgspec.field(name="AgentACLDownPolicy", default="")
+    resolved_by_agent: str = ""
+
+
+class AclTemplate(Document):
+    template_name: str
+    schema: str
+    template: str
+    description: str
+
+
+class AclAuthMethod(Document):
+    """Lists omit `Config`."""
+
+    name: str
+    type: str
+    display_name: str = ""
+    description: str = ""
+    max_token_ttl: str = msgspec.field(name="MaxTokenTTL", default="")
+    token_locality: str = ""
+    config: dict[str, Any] | UnsetType = UNSET
+    create_index: Index = always(int)
+    modify_index: Index = always(int)
+
+
+class AclBindingRule(Document):
+    id: str = msgspec.field(name="ID")
+    description: str
+    auth_method: str
+    selector: str
+    bind_type: str
+    bind_name: str
+    create_index: Index
+    modify_index: Index
+
+
+class AclAuthorization(Document):
+    resource: str
+    segment: str = ""
+    access: str = always(str)
+    allow: bool = always(bool)
+
+
+class AclReplication(TypedDict):
+    Enabled: bool
+    Running: bool
+    SourceDatacenter: str
+    ReplicationType: str
+    ReplicatedIndex: Index
+    ReplicatedRoleIndex: Index
+    ReplicatedTokenIndex: Index
+    LastSuccess: str
+    LastError: str

@@ -20,7 +20,7 @@ from coordd.messages.reasons import UNKNOWN_TOKEN
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access import cas
 from coordd_agent.consul.access.expanded import expanded, may_write_acl
-from coordd_agent.consul.access.schemas import AclLink, AclToken, GivenToken
+from coordd_agent.consul.access.schemas import AclExpandedToken, AclLink, AclToken, GivenToken
 from coordd_agent.consul.access.secrets import DEFAULT_ANONYMOUS_TOKEN, HIDDEN, vault_of
 from coordd_agent.consul.access.shared import (
     ACL_WRITE,
@@ -117,10 +117,10 @@ def _with_anonymous(result: Tokens) -> tuple[TokenInfo, ...]:
     return (DEFAULT_ANONYMOUS_TOKEN, *result.tokens)
 
 
-async def _token(request: Request) -> Read[AclToken]:
+async def _token(request: Request) -> Read[AclExpandedToken]:
     accessor = await _accessor(request)
     vault = await vault_of(request)
-    more: dict[str, Json] = {}
+    more = AclExpandedToken()
     if request.has("expanded") and (wanted := await _found(request, accessor)) is not None:
         more = await expanded(request, wanted)
 
@@ -128,7 +128,8 @@ async def _token(request: Request) -> Read[AclToken]:
         tokens = _with_anonymous(result) if accessor == ANONYMOUS else result.tokens
         if not tokens:
             return unknown()
-        return more | msgspec.to_builtins(token_document(tokens[0], vault.secret_of(tokens[0])))
+        token = token_document(tokens[0], vault.secret_of(tokens[0]))
+        return msgspec.structs.replace(more, **msgspec.structs.asdict(token))
 
     return Read(ListTokens(accessor), show)
 

@@ -29,9 +29,10 @@ from coordd.version import version
 from coordd_agent.access.local_permissions import may_see_node, require_change
 from coordd_agent.access.tokens import Use
 from coordd_agent.cluster.result_size import ROW_BYTES
-from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request, Stream
 from coordd_agent.consul.host.access import FILTERED, READ, change_if_allowed, while_allowed
 from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
+from coordd_agent.consul.host.schemas import AgentConfig, AgentSelf, AgentVersion, DebugConfig, Host
 from coordd_agent.consul.host.services import ENABLE, REASON, flag
 from coordd_agent.consul.host.services import ENDPOINTS as OF_SERVICES
 from coordd_agent.consul.host.system import describe_host
@@ -80,10 +81,10 @@ async def _leader(request: Request) -> ServerInfo | None:
     return next((server for server in servers if server.leader), None)
 
 
-async def _self(request: Request) -> Answer:
+async def _self(request: Request) -> Answer[AgentSelf]:
     agent, leader = request.agent, await _leader(request)
     server = next((each_server for each_server in agent.servers if server_name(each_server.id) == agent.node), None)
-    config = {
+    config: AgentConfig = {
         "Datacenter": agent.datacenter,
         "PrimaryDatacenter": agent.datacenter,
         "NodeName": agent.node,
@@ -121,7 +122,7 @@ async def _self(request: Request) -> Answer:
     )
 
 
-def _settings(dns_address: str) -> dict[str, Json]:
+def _settings(dns_address: str) -> DebugConfig:
     """Return the settings that Nomad and `consul debug` need. A port of -1 is off."""
     return {
         "SessionTTLMin": f"{MIN_TTL_NS // 10**9}s",
@@ -134,11 +135,11 @@ def _settings(dns_address: str) -> dict[str, Json]:
     }
 
 
-def _version(request: Request) -> Answer:
+def _version(request: Request) -> Answer[AgentVersion]:
     return Answer({"SHA": "", "BuildDate": BUILD_DATE, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
 
 
-def _host(request: Request) -> Answer:
+def _host(request: Request) -> Answer[Host]:
     return Answer(describe_host())
 
 
@@ -219,7 +220,7 @@ async def _members(request: Request) -> Answer[list[Member]]:
     return Answer(members, filter="member", headers=acl_filter_headers(hidden, request.token), size=size)
 
 
-async def _join(request: Request) -> Answer:
+async def _join(request: Request) -> Answer[bytes]:
     """Succeed if the address belongs to this cluster. An agent can't join another one without its
     server's public key."""
     given = request.arguments["address"]
@@ -233,7 +234,7 @@ async def _join(request: Request) -> Answer:
     return Answer()
 
 
-async def _force_leave(request: Request) -> Answer:
+async def _force_leave(request: Request) -> Answer[bytes]:
     """Remove a dead server from the Raft configuration, and a node whose agent has failed. A live
     agent would reappear with its next heartbeat."""
     name = request.arguments["node"]
@@ -273,13 +274,13 @@ async def _remove_if_dead(request: Request, servers: list[ServerInfo]) -> None:
 # --- operator actions -------------------------------------------------------------------------------------------------
 
 
-async def _maintenance(request: Request) -> Answer:
+async def _maintenance(request: Request) -> Answer[bytes]:
     reason = (request.first("reason") or NODE_REASON) if flag(request, "enable") else None
     await change_if_allowed(request, require_change, partial(set_maintenance, service_id="", reason=reason))
     return Answer()
 
 
-async def _reload(request: Request) -> Answer:
+async def _reload(request: Request) -> Answer[bytes]:
     try:
         await request.agent.local.reload()
     except CoorddError as error:
@@ -287,12 +288,12 @@ async def _reload(request: Request) -> Answer:
     return Answer()
 
 
-async def _leave(request: Request) -> Answer:
+async def _leave(request: Request) -> Answer[bytes]:
     await request.agent.control.leave()
     return Answer()
 
 
-def _monitor(request: Request) -> Answer:
+def _monitor(request: Request) -> Answer[Stream]:
     name = request.first("loglevel") or "info"
     if (level := LEVELS.get(name.lower())) is None:
         raise HttpError(400, f"Bad request: Unknown log level: {name}")
@@ -305,7 +306,7 @@ class _Token(msgspec.Struct, frozen=True, rename="pascal"):
     token: str = ""
 
 
-def _set_token(request: Request) -> Answer:
+def _set_token(request: Request) -> Answer[bytes]:
     kind = request.arguments["kind"]
     if kind not in _TOKEN_KINDS:
         raise HttpError(404, f'Token "{kind}" is unknown')

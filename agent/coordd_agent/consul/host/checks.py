@@ -57,7 +57,7 @@ async def _list(request: Request) -> Answer[dict[str, Check]]:
     )
 
 
-async def _register(request: Request) -> Answer:
+async def _register(request: Request) -> Answer[bytes]:
     given = definition(request, ConsulCheck)
     try:
         spec = to_check(given)
@@ -87,7 +87,7 @@ async def _register(request: Request) -> Answer:
     return Answer()
 
 
-async def _deregister(request: Request) -> Answer:
+async def _deregister(request: Request) -> Answer[bytes]:
     """Remove a check. Maintenance is shown as a check too, and ends when that is removed."""
     service_id = in_maintenance(request.arguments["id"])
     if service_id is not None and service_id in request.agent.local.registered.maintenance:
@@ -126,11 +126,11 @@ def _unknown(request: Request) -> NotFoundError:
 # --- results of TTL checks --------------------------------------------------------------------------------------------
 
 
-async def _report(status: CheckStatus, request: Request) -> Answer:
+async def _report(status: CheckStatus, request: Request) -> Answer[bytes]:
     return await _take(request, status, request.first("note"))
 
 
-async def _update(request: Request) -> Answer:
+async def _update(request: Request) -> Answer[bytes]:
     payload = request.decoded(_Update)
     status = next((known for known in STATUSES if known == payload.status), None)
     if status is None:

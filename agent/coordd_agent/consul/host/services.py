@@ -17,6 +17,7 @@ from coordd_agent.access.local_permissions import authorized, may_see_service, r
 from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
+from coordd_agent.consul.host.schemas import AgentServiceHealth
 from coordd_agent.consul.parameters import waiting
 from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import AgentService
@@ -52,7 +53,7 @@ def flag(request: Request, name: str) -> bool:
 # --- registration -----------------------------------------------------------------------------------------------------
 
 
-async def _register(request: Request) -> Answer:
+async def _register(request: Request) -> Answer[bytes]:
     given = definition(request, ConsulService)
     try:
         wanted = to_service(given)
@@ -82,7 +83,7 @@ async def _register(request: Request) -> Answer:
     return Answer()
 
 
-async def _deregister(request: Request) -> Answer:
+async def _deregister(request: Request) -> Answer[bytes]:
     service_id = request.arguments["id"]
     text = f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the service name.'
     if not service_id:
@@ -92,7 +93,7 @@ async def _deregister(request: Request) -> Answer:
     return Answer()
 
 
-async def _maintenance(request: Request) -> Answer:
+async def _maintenance(request: Request) -> Answer[bytes]:
     service_id = request.arguments["id"]
     if not service_id:
         raise HttpError(400, "Missing service ID")
@@ -155,7 +156,7 @@ async def _with_hash(request: Request) -> Json:
 # --- health -----------------------------------------------------------------------------------------------------------
 
 
-async def _health_by_name(request: Request) -> Answer:
+async def _health_by_name(request: Request) -> Answer[list[AgentServiceHealth]]:
     name = request.arguments["name"]
     if not name:
         raise HttpError(400, "Bad request: Missing service Name")
@@ -166,7 +167,7 @@ async def _health_by_name(request: Request) -> Answer:
     return _health(request, result, worst_of(instance["AggregatedStatus"] for instance in result))
 
 
-async def _health_by_id(request: Request) -> Answer:
+async def _health_by_id(request: Request) -> Answer[AgentServiceHealth]:
     service_id = request.arguments["id"]
     if not service_id:
         raise HttpError(400, "Bad request: Missing serviceID")
@@ -175,7 +176,8 @@ async def _health_by_id(request: Request) -> Answer:
         reason = f"ServiceId {service_id} not found"
         absent = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
         # Consul writes this text as JSON.
-        return Answer(reason if _wants_text(request) else absent, 404, headers={"X-Consul-Reason": reason})
+        body: Json = reason if _wants_text(request) else absent
+        return Answer(body, 404, headers={"X-Consul-Reason": reason})
     return _health(request, result[0], result[0]["AggregatedStatus"])
 
 
@@ -194,7 +196,7 @@ def _wants_text(request: Request) -> bool:
 
 def _instances(
     request: Request, authorizer: Authorizer, wanted: Callable[[ServiceDefinition], bool]
-) -> list[dict[str, Json]]:
+) -> list[AgentServiceHealth]:
     """Return the requested services that the caller may see, with their checks and the host's
     checks."""
     local = request.agent.local
@@ -204,7 +206,7 @@ def _instances(
         if wanted(service_info.definition) and may_see_service(authorizer, service_info.definition.name)
     ]
     all_checks = local.checks() if services else ()
-    instances = []
+    instances: list[AgentServiceHealth] = []
     for service in services:
         checks = [check for check in all_checks if check.check.service_id in ("", service.definition.id)]
         status = status_of(checks)

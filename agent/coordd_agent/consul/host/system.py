@@ -3,12 +3,13 @@
 import platform
 import socket
 import time
-from typing import Any
 
 import psutil
 
+from coordd_agent.consul.host.schemas import Host
 
-def describe_host() -> dict[str, Any]:
+
+def describe_host() -> Host:
     memory, disk, boot = psutil.virtual_memory(), psutil.disk_usage("/"), int(psutil.boot_time())
     system = platform.uname()
     return {

@@ -21,6 +21,7 @@ from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.keys import kv, txn_recovery
 from coordd_agent.consul.keys.operations import Operation, TxnOp, operation
 from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.schemas import TxnError, TxnResponse
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.documents import check
 from coordd_agent.httpserver.errors import HttpError
@@ -32,9 +33,11 @@ _MAX_REASON = 1024
 _ATTEMPTS = 3
 
 
-async def _txn(request: Request) -> Answer:
+async def _txn(request: Request) -> Answer[TxnResponse]:
     operations = _operations(request)
-    problems = [{"OpIndex": number, "What": op.fault} for number, op in enumerate(operations) if op.fault]
+    problems: list[TxnError] = [
+        {"OpIndex": number, "What": op.fault} for number, op in enumerate(operations) if op.fault
+    ]
     steps = tuple(step for operation in operations for step, _ in operation.steps)
     request.cluster.audit(Transaction(steps))
     if not any(operation.writes for operation in operations):
@@ -96,7 +99,9 @@ def _operations(request: Request) -> list[Operation]:
         raise HttpError(400, f"Failed to parse body: {error}") from error
 
 
-async def _read(request: Request, operations: list[Operation], steps: tuple[Step, ...], faults: list[Json]) -> Answer:
+async def _read(
+    request: Request, operations: list[Operation], steps: tuple[Step, ...], faults: list[TxnError]
+) -> Answer[TxnResponse]:
     """Run a read-only transaction as a query. The response body includes the query metadata."""
     options = read_options(request.parameters)
     body = Read(ReadTransaction(steps), options.consistency, options.max_stale_ms)
@@ -104,7 +109,7 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
     result = Transacted(0) if faults or not isinstance(response.value, Transacted) else response.value
     await request.cluster.budget.acquire_for(result, size := result_size(result), request.token)
     document, status = (_failed(faults), 409) if faults else _document(request, operations, result)
-    about = {
+    document |= {
         "Index": 0,
         "LastContact": response.age_ms,
         "KnownLeader": response.known_leader,
@@ -116,7 +121,7 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
         "X-Consul-KnownLeader": "true" if response.known_leader else "false",
         "X-Consul-LastContact": str(response.age_ms),
     }
-    return Answer({**document, **about}, status, headers=headers | _reason(result), size=size)
+    return Answer(document, status, headers=headers | _reason(result), size=size)
 
 
 def _reason(result: Transacted) -> dict[str, str]:
@@ -125,7 +130,7 @@ def _reason(result: Transacted) -> dict[str, str]:
     return {REASON: text[:_MAX_REASON]} if text else {}
 
 
-def _document(request: Request, operations: list[Operation], result: Transacted) -> tuple[dict[str, Json], int]:
+def _document(request: Request, operations: list[Operation], result: Transacted) -> tuple[TxnResponse, int]:
     steps = [(number, step, text) for number, op in enumerate(operations) for step, text in op.steps]
     if result.errors:
         errors: dict[int, str] = {}
@@ -150,7 +155,7 @@ def _document(request: Request, operations: list[Operation], result: Transacted)
     return {"Results": [document for _, document in sorted(shown, key=lambda pair: pair[0])], "Errors": None}, 200
 
 
-def _failed(errors: list[Json]) -> dict[str, Json]:
+def _failed(errors: list[TxnError]) -> TxnResponse:
     return {"Results": None, "Errors": errors}
 
 

@@ -68,7 +68,7 @@ async def _configuration(request: Request) -> Answer[schemas.RaftConfiguration]:
     return Answer({"Servers": servers, "Index": 0})
 
 
-async def _remove(request: Request) -> Answer:
+async def _remove(request: Request) -> Answer[bytes]:
     given = [(kind, request.first(kind)) for kind in ("id", "address") if request.has(kind)]
     if not given:
         raise HttpError(
@@ -265,7 +265,7 @@ class _Key(msgspec.Struct, rename="pascal"):
     key: str = ""
 
 
-def _keyring(request: Request) -> Answer:
+def _keyring(request: Request) -> Answer[bytes]:
     """Reject the request, because each server and agent has its own key pair. Invalid parameters
     get Consul's errors first."""
     key = request.decoded(_Key, "Bad request: Request decode failed").key if request.method != "GET" else ""

@@ -59,7 +59,7 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 
 
-async def _datacenters(request: Request) -> Answer:
+async def _datacenters(request: Request) -> Answer[list[str]]:
     """Return the agent's own datacenter and the joined ones, the nearest first."""
     problems = []
     try:
@@ -247,7 +247,7 @@ async def _name_of(request: Request, name: str) -> str:
     return node.node if node else name
 
 
-def _gateway_services(request: Request) -> Read:
+def _gateway_services(request: Request) -> Read[None]:
     """Return null: there are no gateways."""
     gateway = named(request, "gateway", "Missing gateway name")
     return Read(ServiceHealth(gateway, True), lambda _: None)

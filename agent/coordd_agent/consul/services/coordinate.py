@@ -56,7 +56,7 @@ async def _datacenters(request: Request) -> Answer[list[DatacenterCoordinates]]:
     return Answer([{"Datacenter": request.agent.datacenter, "AreaID": "wan", "Coordinates": shown}])
 
 
-async def _update(request: Request) -> Answer:
+async def _update(request: Request) -> Answer[bytes]:
     payload = request.decoded(_Update)
     request = await request.at(payload.datacenter)
     place = payload.coord or Place()

@@ -10,7 +10,6 @@ from coordd.messages.durations import format_duration, parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.query import CheckInfo, HealthEntry, NodeInfo, ServiceInfo
 from coordd_agent.consul import schemas
-from coordd_agent.consul.endpoint import Json
 from coordd_agent.consul.schemas import CatalogService, Check, Mesh, Node, Service
 from coordd_agent.services.consul_checks import definition_json
 from coordd_agent.services.consul_fields import document
@@ -94,10 +93,10 @@ def check(info: CheckInfo) -> Check:
     return cast(Check, shown)
 
 
-def check_of_health(info: CheckInfo) -> dict[str, Json]:
+def check_of_health(info: CheckInfo) -> Check:
     """Return a check as /v1/agent/health shows it, without its definition."""
     hidden = {"Type": "", "Interval": "", "Timeout": "", "Definition": _NO_DEFINITION}
-    return {**check(info), "ServiceTags": info.service_tags or None, **hidden}
+    return cast(Check, {**check(info), "ServiceTags": info.service_tags or None, **hidden})
 
 
 @cached_if_short(512, 64)

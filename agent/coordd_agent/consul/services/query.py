@@ -159,7 +159,7 @@ async def _create(request: Request) -> Answer[schemas.Identity]:
     return Answer({"ID": query_id})
 
 
-async def _replace(request: Request) -> Answer:
+async def _replace(request: Request) -> Answer[bytes]:
     payload = request.decoded(schemas.PreparedQuery) if request.body else schemas.PreparedQuery()
     query_id = _id_to_change(request)
     if not await _stored(request, query_id):
@@ -168,7 +168,7 @@ async def _replace(request: Request) -> Answer:
     return _NO_BODY
 
 
-async def _delete(request: Request) -> Answer:
+async def _delete(request: Request) -> Answer[bytes]:
     query_id = _id_to_change(request)
     if not await _stored(request, query_id):
         raise _not_there(query_id)

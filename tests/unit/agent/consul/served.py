@@ -32,6 +32,7 @@ from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings, SyncSettings
 from tests.correctness.sim.agents.http import Response
+from tests.unit.agent.consul.response_schemas import check_schema
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.registry import MemoryRegistrar
 
@@ -39,6 +40,8 @@ __all__ = ["AclApi", "AgentStub", "ConsulApi", "Response"]
 
 
 _ROUTES = Routes()
+_MAX_CHECKED_BYTES = 64 << 10
+"""Tests with larger responses measure time or memory."""
 
 
 class _CountingAntiEntropy(AntiEntropy):
@@ -133,6 +136,14 @@ def _response(reply: Reply) -> Response:
     return Response(reply.status, {name.lower(): value for name, value in reply.headers.items()}, reply.body)
 
 
+def _check(method: str, path: str, response: Response) -> None:
+    is_json = response.headers.get("content-type") == "application/json" and "content-encoding" not in response.headers
+    route = _ROUTES.find(path) if is_json and len(response.body) <= _MAX_CHECKED_BYTES else None
+    # Go's client decodes no 404.
+    if route is not None and method in route.methods and response.status != 404:
+        check_schema(method, route.methods[method].path, response.body)
+
+
 class ConsulApi:
     """The HTTP API of an agent whose node `here` is registered and passing."""
 
@@ -170,7 +181,7 @@ class ConsulApi:
     async def ask(
         self, method: str, target: str, body: object = b"", headers: Mapping[str, str] | None = None
     ) -> Response:
-        """Send a request. A body other than bytes is sent as JSON."""
+        """Send a request. A body other than bytes is sent as JSON. A JSON response must match its schema."""
         path, _, query = target.partition("?")
         content = body if isinstance(body, bytes) else json.dumps(body).encode()
         given = {"host": "127.0.0.1:8500", **{name.lower(): value for name, value in (headers or {}).items()}}
@@ -181,7 +192,9 @@ class ConsulApi:
         if not isinstance(reply.body, bytes):
             reply.body = b"".join([piece async for piece in reply.body])
             await asyncio.gather(*backups._recordings)  # or a snapshot's write would land in a later request
-        return _response(reply)
+        response = _response(reply)
+        _check(method, path, response)
+        return response
 
     async def get(self, target: str, **headers: str) -> Response:
         return await self.ask("GET", target, headers=headers)

@@ -158,3 +158,9 @@ async def test_http_sd_does_not_read_each_of_many_unknown_services(
         await consul.get(url + "&service=db" * 50 + "".join(f"&service=a{at}" for at in range(200)))
     ).json == targets
     assert (len(targets), len(queries)) == (2, 3)
+
+
+async def test_fractional_counter_has_an_integer_count(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consul.agent, "metrics", lambda: {"process_cpu_seconds": 1.283})
+    (counter,) = (await consul.get("/v1/agent/metrics")).json["Counters"]
+    assert (repr(counter["Count"]), counter["Sum"]) == ("1", 1.283)
