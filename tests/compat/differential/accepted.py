@@ -227,6 +227,7 @@ ACCEPTED = (
         "body: .* (base64|time:) .* (cannot unmarshal|unknown field) .*|body: .* cannot unmarshal .* (base64|time:) .*",
         "of several errors, another may be reported first",
     ),
+    Accepted("(?!GET|HEAD)", "status: Consul 301, coordd 307", "after a 301, most clients drop the body of a write"),
     Accepted("", "status: Consul 500, coordd 4..", "later versions report client errors as 4xx"),
     Accepted(
         "",
