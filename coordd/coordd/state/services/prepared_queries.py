@@ -84,7 +84,7 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
         rows.prepared_query_owners.put(PreparedQueryOwnerRow(command.id, command.owner))
     if command.as_targets:
         rows.prepared_query_details.put(PreparedQueryDetailsRow(command.id, as_targets=1))
-    else:
+    elif rows.feature_level >= levels.FAILOVER_TARGETS:
         rows.prepared_query_details.delete(command.id)
     rows.touch("prepared-queries")
     return Done(rows.index)
