@@ -149,7 +149,7 @@ class Authorizers:
             authorizer = known.authorizer
         if authorizer is None:
             if (known := self._cached(token)) is not None and known.before_bootstrap:
-                raise DeniedError(reasons.BEFORE_BOOTSTRAP_TEXT, reason=reasons.UNKNOWN_TOKEN)
+                raise reasons.unknown_token_before_bootstrap()
             raise DeniedError("ACL token not found: it is unknown, or was deleted", reason=reasons.UNKNOWN_TOKEN)
         return authorizer
 
@@ -295,7 +295,7 @@ class Authorizers:
             rules = await self._rules(token)
         except DeniedError as error:
             now = time.monotonic()
-            return _CacheEntry(now, None, now, before_bootstrap=error.text == reasons.BEFORE_BOOTSTRAP_TEXT)
+            return _CacheEntry(now, None, now, before_bootstrap=error.hint == reasons.BEFORE_BOOTSTRAP)
         except CoorddError as error:
             # This is cached like an answer. Otherwise each request would wait for servers that
             # can't be reached.

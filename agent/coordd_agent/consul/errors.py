@@ -30,7 +30,7 @@ _STATUS: tuple[tuple[type[CoorddError], int], ...] = (
     (BusyError, 503),
 )
 _BY_REASON: dict[str, tuple[int, Callable[[str, str], str]]] = {
-    reasons.UNKNOWN_TOKEN: (403, lambda text, subject: unknown_token_text(text)),
+    reasons.UNKNOWN_TOKEN: (403, lambda text, subject: UNKNOWN_TOKEN),
     reasons.UNKNOWN_LOGIN_METHOD: (403, lambda text, subject: UNKNOWN_TOKEN),
     # Patroni looks for this text in a 500.
     Invalid.UNKNOWN_SESSION.name: (
@@ -44,6 +44,9 @@ _BY_REASON: dict[str, tuple[int, Callable[[str, str], str]]] = {
     Conflict.TEMPLATE_EXISTS.name: (500, lambda text, subject: _template_exists(subject)),
 }
 """Consul's status for a reason, and a function that returns Consul's text."""
+NOT_BOOTSTRAPPED = (
+    f"ACL system must be bootstrapped before making any requests that require authorization: {UNKNOWN_TOKEN}"
+)
 _UUID_LENGTH, _UUID_HYPHENS = 36, 4
 
 
@@ -51,6 +54,8 @@ def from_request_error(error: CoorddError, subject: str = "") -> HttpError:
     """Return Consul's error. `subject` is the session or query name in the request, which some texts
     quote. Errors that are in no table become a 500: no leader, no answer in time, an unknown outcome."""
     text, reason = (error.text, error.reason) if isinstance(error, RequestError) else (str(error), "")
+    if isinstance(error, DeniedError) and error.hint == reasons.BEFORE_BOOTSTRAP:
+        return HttpError(403, NOT_BOOTSTRAPPED, reason=reason)
     if reason in _BY_REASON:
         status, wording = _BY_REASON[reason]
         return HttpError(status, wording(text, subject), reason=reason)
@@ -61,13 +66,6 @@ def from_request_error(error: CoorddError, subject: str = "") -> HttpError:
     elif isinstance(error, NoPathError):
         text = "No path to datacenter"
     return HttpError(next((status for kind, status in _STATUS if isinstance(error, kind)), 500), text, reason=reason)
-
-
-def unknown_token_text(text: str) -> str:
-    """Return Consul's text for the cluster's refusal of an unknown token."""
-    if text != reasons.BEFORE_BOOTSTRAP_TEXT:
-        return UNKNOWN_TOKEN
-    return f"ACL system must be bootstrapped before making any requests that require authorization: {UNKNOWN_TOKEN}"
 
 
 def _capitalized(text: str) -> str:

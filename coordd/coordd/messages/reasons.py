@@ -46,9 +46,9 @@ UNREADABLE_COMMAND = "UNREADABLE_COMMAND"
 UNREADABLE_REQUEST = "UNREADABLE_REQUEST"
 """The agent can't decode the request. It says so with HTTP status 400, and not in a reply."""
 
-BEFORE_BOOTSTRAP_TEXT = "ACL token not found: create the first token with `coordctl acl bootstrap`"
-"""The whole text of `UNKNOWN_TOKEN` before the ACL bootstrap. Agents compare it, so it must not change.
-It has no reason of its own, because clients must treat it like any unknown token."""
+BEFORE_BOOTSTRAP = "before-bootstrap"
+"""The hint of `UNKNOWN_TOKEN` before the ACL bootstrap. It is no reason of its own, because clients
+must treat the token like any unknown one."""
 
 RELEASED_TEXTS: dict[type[RequestError], dict[str, tuple[str, ...]]] = {
     BusyError: {
@@ -166,3 +166,8 @@ def error_of(reply: Error | Failure | StepError) -> RequestError:
 
 def reply_of(error: RequestError, max_text: int | None = None) -> Error:
     return Error(error.code, error.text[:max_text], error.hint, reason=error.reason)
+
+
+def unknown_token_before_bootstrap() -> DeniedError:
+    text = "ACL token not found: create the first token with `coordctl acl bootstrap`"
+    return DeniedError(text, BEFORE_BOOTSTRAP, UNKNOWN_TOKEN)

@@ -16,7 +16,7 @@ from coordd.messages.acl_query import OwnToken
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.durations import format_duration
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
-from coordd.messages.reasons import UNKNOWN_TOKEN
+from coordd.messages.reasons import BEFORE_BOOTSTRAP, UNKNOWN_TOKEN
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access import cas
 from coordd_agent.consul.access.expanded import expanded, may_write_acl
@@ -38,7 +38,7 @@ from coordd_agent.consul.access.shared import (
     with_hash,
 )
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import unknown_token_text
+from coordd_agent.consul.errors import NOT_BOOTSTRAPPED
 from coordd_agent.consul.replies import FAILED_READ_HEADERS
 from coordd_agent.httpserver.errors import HttpError
 
@@ -163,7 +163,7 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
     try:
         known = bool(request.token and await request.cluster.read(OwnToken()))
     except DeniedError as error:
-        known, text = False, unknown_token_text(error.text)
+        known, text = False, NOT_BOOTSTRAPPED if error.hint == BEFORE_BOOTSTRAP else NOT_FOUND
     if not known:
         # In Consul, only this read resolves the token on the leader; other reads reject it earlier.
         # So this reply reports a known leader.

@@ -121,7 +121,7 @@ class Authority:
         identity = self.find(token)
         if identity is None:
             if self.delegated_acl is None and not self._node.machine.is_acl_bootstrapped():
-                raise DeniedError(reasons.BEFORE_BOOTSTRAP_TEXT, reason=reasons.UNKNOWN_TOKEN)
+                raise reasons.unknown_token_before_bootstrap()
             raise DeniedError("ACL token not found: it is unknown here, or was deleted", reason=reasons.UNKNOWN_TOKEN)
         return identity
 
