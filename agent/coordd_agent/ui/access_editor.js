@@ -8,8 +8,6 @@ import { labelled, load, propose } from "./dialog.js";
 import { difference, differenceView } from "./difference.js";
 import { h } from "./dom.js";
 
-/** Tokens and roles can link to this policy, but the API does not list it. */
-
 export const isBuiltin = (policy) => policy.ID.startsWith("00000000-0000-0000-0000-0000000000");
 
 // A field edits the property `key` of an item. `show(value)` fills it in, `value()` reads it, and
