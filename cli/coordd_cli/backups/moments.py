@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ class _GroupBackup(NamedTuple):
     """The metadata of the group's archive."""
     saved_after: int
     """The time of the last write in either cluster."""
+    root_index: int
 
 
 @contextmanager
@@ -47,7 +49,7 @@ def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iter
         rebuild = _Rebuild(call, stack, own, has_marks=exists(mark_of(log_of(backup))))
         first = rebuild.root(moment, backup)
         time = moment.time or first.meta.time
-        yield Backup(first, {group.name: rebuild.group(time, group) for group in first.meta.groups})
+        yield Backup(first, {group.name: rebuild.group(time, group, log_of(backup)) for group in first.meta.groups})
 
 
 class _Rebuild:
@@ -70,10 +72,12 @@ class _Rebuild:
                 resumes_at = min((time for time in later if time > moment.time), default=0)
                 raise NotFoundError(f"{error.text}, or {_choices(error.time, resumes_at)}") from error
 
-    def group(self, time: int, group: GroupArchive) -> Archive:
+    def group(self, time: int, group: GroupArchive, root_log: Path) -> Archive:
         """Return the state of a group at a time. Raises: CoorddError."""
         candidates = list(self._backups_of(group))
-        base = next((backup for backup in reversed(candidates) if backup.meta.time <= time), None)
+        is_too_new = partial(self._commits.has_later_decision, group.name, root_log)
+        earlier = (backup for backup in reversed(candidates) if backup.meta.time <= time)
+        base = next((backup for backup in earlier if not is_too_new(backup.root_index)), None)
         if base is None:
             first = f": the first is from {_format(candidates[0].saved_after + 999)}" if candidates else ""
             raise NotFoundError(f"there is no backup of the group {group.name} from before that moment{first}")
@@ -103,7 +107,7 @@ class _Rebuild:
         for file in self._backups:
             meta, root = group_in(file, group.name), group_in(file, "")
             if meta is not None and root is not None and meta.cluster_id == group.cluster_id:
-                yield _GroupBackup(file, meta, max(meta.time, root.time))
+                yield _GroupBackup(file, meta, max(meta.time, root.time), root.index)
 
     def _state_at(
         self, moment: Moment, backup: Path, archive: Archive, group: str = "", complete_at: int = 0

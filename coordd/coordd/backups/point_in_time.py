@@ -186,7 +186,7 @@ def _leads_to(later: Path, moment: Moment, index: Index, log: Path) -> bool:
     """Return whether the log shows that everything in the later backup was written before the
     moment. That happens if the backup was made while a clock was ahead."""
     end = _meta(later).index
-    for entry in read_entries(log) if exists(log) else ():
+    for entry in _entries(log):
         if entry.index > end or moment.before(entry):
             break
         index = entry.index
@@ -221,7 +221,23 @@ class RootCommits:
                     f" choose index {self.moves[owner.prefix] - 1}, or a moment after the move"
                 )
         self.index = machine.applied
-        self.committed.update(*machine.two_phase.commit_ids().values())
+        for group, ids in machine.two_phase.commit_ids().items():
+            for commit in filter(None, (machine.two_phase.commit_of(group, id) for id in ids)):
+                self._note_commit(group, commit.id, commit.prepared)
+
+    def _note_commit(self, group: str, transaction: str, prepared: Index) -> None:
+        self.committed.add(transaction)
+        self.prepared[group] = max(prepared, self.prepared.get(group, 0))
+
+    def has_later_decision(self, group: str, root_log: Path, until: Index) -> bool:
+        """Return whether the root decided on an intent of the group after the moment, up to an
+        index. A backup from that index on may then have a commit that the moment lacks."""
+        entries = takewhile(lambda entry: entry.index <= until, _entries(root_log)) if until > self.index else ()
+        commands = (_command_in(entry) for entry in entries if entry.index > self.index)
+        try:
+            return any(isinstance(each, DecideTransaction) and group in dict(each.prepared) for each in commands)
+        except InvalidError:  # the log is damaged after the moment, which can still be restored
+            return True
 
     def _noted(self, entry: LoggedEntry) -> LoggedEntry:
         match _command_in(entry):
@@ -238,6 +254,9 @@ class RootCommits:
         An intent precedes its decision in real time, so these two never contradict each other.
         The same holds for the arrival and the deletion of moved keys. Raises: InvalidError if the
         log is too short, NotFoundError if it has no state with the group's keys."""
+        for command in map(_command_in, _entries(log)):  # the root may have forgotten these before its backup
+            if isinstance(command, ResolveIntent) and command.prepared and 0 < command.decided <= self.index:
+                self._note_commit(group, command.id, command.prepared)
         needed, epochs = self.prepared.get(group, 0), self.epochs.get(group, {})
         _apply_while_owner(machine, takewhile(self._is_early, entries), epochs)
         _apply_until_owner(machine, log, epochs, group)
@@ -256,6 +275,10 @@ class RootCommits:
     def _is_early(self, entry: LoggedEntry) -> bool:
         command = _command_in(entry)
         return not isinstance(command, ResolveIntent) or command.decided <= self.index
+
+
+def _entries(log: Path) -> Iterator[LoggedEntry]:
+    return read_entries(log) if exists(log) else iter(())
 
 
 def _command_in(entry: LoggedEntry) -> Command | None:
@@ -277,10 +300,12 @@ def _apply_while_owner(machine: Applier, entries: Iterator[LoggedEntry], epochs:
 
     def yielded_prefix(entry: LoggedEntry) -> str:
         command = _command_in(entry)
-        return command.prefix if isinstance(command, YieldKeys) else ""
+        if isinstance(command, YieldKeys) and command.prefix in epochs and command.epoch > epochs[command.prefix]:
+            return command.prefix
+        return ""
 
     for prefix, run in groupby(entries, yielded_prefix):
-        if prefix in epochs and (shard := machine.shards().get(prefix)) and shard.epoch > epochs[prefix]:
+        if prefix and (shard := machine.shards().get(prefix)) and shard.epoch > epochs[prefix]:
             return
         _apply(machine, run)
 
@@ -288,7 +313,7 @@ def _apply_while_owner(machine: Applier, entries: Iterator[LoggedEntry], epochs:
 def _apply_until_owner(machine: Applier, log: Path, epochs: dict[str, int], group: str) -> None:
     """Apply further entries until these prefixes have arrived. Raises: NotFoundError if the log
     ends first, or if the group's backup was saved after one of them had left."""
-    later = (entry for entry in (read_entries(log) if exists(log) else ()) if entry.index > machine.applied)
+    later = (entry for entry in _entries(log) if entry.index > machine.applied)
     for prefix, epoch in epochs.items():
         while (shard := machine.shards().get(prefix)) is None or shard.epoch < epoch:
             if (entry := next(later, None)) is None:
@@ -363,7 +388,7 @@ def _time_at(index: Index, meta: Meta, log: Path, steps: ClockSteps) -> int:
     """Return the time of the last write up to `index`, by the leader's clock. The state has only
     replicated time, which may be hours behind."""
     time = meta.time
-    for entry in islice(read_entries(log) if exists(log) else (), index - meta.index):
+    for entry in islice(_entries(log), index - meta.index):
         if entry.time:
             time = steps.corrected(entry.index, entry.time)
     return time
@@ -376,7 +401,7 @@ def _clock_steps(moment: Moment, meta: Meta, state_time: int | None, log: Path) 
     if state_time is not None:
         steps.note(meta.index, meta.term, state_time, meta.time)
     try:
-        for entry in read_entries(log) if exists(log) else ():
+        for entry in _entries(log):
             if entry.time:
                 steps.note(entry.index, entry.term, decode_command(entry.entry)[0].state_time, entry.time)
     except InvalidError:
@@ -396,7 +421,7 @@ def _until(moment: Moment, meta: Meta, log: Path, steps: ClockSteps, complete_at
     last, last_time = meta.index, meta.time
     if last == moment.index:
         return
-    for entry in read_entries(log) if exists(log) else ():
+    for entry in _entries(log):
         time = steps.corrected(entry.index, entry.time)
         if moment.before(entry._replace(time=time)):
             return

@@ -6,7 +6,7 @@ from tempfile import mkdtemp
 
 import pytest
 
-from coordd.backups.archive_file import read
+from coordd.backups.archive_file import Archive, read
 from coordd.backups.log_file import BackupLog, Start, complete_until, log_of, mark_of
 from coordd.backups.point_in_time import Moment, RootCommits, state_at
 from coordd.client.transactions import put
@@ -18,7 +18,7 @@ from coordd.messages.mirror import YieldKeys
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from tests.support.state.harness import StateHarness
 from tests.unit.backups.support import saved
-from tests.unit.state.raft_groups import PREFIX, clusters, move
+from tests.unit.state.raft_groups import PREFIX, clusters, move, prepare
 
 
 class Backup:
@@ -33,11 +33,13 @@ class Backup:
         log.append(self.state.log[self._logged :][:entries], 0)
         log.close()
 
-    def names_at(self, index: int, commits: RootCommits, group: str = "") -> set[str]:
+    def archive_at(self, index: int, commits: RootCommits, group: str = "") -> Archive:
         archive = read(io.BytesIO(self.file.read_bytes()), io.BytesIO())
         work = Path(mkdtemp(dir=self.file.parent))
-        restored = state_at(Moment(index=index), self.file, archive, work, io.BytesIO(), commits, group)
-        return {key.removeprefix("metrics/") for key, _ in restored.values()}
+        return state_at(Moment(index=index), self.file, archive, work, io.BytesIO(), commits, group)
+
+    def names_at(self, index: int, commits: RootCommits, group: str = "") -> set[str]:
+        return {key.removeprefix("metrics/") for key, _ in self.archive_at(index, commits, group).values()}
 
 
 @pytest.fixture
@@ -77,6 +79,26 @@ def test_group_log_that_lacks_a_committed_intent_is_refused(backups: tuple[Backu
     root.names_at(root.state.index, commits)
     with pytest.raises(InvalidError, match="choose an earlier moment"):
         group.names_at(group.first + 2, commits, "metrics")
+
+
+def test_group_with_an_older_backup_has_the_commits_in_the_backup_of_the_root(
+    backups: tuple[Backup, Backup], tmp_path: Path
+) -> None:
+    root, group = backups
+    group.state.done(ResolveIntent("d", prepare(group.state, "d", put("metrics/d", "")), root.state.index + 9))
+    group.write_log()
+    later, commits = Backup(root.state, tmp_path / "later.snap"), RootCommits()
+    assert later.names_at(later.first, commits) == group.names_at(group.first, commits, "metrics") == {"a", "b"}
+
+
+def test_group_with_an_older_backup_has_an_unresolved_commit(tmp_path: Path) -> None:
+    root, state = clusters()
+    group = Backup(state, tmp_path / "group.snap")
+    prepared = (("metrics", prepare(state, "a", put("metrics/a", ""))),)
+    root.run(DecideTransaction("a", 1, root.machine.two_phase.shard_map_index, prepared, (put("a", ""),), (0,)))
+    group.write_log()
+    later, commits = Backup(root, tmp_path / "root.snap"), RootCommits()
+    assert later.names_at(later.first, commits) == group.names_at(group.first, commits, "metrics") == {"a"}
 
 
 def test_moment_during_a_handover_of_keys_is_refused(tmp_path: Path) -> None:
@@ -128,10 +150,12 @@ def test_refused_claim_does_not_end_the_replay(tmp_path: Path) -> None:
     root, group = Backup(states[0], tmp_path / "root.snap"), Backup(states[1], tmp_path / "group.snap")
     group.state.refused(YieldKeys(PREFIX, "main", 9, "id-of-main", ""))
     group.state.done(KvPut("metrics/a", b""))
+    group.state.done(MoveKeys(PREFIX, "main"))
+    group.state.refused(YieldKeys(PREFIX, "main", 0, "id-of-main", ""))
     group.write_log()
     commits = RootCommits()
     root.names_at(root.first, commits)
-    assert group.names_at(group.state.index, commits, "metrics") == {"a"}
+    assert group.archive_at(group.state.index, commits, "metrics").meta.index == group.state.index
 
 
 def test_completeness_mark_counts_only_if_intact_and_within_the_log(tmp_path: Path) -> None:

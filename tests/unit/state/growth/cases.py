@@ -361,6 +361,7 @@ LEADER: dict[str, Lookup] = {
     "binding_rules": Lookup(lambda machine: machine.binding_rules("method-7", "", 65)),
     "datacenters": Lookup(Machine.datacenters),
     "groups": Lookup(Machine.groups),
+    "shards": Lookup(Machine.shards),
     "has_versions": Lookup(lambda machine: machine.has_versions),
     "last_backup": Lookup(Machine.last_backup),
     "is_colocated_with": Lookup(lambda machine: machine.is_colocated_with("group")),
