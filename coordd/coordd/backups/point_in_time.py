@@ -207,10 +207,15 @@ class RootCommits:
     """By prefix, the entry that began its last handover to a group."""
     epochs: dict[str, dict[str, int]] = field(default_factory=dict)
     """By group, the prefixes that it owns, each with the epoch of its handover."""
+    intents: dict[tuple[str, str], Index] = field(default_factory=dict)
+    """By group and transaction, the entry of the decided intent. A duplicate of it must not commit."""
+    backup_index: Index = 0
+    """The last entry in the root's backup."""
 
     def replay_root(self, machine: Applier, entries: Iterator[LoggedEntry]) -> None:
         """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
         which the group may have accepted writes before the root learned that it had taken over."""
+        self.backup_index = machine.applied
         _apply(machine, map(self._noted, entries))
         for owner in machine.shards().values():
             if owner.cluster and owner.stage:
@@ -227,22 +232,28 @@ class RootCommits:
 
     def _note_commit(self, group: str, transaction: str, prepared: Index) -> None:
         self.committed.add(transaction)
+        self._note_intent(group, transaction, prepared)
+
+    def _note_intent(self, group: str, transaction: str, prepared: Index) -> None:
+        self.intents[group, transaction] = prepared
         self.prepared[group] = max(prepared, self.prepared.get(group, 0))
 
     def has_later_decision(self, group: str, root_log: Path, until: Index) -> bool:
-        """Return whether the root decided on an intent of the group after the moment, up to an
-        index. A backup from that index on may then have a commit that the moment lacks."""
+        """Return whether the root may have committed an intent of the group after the moment, up to
+        an index. A backup from that index on would then have a write that the moment lacks."""
         entries = takewhile(lambda entry: entry.index <= until, _entries(root_log)) if until > self.index else ()
         commands = (_command_in(entry) for entry in entries if entry.index > self.index)
+        decisions = (command for command in commands if isinstance(command, DecideTransaction))
         try:
-            return any(isinstance(each, DecideTransaction) and group in dict(each.prepared) for each in commands)
+            return any(group in dict(decision.prepared) and not decision.errors for decision in decisions)
         except InvalidError:  # the log is damaged after the moment, which can still be restored
             return True
 
     def _noted(self, entry: LoggedEntry) -> LoggedEntry:
         match _command_in(entry):
-            case DecideTransaction(prepared=prepared):
-                self.prepared |= {group: max(index, self.prepared.get(group, 0)) for group, index in prepared}
+            case DecideTransaction(id=transaction, prepared=prepared):
+                for group, index in prepared:
+                    self._note_intent(group, transaction, index)
             case ForgetCommits(ids=ids):
                 self.committed.update(ids)
             case MoveKeys(prefix=prefix):
@@ -255,7 +266,7 @@ class RootCommits:
         The same holds for the arrival and the deletion of moved keys. Raises: InvalidError if the
         log is too short, NotFoundError if it has no state with the group's keys."""
         for command in map(_command_in, _entries(log)):  # the root may have forgotten these before its backup
-            if isinstance(command, ResolveIntent) and command.prepared and 0 < command.decided <= self.index:
+            if isinstance(command, ResolveIntent) and command.prepared and 0 < command.decided <= self.backup_index:
                 self._note_commit(group, command.id, command.prepared)
         needed, epochs = self.prepared.get(group, 0), self.epochs.get(group, {})
         _apply_while_owner(machine, takewhile(self._is_early, entries), epochs)
@@ -268,7 +279,8 @@ class RootCommits:
                 " across groups; choose an earlier moment"
             )
         for transaction, prepared in machine.two_phase.intents():
-            resolve = ResolveIntent(transaction, prepared if transaction in self.committed else 0)
+            decided = self.intents.get((group, transaction), prepared)
+            resolve = ResolveIntent(transaction, decided if transaction in self.committed else 0)
             entry = encode_command(CommandHeader(machine.state_time, 0, 0, 0), encode(resolve))
             machine.apply(machine.applied + 1, [(machine.applied_term, entry)])
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.backups.archive_file import Archive, read
 from coordd.backups.log_file import BackupLog, Start, complete_until, log_of, mark_of
@@ -18,7 +19,7 @@ from coordd.messages.mirror import YieldKeys
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from tests.support.state.harness import StateHarness
 from tests.unit.backups.support import saved
-from tests.unit.state.raft_groups import PREFIX, clusters, move, prepare
+from tests.unit.state.raft_groups import PREFIX, clusters, decision, move, prepare
 
 
 class Backup:
@@ -99,6 +100,27 @@ def test_group_with_an_older_backup_has_an_unresolved_commit(tmp_path: Path) -> 
     group.write_log()
     later, commits = Backup(root, tmp_path / "root.snap"), RootCommits()
     assert later.names_at(later.first, commits) == group.names_at(group.first, commits, "metrics") == {"a"}
+
+
+def test_only_the_intent_that_the_root_decided_on_commits(backups: tuple[Backup, Backup]) -> None:
+    root, group = backups
+    duplicate = prepare(group.state, "a", put("metrics/again", ""))
+    # A root cluster that was recovered from quorum loss may use an index again.
+    group.state.done(ResolveIntent("d", prepare(group.state, "d", put("metrics/d", "")), root.state.index))
+    group.write_log()
+    commits = RootCommits()
+    assert root.names_at(root.state.index, commits) == group.names_at(duplicate, commits, "metrics") == {"a", "b"}
+
+
+def test_later_abort_does_not_disqualify_a_backup(tmp_path: Path) -> None:
+    state, _ = clusters()
+    root, commits = Backup(state, tmp_path / "root.snap"), RootCommits()
+    state.run(replace(decision(state), errors=((0, "conflict", "no"),)))
+    state.run(decision(state, id="u"))
+    root.write_log()
+    root.names_at(root.first, commits)
+    assert not commits.has_later_decision("metrics", log_of(root.file), state.index - 1)
+    assert commits.has_later_decision("metrics", log_of(root.file), state.index)
 
 
 def test_moment_during_a_handover_of_keys_is_refused(tmp_path: Path) -> None:
