@@ -42,6 +42,8 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 ID_FIELDS = ("ID", "SecretID", "secret", "token", "key", "addresses")
 VARIES = re.compile(r'"(\w*(?i:index|revision)|header|version|TTL|time)": ?("[^"]*"|\d+|{[^}]*}),?\s*')
 """Fields of responses that are not compared."""
+CONSUL_VERSION = re.compile(r',"consul-version":"[\d.]+"|\s+\S+ +0 +TXT +"consul-version=[\d.]+"')
+"""Node metadata that an upgrade adds, in JSON and in DNS."""
 WAITS = re.compile("^(waiting for lock |coordctl: (acquiring|renewing the sessions of) lock).*\n", re.MULTILINE)
 """The lines that `coordctl lock` prints if a reply is slow, or a request is retried."""
 LOCAL_ONLY = re.compile("POST /v3/|coordctl (maint|resolve)")
@@ -164,7 +166,7 @@ class Steps:
         seen = []
         for line in lines.splitlines():
             try:
-                seen.append(VARIES.sub("", self.run(line)))
+                seen.append(CONSUL_VERSION.sub("", VARIES.sub("", self.run(line))))
             except (RefusedError, CoorddError, OSError) as error:
                 seen.append(f"refused: {error}")
         return " | ".join(filter(None, seen))

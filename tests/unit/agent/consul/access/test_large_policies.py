@@ -28,7 +28,7 @@ async def test_lists_and_tokens_work_with_more_policies_than_fit_into_a_frame(ac
         acl_api.cluster.state.done(AclSetPolicy(f"p{number}", f"p{number}", "{}", "#" * 1_200_000))
     listed = {policy["Name"]: policy for policy in (await acl_api.as_root("GET", "/v1/acl/policies")).json}
     assert (len(listed), listed["json"]["Hash"]) == (11, created["Hash"])
-    links = [{"Name": name} for name in listed if name != "global-management"]
+    links = [{"Name": name} for name in listed if "global-" not in name]
     token = await acl_api.create("/v1/acl/token", Policies=links)
     expanded = (await acl_api.as_root("GET", f"/v1/acl/token/{token['AccessorID']}?expanded")).json
     assert sorted(len(policy["Rules"]) for policy in expanded["ExpandedPolicies"]) == [len(as_json), *[1_200_000] * 8]
