@@ -104,7 +104,7 @@ JOBS = (
         "new-seeds",
         "randomized tests and simulators with a new seed",
         f"{NEW_SEED} COORDD_SEED=$seed COORDD_EXAMPLES=300 COORDD_LAB_SEEDS=50 {PYTEST} -n 2 --hypothesis-seed=$seed"
-        " --timeout 900 -m 'not (processes or lint)'",
+        " --timeout 900 -m 'not (processes or lint or extended)'",
         f"{NEW_SEED} {SIM} --seeds $seed..$((seed + 19)) --seconds 30 --jobs 2 --quiet --no-floors",
         f"{NEW_SEED} {SIM}.agents --seeds $seed..$((seed + 19)) --jobs 2",
     ),

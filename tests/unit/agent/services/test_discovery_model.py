@@ -320,4 +320,4 @@ class Discovery(RuleBasedStateMachine):
 
 
 TestDiscovery = Discovery.TestCase
-TestDiscovery.settings = settings(derandomize=True, stateful_step_count=40)
+TestDiscovery.settings = settings(stateful_step_count=40)
