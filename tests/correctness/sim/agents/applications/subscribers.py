@@ -68,8 +68,12 @@ class ProcessReader(Reader):
         self._fail(self, f"has ended: {self.last_error}")
 
     def check_age(self) -> None:
-        if self.true_age_s > WARN_S and not self.is_warning:
+        if self.true_age_s > WARN_S and not self.is_warning and not self._has_just_recovered():
             self._fail(self, f"has not warned about a view that is {self.true_age_s:.1f} s old")
+
+    def _has_just_recovered(self) -> bool:
+        """Return whether the output may still lag the report of a recovery, as a template's file briefly does."""
+        return any(_RECOVERED in line.text and time.monotonic() - line.at < 0.5 for line in self.process.output)
 
     def check_recovered(self) -> None:
         """Check that nothing is left of a fault, once the view must be current."""
