@@ -271,16 +271,16 @@ class RootCommits:
         needed, epochs = self.prepared.get(group, 0), self.epochs.get(group, {})
         _apply_while_owner(machine, takewhile(self._is_early, entries), epochs)
         _apply_until_owner(machine, log, epochs, group)
-        if machine.applied < needed and exists(log):
-            _apply(machine, (entry for entry in read_entries(log) if machine.applied < entry.index <= needed))
+        if machine.applied < needed:
+            _apply(machine, (entry for entry in _entries(log) if machine.applied < entry.index <= needed))
         if machine.applied < needed:
             raise InvalidError(
                 f"the log of the group {group} ends at index {machine.applied}, before its part of a transaction"
                 " across groups; choose an earlier moment"
             )
         for transaction, prepared in machine.two_phase.intents():
-            decided = self.intents.get((group, transaction), prepared)
-            resolve = ResolveIntent(transaction, decided if transaction in self.committed else 0)
+            intent_index = self.intents.get((group, transaction), prepared)
+            resolve = ResolveIntent(transaction, intent_index if transaction in self.committed else 0)
             entry = encode_command(CommandHeader(machine.state_time, 0, 0, 0), encode(resolve))
             machine.apply(machine.applied + 1, [(machine.applied_term, entry)])
 
