@@ -216,6 +216,7 @@ class RootCommits:
         """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
         which the group may have accepted writes before the root learned that it had taken over."""
         self.backup_index = machine.applied
+        self._note_stored_commits(machine)  # the log may forget them
         _apply(machine, map(self._noted, entries))
         for owner in machine.shards().values():
             if owner.cluster and owner.stage:
@@ -226,6 +227,9 @@ class RootCommits:
                     f" choose index {self.moves[owner.prefix] - 1}, or a moment after the move"
                 )
         self.index = machine.applied
+        self._note_stored_commits(machine)
+
+    def _note_stored_commits(self, machine: Applier) -> None:
         for group, ids in machine.two_phase.commit_ids().items():
             for commit in filter(None, (machine.two_phase.commit_of(group, id) for id in ids)):
                 self._note_commit(group, commit.id, commit.prepared)

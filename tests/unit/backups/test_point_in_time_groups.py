@@ -112,6 +112,21 @@ def test_only_the_intent_that_the_root_decided_on_commits(backups: tuple[Backup,
     assert root.names_at(root.state.index, commits) == group.names_at(duplicate, commits, "metrics") == {"a", "b"}
 
 
+def test_duplicate_intent_aborts_if_the_commit_is_only_in_the_roots_backup(tmp_path: Path) -> None:
+    root, group = clusters()
+    prepared = prepare(group, "a", put("metrics/a", ""))
+    decided = root.run(replace(decision(root, id="a"), prepared=(("metrics", prepared),))).index
+    group.done(ResolveIntent("a", prepared, decided))
+    root_backup, group_backup = Backup(root, tmp_path / "root.snap"), Backup(group, tmp_path / "group.snap")
+    root.done(ForgetCommits("metrics", ("a",)))
+    duplicate = prepare(group, "a", put("metrics/again", ""))
+    root_backup.write_log()
+    group_backup.write_log()
+    commits = RootCommits()
+    root_backup.names_at(root.index, commits)
+    assert group_backup.names_at(duplicate, commits, "metrics") == {"a"}
+
+
 def test_later_abort_does_not_disqualify_a_backup(tmp_path: Path) -> None:
     state, _ = clusters()
     root, commits = Backup(state, tmp_path / "root.snap"), RootCommits()
