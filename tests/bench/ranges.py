@@ -34,11 +34,12 @@ def seconds_per_range(key_at: Callable[[int], bytes], keys: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=50_000)
-    keys = parser.parse_args().keys
-    seconds = {layout: seconds_per_range(key_at, keys) for layout, key_at in LAYOUTS.items()}
+    parser.add_argument("--no-thresholds", action="store_true", help="only report the times")
+    options = parser.parse_args()
+    seconds = {layout: seconds_per_range(key_at, options.keys) for layout, key_at in LAYOUTS.items()}
     for layout, spent in seconds.items():
         print(f"{layout:10} {spent * 1e6:6.0f} µs  {spent / seconds['text']:.2f} times a text key")
-    if max(seconds.values()) > MAX_RATIO * seconds["text"]:
+    if not options.no_thresholds and max(seconds.values()) > MAX_RATIO * seconds["text"]:
         sys.exit(f"a binary key costs more than {MAX_RATIO:g} times a text key")
 
 
