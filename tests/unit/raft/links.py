@@ -185,7 +185,7 @@ class LinkedCluster(RaftCluster):
 
     def _packet_sent(self, connection: Connection, size: int) -> None:
         sender = connection.messages[0].sender
-        delay = self.links[sender].delay + (self.snapshot_queue_s if self[sender].role is Role.LEADER else 0.0)
+        delay = self.links[sender].delay + (self.snapshot_queue_s if self._may_send_snapshot(sender) else 0.0)
         connection.arrives_at = max(connection.arrives_at, self.now + delay * self.rng.uniform(0.8, 1.0))
         connection.retries, connection.sent_bytes = 0, connection.sent_bytes + size
         while connection.messages and connection.sent_bytes >= _size(connection.messages[0]):
@@ -194,6 +194,11 @@ class LinkedCluster(RaftCluster):
             heapq.heappush(self._timers, (connection.arrives_at, next(self._order), partial(self.receive, message)))
         if connection.messages:
             self._send_packet(connection)
+
+    def _may_send_snapshot(self, name: ServerId) -> bool:
+        """A new leader learns only from a response that a follower needs a snapshot."""
+        leading = self[name].replica.leading
+        return leading is not None and any(progress.acked_round for progress in leading.peers.values())
 
     def _reset(self, connection: Connection) -> None:
         connection.messages.clear()
