@@ -35,6 +35,7 @@ from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
+from coordd.state.keys.schema import CommitRow
 from coordd.state.machine import Applier, StateView
 from coordd.types import Index, Term
 
@@ -216,8 +217,9 @@ class RootCommits:
         """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
         which the group may have accepted writes before the root learned that it had taken over."""
         self.backup_index = machine.applied
-        self._note_stored_commits(machine)  # the log may forget them
-        _apply(machine, map(self._noted, entries))
+        commits = _stored_commits(machine)  # the log may forget them
+        decisions: list[CommitRow] = []
+        _apply(machine, (self._noted(entry, decisions) for entry in entries))
         for owner in machine.shards().values():
             if owner.cluster and owner.stage:
                 self.epochs.setdefault(owner.cluster, {})[owner.prefix] = owner.epoch
@@ -227,16 +229,12 @@ class RootCommits:
                     f" choose index {self.moves[owner.prefix] - 1}, or a moment after the move"
                 )
         self.index = machine.applied
-        self._note_stored_commits(machine)
-
-    def _note_stored_commits(self, machine: Applier) -> None:
-        for group, ids in machine.two_phase.commit_ids().items():
-            for commit in filter(None, (machine.two_phase.commit_of(group, id) for id in ids)):
-                self._note_commit(group, commit.id, commit.prepared)
-
-    def _note_commit(self, group: str, transaction: str, prepared: Index) -> None:
-        self.committed.add(transaction)
-        self._note_intent(group, transaction, prepared)
+        commits += _stored_commits(machine)
+        self.committed.update(commit.id for commit in commits)
+        created = {group.name: group.create_index for group in machine.groups()}
+        for row in decisions + commits:
+            if row.decided > created.get(row.cluster, 0):  # else it was a removed group with the same name
+                self._note_intent(row.cluster, row.id, row.prepared)
 
     def _note_intent(self, group: str, transaction: str, prepared: Index) -> None:
         self.intents[group, transaction] = prepared
@@ -253,11 +251,11 @@ class RootCommits:
         except InvalidError:  # the log is damaged after the moment, which can still be restored
             return True
 
-    def _noted(self, entry: LoggedEntry) -> LoggedEntry:
+    def _noted(self, entry: LoggedEntry, decisions: list[CommitRow]) -> LoggedEntry:
+        """Note an entry of the root, and return it. `decisions` collects commits and aborts."""
         match _command_in(entry):
             case DecideTransaction(id=transaction, prepared=prepared):
-                for group, index in prepared:
-                    self._note_intent(group, transaction, index)
+                decisions.extend(CommitRow(group, transaction, index, entry.index) for group, index in prepared)
             case ForgetCommits(ids=ids):
                 self.committed.update(ids)
             case MoveKeys(prefix=prefix):
@@ -271,7 +269,8 @@ class RootCommits:
         log is too short, NotFoundError if it has no state with the group's keys."""
         for command in map(_command_in, _entries(log)):  # the root may have forgotten these before its backup
             if isinstance(command, ResolveIntent) and command.prepared and 0 < command.decided <= self.backup_index:
-                self._note_commit(group, command.id, command.prepared)
+                self.committed.add(command.id)
+                self._note_intent(group, command.id, command.prepared)
         needed, epochs = self.prepared.get(group, 0), self.epochs.get(group, {})
         _apply_while_owner(machine, takewhile(self._is_early, entries), epochs)
         _apply_until_owner(machine, log, epochs, group)
@@ -291,6 +290,11 @@ class RootCommits:
     def _is_early(self, entry: LoggedEntry) -> bool:
         command = _command_in(entry)
         return not isinstance(command, ResolveIntent) or command.decided <= self.index
+
+
+def _stored_commits(machine: Applier) -> list[CommitRow]:
+    state = machine.two_phase
+    return [row for group, ids in state.commit_ids().items() for id in ids if (row := state.commit_of(group, id))]
 
 
 def _entries(log: Path) -> Iterator[LoggedEntry]:

@@ -13,13 +13,13 @@ from coordd.backups.point_in_time import Moment, RootCommits, state_at
 from coordd.client.transactions import put
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import DecideTransaction, KvPut, PrepareTransaction
-from coordd.messages.groups import MoveKeys
+from coordd.messages.groups import MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import YieldKeys
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from tests.support.state.harness import StateHarness
 from tests.unit.backups.support import saved
-from tests.unit.state.raft_groups import PREFIX, clusters, decision, move, prepare
+from tests.unit.state.raft_groups import ADD, PREFIX, clusters, decision, move, prepare
 
 
 class Backup:
@@ -125,6 +125,22 @@ def test_duplicate_intent_aborts_if_the_commit_is_only_in_the_roots_backup(tmp_p
     commits = RootCommits()
     root_backup.names_at(root.index, commits)
     assert group_backup.names_at(duplicate, commits, "metrics") == {"a"}
+
+
+@pytest.mark.parametrize("forgotten", [(), ("saved", "logged")])
+def test_group_needs_no_intent_of_a_removed_group_with_its_name(tmp_path: Path, forgotten: tuple[str, ...]) -> None:
+    state, _ = clusters()
+    state.run(decision(state, id="saved"))
+    root = Backup(state, tmp_path / "root.snap")
+    decided = state.run(decision(state, id="logged")).index
+    state.done(RemoveGroup("metrics", lost=True))
+    state.run(ForgetCommits("metrics", forgotten))
+    state.done(ADD)
+    root.write_log()
+    for index, needed in ((decided, {"metrics": 7}), (state.index, {})):
+        commits = RootCommits()
+        root.names_at(index, commits)
+        assert commits.prepared == needed
 
 
 def test_later_abort_does_not_disqualify_a_backup(tmp_path: Path) -> None:
