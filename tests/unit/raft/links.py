@@ -61,7 +61,7 @@ class LinkedCluster(RaftCluster):
         self.sync_s = 0.002
         self.write_bytes, self.write_interval, self.max_open_writes = 200, 0.05, 1_000
         self.snapshot_queue_s = 0.0
-        """The queue that a snapshot transfer builds on the uplink of whichever server leads."""
+        """The queue that a snapshot transfer builds on the uplink of whichever server leads, after a round trip."""
         self.elected: list[tuple[float, str]] = []
         self.committed_at: list[float] = []
         """The times at which a leader's commit index advanced."""
@@ -196,7 +196,7 @@ class LinkedCluster(RaftCluster):
             self._send_packet(connection)
 
     def _may_send_snapshot(self, name: ServerId) -> bool:
-        """A new leader learns only from a response that a follower needs a snapshot."""
+        """Return whether the server leads and has had a response, which tells a new leader who needs a snapshot."""
         leading = self[name].replica.leading
         return leading is not None and any(progress.acked_round for progress in leading.peers.values())
 
