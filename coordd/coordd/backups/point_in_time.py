@@ -233,7 +233,7 @@ class RootCommits:
         self.committed.update(commit.id for commit in commits)
         created = {group.name: group.create_index for group in machine.groups()}
         for row in decisions + commits:
-            if row.decided > created.get(row.cluster, 0):  # else it was a removed group with the same name
+            if row.decided > created.get(row.cluster, 0):  # earlier ones belong to a removed group of that name
                 self._note_intent(row.cluster, row.id, row.prepared)
 
     def _note_intent(self, group: str, transaction: str, prepared: Index) -> None:

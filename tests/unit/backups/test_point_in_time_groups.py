@@ -135,9 +135,10 @@ def test_group_needs_no_intent_of_a_removed_group_with_its_name(tmp_path: Path, 
     decided = state.run(decision(state, id="logged")).index
     state.done(RemoveGroup("metrics", lost=True))
     state.run(ForgetCommits("metrics", forgotten))
-    state.done(ADD)
+    added = state.done(ADD).index
+    state.run(replace(decision(state, id="new"), prepared=(("metrics", 3),)))
     root.write_log()
-    for index, needed in ((decided, {"metrics": 7}), (state.index, {})):
+    for index, needed in ((decided, {"metrics": 7}), (added, {}), (state.index, {"metrics": 3})):
         commits = RootCommits()
         root.names_at(index, commits)
         assert commits.prepared == needed
