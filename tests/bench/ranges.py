@@ -1,7 +1,7 @@
 """CPU time of a range of one key among many, for text and binary keys: `python -m tests.bench.ranges [--keys 50000]`.
 
 The replicated state answers each range, without the network. The command fails if a binary key costs
-more than twice as much as a text key.
+more than twice as much as a text key, unless `--no-thresholds` is given.
 """
 
 import argparse

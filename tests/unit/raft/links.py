@@ -196,7 +196,7 @@ class LinkedCluster(RaftCluster):
             self._send_packet(connection)
 
     def _may_send_snapshot(self, name: ServerId) -> bool:
-        """Return whether the server leads and has had a response, which tells a new leader who needs a snapshot."""
+        """Return whether the server leads and a follower has acknowledged one of its heartbeats."""
         leading = self[name].replica.leading
         return leading is not None and any(progress.acked_round for progress in leading.peers.values())
 
