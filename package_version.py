@@ -42,6 +42,7 @@ HISTORY = (
     Milestone(13, "223180bd"),
     Milestone(14, "396f1da1"),
     Milestone(14, "a5af06c4", "0.3.0"),
+    Milestone(15, "baaa816f"),
 )
 """Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}
