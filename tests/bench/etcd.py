@@ -69,7 +69,7 @@ class EtcdServer:
 
 @contextlib.contextmanager
 def etcd_servers(
-    program: Path | str = "etcd", count: int = 3, settings: Mapping[str, object] | None = None
+    program: Path | str, count: int = 3, settings: Mapping[str, object] | None = None
 ) -> Iterator[list[EtcdServer]]:
     """Yield running servers, the leader first. `settings` has additional flags, without their dashes."""
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
@@ -144,12 +144,12 @@ def _decode(message: bytes) -> dict[int, int | bytes]:
     return fields
 
 
-def failover(kills: int) -> Iterator[float]:
+def failover(program: Path, kills: int) -> Iterator[float]:
     """Yield the seconds from each SIGKILL of the leader to the next acknowledged write.
 
     Both survivors get a new write every 20 ms, since one that was forwarded to the dead leader hangs.
     """
-    with etcd_servers() as servers:
+    with etcd_servers(program) as servers:
         for number in range(kills):
             leader, *others = leader_first(servers)
             time.sleep(random.uniform(0.5, 1.0))

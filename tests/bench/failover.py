@@ -69,10 +69,11 @@ def main() -> None:
         wrong += bench.end()
     if options.etcd:
         from tests.bench.etcd import failover
+        from tests.bench.speed.deployments import etcd_program
 
         report(
             "etcd: SIGKILL of the leader, to the next acknowledged write",
-            [Outage(s, []) for s in failover(options.etcd)],
+            [Outage(s, []) for s in failover(etcd_program(), options.etcd)],
         )
     print("\n".join(wrong) or "as it should be")
     sys.exit(bool(wrong))
