@@ -34,7 +34,7 @@ def find_obstacle(variant: Variant) -> str:
     if variant.route == "proxy" and not is_there("nginx"):
         return "needs nginx"
     if variant.route == "released_agent" and not has_history():
-        return "the last release is not in the repository's history"
+        return "the release is not in the repository's history"
     return ""
 
 

@@ -29,7 +29,7 @@ from tests.e2e.matrix.trial import run_trial
 from tests.e2e.matrix.verdicts import Verdict, fault
 from tests.support import fork_server
 from tests.support.part import add_option, part_of
-from tests.support.released import LAST_RELEASE, LAST_RELEASE_OF_A_LOWER_LEVEL, unpack
+from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, unpack
 from tests.support.runner.needs import is_there
 
 
@@ -51,9 +51,8 @@ def run_and_report(trial: Trial, sources: dict[str, str], old: str) -> list[Verd
 
 def old_version(trial: Trial, chosen: str) -> str:
     """Return the revision with which the trial begins, or "" for this version."""
-    if trial.initial_state and INITIAL_STATES[trial.initial_state].old:
-        return chosen or LAST_RELEASE_OF_A_LOWER_LEVEL
-    return (chosen or LAST_RELEASE) if EVENTS[trial.event].old else ""
+    is_old = EVENTS[trial.event].old or (trial.initial_state and INITIAL_STATES[trial.initial_state].old)
+    return (chosen or LAST_RELEASE_OF_A_LOWER_LEVEL) if is_old else ""
 
 
 def main() -> int:

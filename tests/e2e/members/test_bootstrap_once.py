@@ -193,12 +193,12 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
 
 @pytest.mark.extended
 @pytest.mark.parametrize("older", ["s1", "s2"])
-def test_server_of_the_last_release_takes_part_only_without_initial_acl(tmp_path: Path, older: str) -> None:
+def test_server_of_0_3_takes_part_only_without_initial_acl(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()
     with ServerCluster(tmp_path / "cluster", 2) as cluster:
         share_secret(cluster, expect=2)
         old, (new,) = cluster.named(older), [server for server in cluster.servers if server.name != older]
-        old.environment["PYTHONPATH"] = released.unpack(source)
+        old.environment["PYTHONPATH"] = released.unpack(source, "0.3.0")
         new.environment["COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE"] = str(
             initial_acl(tmp_path)["management_token_file"]
         )

@@ -19,7 +19,8 @@ from tests.support.cluster import ServerCluster, ServerProcess, get_value, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 RULES = '{"key_prefix": {"mine/": "write"}, "session_prefix": {"": "write"}, "node_prefix": {"": "write"}}'
-needs_release = pytest.mark.skipif(not released.is_in_history(), reason="needs the last release in the git history")
+BEFORE_FORWARDING = "a5af06c4"
+needs_release = pytest.mark.skipif(not released.is_in_history(BEFORE_FORWARDING), reason="needs the project's history")
 
 
 def hide_leader(cluster: ServerCluster, **settings: Any) -> str:
@@ -92,7 +93,7 @@ def test_restricted_user_is_served_through_a_follower(tmp_path: Path) -> None:
 @pytest.mark.parametrize("older", ["leader", "followers"])
 def test_older_servers_redirect_and_nothing_vanishes(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()
-    path = released.unpack(source)
+    path = released.unpack(source, BEFORE_FORWARDING)
     with ServerCluster(tmp_path / "cluster") as cluster:
         leader, *followers = cluster.servers
         address = hide_leader(cluster)
