@@ -8,6 +8,8 @@ built-in functions, loop iterations, and the coordd modules that a write enters.
 - `--history` enables the key history.
 - `--kubernetes` writes transactions and watches the changes, like Kubernetes' API server.
 - `--functions M` lists the M most frequently called functions.
+
+For one client without `--history`, it exits with 1 if a server makes a quarter more calls than `EXPECTED`.
 """
 
 import argparse
@@ -38,6 +40,7 @@ from coordd.messages.levels import SUPPORTED
 from coordd.processes.log_output import open_log
 from coordd.processes.sd_notify import ServiceManager
 from coordd.server import daemon as daemons
+from coordd.server.consensus.apply_schedule import MAX_DELAYED_ENTRIES
 from coordd.server.runtime import small_writes
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
@@ -56,6 +59,9 @@ TICK = 0.005
 MAX_ITERATIONS = 3000
 WARM_UP = 10
 SECRET = "writer"
+EXPECTED = {"put": {"leader": 313, "follower": 128}, "kubernetes": {"follower": 185}}
+"""The calls of Python functions for one write of one client."""
+MARGIN = 1.25
 
 
 @dataclass
@@ -256,23 +262,29 @@ def count(clients: int, rounds: int, *, history: bool = False, kubernetes: bool 
         return costs
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.calls", description=__doc__)
     parser.add_argument("--clients", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=50)
+    parser.add_argument("--rounds", type=int, default=MAX_DELAYED_ENTRIES)  # followers apply that often
     parser.add_argument("--functions", type=int, default=0, metavar="M")
     parser.add_argument("--history", action="store_true")
     parser.add_argument("--kubernetes", action="store_true")
     options = parser.parse_args()
     costs = count(options.clients, options.rounds, history=options.history, kubernetes=options.kubernetes)
     writes = options.clients * options.rounds
+    expected = EXPECTED["kubernetes" if options.kubernetes else "put"] if options.clients == 1 else {}
+    status = 0
     print(f"for one write, {options.clients} at a time  functions  built-in  turns  modules")
     for name, cost in zip(("leader", "follower", "follower"), costs, strict=True):
         called, built_in = cost.functions.total() / writes, cost.built_in.total() / writes
         print(f"{name:30}  {called:9.1f}  {built_in:8.1f}  {cost.turns / writes:5.1f}  {cost.modules(writes):7}")
         for function, times in (cost.functions + cost.built_in).most_common(options.functions):
             print(f"    {times / writes:8.2f}  {function}")
+        if not options.history and called > MARGIN * expected.get(name, math.inf):
+            print(f"    too many calls: expected about {expected[name]}")
+            status = 1
+    return status
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

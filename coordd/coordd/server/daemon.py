@@ -408,8 +408,7 @@ class Daemon:
             return 0.0
         if self._clients.inbox.count and self._clients.has_backlog:
             return 0.0
-        scrub_at, vacuum_at = self._maintenance.scrubbing.next_at, self._maintenance.compaction.next_at
-        due = min(self._node.next_deadline, self._tick_at, scrub_at, vacuum_at, now + _MAX_SLEEP)
+        due = min(self._node.next_deadline, self._tick_at, self._maintenance.next_at, now + _MAX_SLEEP)
         if behind:
             due = min(due, self._apply_schedule.due_at)
         if self._gateway.unsent:
