@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.matrix.accepted import ACCEPTED, REFUSALS
 from tests.lint.definitions import ROOT, is_test, modules, names_in
 
 SCENARIOS = ROOT / "tests" / "correctness" / "scenarios"
@@ -158,6 +159,11 @@ def test_links_between_pages_resolve() -> None:
         if not target.exists() or (anchor and anchor not in anchors(target.resolve())):
             dead.append(f"{page.relative_to(ROOT)}: {path}#{anchor}")
     assert dead == []
+
+
+def test_results_that_the_matrix_accepts_name_a_section() -> None:
+    sections = {tuple(row[3].split("#")) for row in (*ACCEPTED, *REFUSALS)}
+    assert [(page, anchor) for page, anchor in sections if anchor not in anchors(ROOT / "docs" / page)] == []
 
 
 def test_reference_index_lists_every_page() -> None:

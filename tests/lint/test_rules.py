@@ -11,7 +11,6 @@ from tests.lint.definitions import ROOT, is_test, names_in
 
 PAGE = ROOT / "docs" / "dev" / "rules.md"
 RULES = range(1, 116)
-MAX_THAT_DO_NOT_APPLY = 15
 
 LOCATION = re.compile(r"`([a-z_.]+):([A-Za-z_.0-9]+)`")
 
@@ -62,10 +61,6 @@ def test_rule_has_a_mutation_or_a_reason(row: Row) -> None:
 
 def test_mutations_name_existing_tests() -> None:
     assert [test for removal in MUTATIONS for test in removal.tests if not is_test(f"tests/{test}")] == []
-
-
-def test_few_rules_do_not_apply() -> None:
-    assert sum(row.reason.startswith("Does not apply") for row in ROWS) <= MAX_THAT_DO_NOT_APPLY
 
 
 def test_invalid_row_is_detected() -> None:

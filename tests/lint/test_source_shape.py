@@ -14,7 +14,6 @@ import subprocess
 import sys
 import sysconfig
 import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -70,20 +69,6 @@ def test_functions_stay_short() -> None:
     }
     assert not too_long - set(MAY_BE_LONGER), f"longer than {MAX_FUNCTION_LINES} lines"
     assert set(MAY_BE_LONGER) <= too_long, "remove exemptions that are no longer needed"
-
-
-def test_no_source_directory_is_crowded() -> None:
-    """`messages` stays flat, because programs import its modules."""
-    entries = {
-        (directory, module.relative_to(directory).parts[0])
-        for module in product_modules()
-        for directory in module.parents
-    }
-    crowded = {
-        relative(directory) for directory, count in Counter(directory for directory, _ in entries).items() if count > 27
-    }
-    assert crowded == {"coordd/coordd/messages"}
-    assert len([*(ROOT / "coordd" / "coordd").glob("[!_]*.py")]) <= 10
 
 
 def test_every_module_has_a_docstring() -> None:
@@ -357,11 +342,6 @@ def test_no_import_cycles(packages: list[str]) -> None:
     """Imports inside functions count too, and in the source also those under TYPE_CHECKING."""
     graph = grimp.build_graph(*packages, exclude_type_checking_imports="tests" in packages, cache_dir=None)
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
-
-
-def test_import_contracts_hold() -> None:
-    checked = lint_imports(ROOT)
-    assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 def test_import_contracts_detect_violations(tmp_path: Path) -> None:

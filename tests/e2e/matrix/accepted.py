@@ -2,39 +2,26 @@
 
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from typing import NamedTuple
 
 from tests.e2e.matrix.features import VERSIONS
 
+# The sections of the manual.
+AFTER_RESTORE = "backup.md#after-a-restore"
+PREFIX_RESTORE = "backup.md#restore-one-key-prefix"
+FROM_CONSUL = "from-consul.md#main-differences"
+LOCKS = "locks.md#exclusive-locks"
+CHANGES = "watches.md#every-change-of-a-key-once-and-in-order"
+LEVELS = "reference/feature-levels.md#levels-and-releases"
+FROM_ETCD = "from-etcd.md#main-differences"
+GROUP_DATA = "groups.md#what-lives-where"
+GROUP_FAILURES = "groups.md#failure-modes"
+ENABLE_ACLS = "access.md#enable-access-control"
+SEMAPHORES = "locks.md#shared-locks-semaphores-and-multiple-locks"
+REPLACE_HOST = "agents.md#rename-replace-or-copy-a-host"
+DATACENTER_FAILURES = "datacenters.md#failure-modes"
+VERSION_BACKUPS = "key-versions.md#backups-and-mirrors"
+RECORDED = "key-versions.md#what-is-recorded"
 
-class Page(NamedTuple):
-    """A quotation from a page in `docs`."""
-
-    name: str
-    words: str
-
-
-LOST = Page("backup.md", "every holder of a lock or a key has lost it")
-VALUE = Page("backup.md", "locks and sessions stay as they are")
-ENDED = Page("backup.md", "Ephemeral keys (tied to a process, session or lease) are not restored")
-SAME = Page("from-consul.md", "behave the same, including expiry at twice the TTL and the lock delay")
-EXPIRED = Page("locks.md", "before another client could acquire the lock")
-RESET = Page("watches.md", "A restore resets the history")
-BOOTSTRAPPED = Page("watches.md", "bootstrapped again in the meantime, the watch exits with an error")
-LEVEL = Page("reference/feature-levels.md", "automatic address changes, the timeline")
-ACROSS = Page("reference/feature-levels.md", "transactions and fenced writes across Raft groups")
-PASSED = Page("from-etcd.md", "Restart programs that may have seen lower ones")
-MOVED = Page("groups.md", "restarts when the key moves")
-STAYS = Page("groups.md", "they stay where they are, and the command names one")
-TOKENS = Page("access.md", "Give each program a token, as below. Then deny the rest")
-TAKEN = Page("locks.md", "restoring these keys revokes the slots: the holders notice at once and stop")
-UNREAD = Page("locks.md", "Holders whose token may no longer read these keys stop too")
-FILES = Page("agents.md", "only the `data_dir` had them")
-JOIN = Page("datacenters.md", "`leave` on both sides, then join again")
-MARKER = Page("key-versions.md", "brings back the backup's versions, and adds a marker at which undo stops")
-RECORDED = Page("key-versions.md", "A key gets a version when it is created, deleted or expires")
-NOT_MIRRORED = Page("key-versions.md", "does not get those of its source")
-NOT_BOTH = Page("key-versions.md", "keep no versions, so a prefix can't have both")
 BOOTSTRAP = "restored-elsewhere bootstrapped-again clock-was-wrong"
 """After these events the servers form a new cluster."""
 RESTORED = f"restored restored-to-moment {BOOTSTRAP}"
@@ -44,60 +31,65 @@ WITH_GROUP = f"{GROUPS} group-restored restored-beside-group group-consul-snapsh
 OUTAGES = f"{BOOTSTRAP} upgraded server-restarted servers-killed disk-full agent-restarted agent-killed agent-lost"
 """These events cause an outage, which can exceed a TTL on a busy machine."""
 ACCEPTED = (
-    ("lease", RESTORED, "{}*", LOST),
-    ("consul-lock", RESTORED, "* | [[]]", LOST),
-    ("etcd-lock", RESTORED, "{}* | mine", LOST),
-    ("lock", RESTORED, "ended: *its session has ended | mine | ended: *", LOST),
-    ("lock-next", RESTORED, "runs | *", LOST),
-    ("semaphore", RESTORED, "ended: * | ended: *", LOST),
-    ("lease", COPIED, "{}*", ENDED),
-    ("consul-lock", COPIED, '*"Key":*"ID":*', VALUE),
-    ("etcd-lock", COPIED, "* | mine", ENDED),
-    ("semaphore", COPIED, "ended: *its slot was deleted*", TAKEN),
-    ("semaphore", "program-narrowed", "ended: *may no longer read its slot*", UNREAD),
-    ("datacenter", BOOTSTRAP, "*No path to datacenter*", JOIN),
-    ("followed-key", BOOTSTRAP, "*No path to datacenter*", JOIN),
-    ("consul-lock", "agent-killed agent-lost", "* | [[]]", SAME),
-    ("ttl-service", "agent-lost", "*[[]] | refused: *no such name", FILES),
-    ("maintenance", "agent-lost", "NODE SERVICE REASON | refused: *no such name | [[]]", FILES),
-    ("*", OUTAGES, "*ended: no renewal was answered in time*", EXPIRED),
-    ("lock-next", OUTAGES, "*runs | *", EXPIRED),
-    ("watch", "overtaken", "lost *coordctl: the cluster was bootstrapped again*", BOOTSTRAPPED),
-    ("watch", RESTORED, "lost *coordctl: *", RESET),  # it exits with an error message
-    ("etcd-watch", RESTORED, "lost *'canceled': True*", RESET),
-    ("etcd-watch", f"{BOOTSTRAP} overtaken", "lost [[][!,]], twice [[]]: *", PASSED),
-    ("history", f"{RESTORED} overtaken", "[[]]", RESET),
-    ("history", GROUPS, '*"what": "moved"*', MOVED),
-    ("versions", RESTORED, f'*"restore"{VERSIONS} | refused: *restore* | * yes 7 90d 4 *', MARKER),
+    ("lease", RESTORED, "{}*", AFTER_RESTORE),
+    ("consul-lock", RESTORED, "* | [[]]", AFTER_RESTORE),
+    ("etcd-lock", RESTORED, "{}* | mine", AFTER_RESTORE),
+    ("lock", RESTORED, "ended: *its session has ended | mine | ended: *", AFTER_RESTORE),
+    ("lock-next", RESTORED, "runs | *", AFTER_RESTORE),
+    ("semaphore", RESTORED, "ended: * | ended: *", AFTER_RESTORE),
+    ("lease", COPIED, "{}*", PREFIX_RESTORE),
+    ("consul-lock", COPIED, '*"Key":*"ID":*', PREFIX_RESTORE),
+    ("etcd-lock", COPIED, "* | mine", PREFIX_RESTORE),
+    ("semaphore", COPIED, "ended: *its slot was deleted*", SEMAPHORES),
+    ("semaphore", "program-narrowed", "ended: *may no longer read its slot*", SEMAPHORES),
+    ("datacenter", BOOTSTRAP, "*No path to datacenter*", DATACENTER_FAILURES),
+    ("followed-key", BOOTSTRAP, "*No path to datacenter*", DATACENTER_FAILURES),
+    ("consul-lock", "agent-killed agent-lost", "* | [[]]", FROM_CONSUL),
+    ("ttl-service", "agent-lost", "*[[]] | refused: *no such name", REPLACE_HOST),
+    ("maintenance", "agent-lost", "NODE SERVICE REASON | refused: *no such name | [[]]", REPLACE_HOST),
+    ("*", OUTAGES, "*ended: no renewal was answered in time*", LOCKS),
+    ("lock-next", OUTAGES, "*runs | *", LOCKS),
+    ("watch", "overtaken", "lost *coordctl: the cluster was bootstrapped again*", CHANGES),
+    ("watch", RESTORED, "lost *coordctl: *", CHANGES),  # it exits with an error message
+    ("etcd-watch", RESTORED, "lost *'canceled': True*", CHANGES),
+    ("etcd-watch", f"{BOOTSTRAP} overtaken", "lost [[][!,]], twice [[]]: *", FROM_ETCD),
+    ("history", f"{RESTORED} overtaken", "[[]]", CHANGES),
+    ("history", GROUPS, '*"what": "moved"*', GROUP_DATA),
+    ("versions", RESTORED, f'*"restore"{VERSIONS} | refused: *restore* | * yes 7 90d 4 *', VERSION_BACKUPS),
     ("versions", COPIED, f'*"value": "two"*"delete"{VERSIONS} | {{*"gone"* | * yes 7 90d 6 *', RECORDED),
-    ("versions", "followed promoted", "refused: *no versions*; to record them*", NOT_MIRRORED),
-    ("timeline", "upgraded", "*", LEVEL),
-    ("history", "upgraded", "*", LEVEL),
-    ("transaction-across-groups", "upgraded", '{ "keys": * | refused: *permission denied* | {"Results":*', ACROSS),
-    ("fenced-write-in-group", "upgraded", "refused: *not held under token 1: nothing was written | one", ACROSS),
-    ("watch", GROUPS, "lost *coordctl: *", MOVED),
-    ("etcd-watch", GROUPS, "lost *'canceled': True*", MOVED),
-    ("*", "acl-denies", "right at first, then *", TOKENS),
-    ("*", "acl-denies", "lost *", TOKENS),
-    ("*", "acl-denies", "ended: *", TOKENS),
-    ("process-key", "acl-denies", "refused: *there is no key*", TOKENS),
+    ("versions", "followed promoted", "refused: *no versions*; to record them*", VERSION_BACKUPS),
+    ("timeline", "upgraded", "*", LEVELS),
+    ("history", "upgraded", "*", LEVELS),
+    ("transaction-across-groups", "upgraded", '{ "keys": * | refused: *permission denied* | {"Results":*', LEVELS),
+    ("fenced-write-in-group", "upgraded", "refused: *not held under token 1: nothing was written | one", LEVELS),
+    ("watch", GROUPS, "lost *coordctl: *", GROUP_DATA),
+    ("etcd-watch", GROUPS, "lost *'canceled': True*", GROUP_DATA),
+    ("*", "acl-denies", "right at first, then *", ENABLE_ACLS),
+    ("*", "acl-denies", "lost *", ENABLE_ACLS),
+    ("*", "acl-denies", "ended: *", ENABLE_ACLS),
+    ("process-key", "acl-denies", "refused: *there is no key*", ENABLE_ACLS),
 )
-"""A pattern for the feature, the events, a pattern for the observation, and the quotation."""
+"""A pattern for the feature, the events, a pattern for the observation, and the section of the manual."""
 REFUSALS = (
     *(
-        (holders, f"{GROUPS} group-restored", "*test/ stays in dc1: key * belongs to a session or lease*", STAYS)
+        (
+            holders,
+            f"{GROUPS} group-restored",
+            "*test/ stays in dc1: key * belongs to a session or lease*",
+            GROUP_FAILURES,
+        )
         for holders in ("process-key*", "lease*", "*lock*", "semaphore*")
     ),
-    ("versions", WITH_GROUP, "*have versions, which Raft groups don't keep*", NOT_BOTH),
+    ("versions", WITH_GROUP, "*have versions, which Raft groups don't keep*", VERSION_BACKUPS),
 )
 """The same for events that must be refused, with a pattern for the message. Any other refusal is a failure."""
 
 
-def _matching(rows: Iterable[tuple[str, str, str, Page]], feature: str, event: str) -> list[tuple[str, Page]]:
-    """Return the pattern and the quotation of each row for this feature and event."""
+def _matching(rows: Iterable[tuple[str, str, str, str]], feature: str, event: str) -> list[tuple[str, str]]:
+    """Return the pattern and the section of each row for this feature and event."""
     return [
-        (pattern, quotation)
-        for features, events, pattern, quotation in rows
+        (pattern, section)
+        for features, events, pattern, section in rows
         if event in events.split() and fnmatchcase(feature, features)
     ]
 
@@ -108,9 +100,9 @@ def expected_refusal(feature: str, event: str) -> str:
 
 
 def page(feature: str, event: str, seen: str) -> str:
-    """Return the quotation that documents this observation, or ""."""
+    """Return the section that documents this observation, or ""."""
     seen = " ".join(seen.split())
-    for pattern, quotation in _matching(ACCEPTED, feature, event):
+    for pattern, section in _matching(ACCEPTED, feature, event):
         if fnmatchcase(seen, pattern):
-            return f"docs/{quotation.name}: {quotation.words}"
+            return f"docs/{section}"
     return ""

@@ -1,13 +1,12 @@
-"""Tests that the feature matrix can fail, and that its tables agree with the docs and with each other."""
+"""Tests that the feature matrix can fail, and that its tables agree with each other."""
 
 from fnmatch import fnmatchcase
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.e2e.matrix.accepted import ACCEPTED, REFUSALS, Page, page
+from tests.e2e.matrix.accepted import ACCEPTED, REFUSALS, page
 from tests.e2e.matrix.events import EVENTS
 from tests.e2e.matrix.features import FEATURES, SHOWN
 from tests.e2e.matrix.plan import Trial, plan_drills, plan_matrix
@@ -15,15 +14,6 @@ from tests.e2e.matrix.steps import CrashError
 from tests.e2e.matrix.trial import run_trial
 from tests.e2e.matrix.verdicts import decide_verdict
 from tests.support import fork_server
-
-DOCS = Path(__file__).parents[3] / "docs"
-
-
-@pytest.mark.parametrize("accepted", sorted({row[3] for row in (*ACCEPTED, *REFUSALS)}))
-def test_accepted_results_are_documented(accepted: Page) -> None:
-    text = " ".join((DOCS / accepted.name).read_text(encoding="utf-8").split())
-    assert accepted.words
-    assert accepted.words in text
 
 
 def test_plan_has_each_pair_once() -> None:
@@ -49,9 +39,9 @@ def test_accepted_outcomes_name_existing_features_and_events() -> None:
 
 
 def test_undocumented_result_is_a_failure() -> None:
-    assert "has lost it" in page("lease", "restored", "{}")
+    assert page("lease", "restored", "{}") == "docs/backup.md#after-a-restore"
     assert page("key", "restored", "{}") == ""
-    assert "Restart" in page("etcd-watch", "overtaken", "lost [5], twice []: n4n n6n")
+    assert page("etcd-watch", "overtaken", "lost [5], twice []: n4n n6n") == "docs/from-etcd.md#main-differences"
 
 
 def test_unlisted_refusal_is_a_failure() -> None:
@@ -61,7 +51,7 @@ def test_unlisted_refusal_is_a_failure() -> None:
 
 
 def test_listed_refusal_must_happen_with_its_message_and_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.e2e.matrix.accepted.REFUSALS", (("key", "restored", "*is in use", Page("", "")),))
+    monkeypatch.setattr("tests.e2e.matrix.accepted.REFUSALS", (("key", "restored", "*is in use", ""),))
     verdict = partial(decide_verdict, "key", "restored", before="one")
     assert verdict(difference="", refusal="the key is in use").word == "refused"
     assert verdict(difference="", refusal="another reason").is_fault

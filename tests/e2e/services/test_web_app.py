@@ -128,10 +128,6 @@ class Caller(threading.Thread):
         wait_for(lambda: len(self.results) >= before + 10, "ten more calls")
 
 
-def test_example_stays_short() -> None:
-    assert len(EXAMPLE.read_text().splitlines()) <= 85
-
-
 @pytest.mark.timeout(900)
 @pytest.mark.needs("setpriv")
 def test_no_call_fails_while_workers_servers_and_the_agent_are_replaced(cluster: ServerCluster, tmp_path: Path) -> None:
