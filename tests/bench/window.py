@@ -121,7 +121,7 @@ class Model:
             self.window.sent(self._last, size, self.now)
             self._sent.append((self._last, created))
             last = self._last
-            self._at(self._through_link(size), lambda last=last, size=size: self._arrived(last, size))  # type: ignore[misc]
+            self._at(self._through_link(size), lambda last=last, size=size: self._arrived(last, size))
 
     def _through_link(self, size: int) -> float:
         self._link_free = max(self._link_free, self.now) + size / self.scenario.bandwidth
@@ -155,7 +155,7 @@ class Model:
 
     def _written(self, group: list[tuple[int, int]]) -> None:
         for last, _ in group:
-            self._at(self.now + self.scenario.latency, lambda last=last: self._acknowledged(last))  # type: ignore[misc]
+            self._at(self.now + self.scenario.latency, lambda last=last: self._acknowledged(last))
         self._write()
 
     def _acknowledged(self, last: int) -> None:

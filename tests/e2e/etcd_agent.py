@@ -32,7 +32,7 @@ class EtcdAgent:
 
     def method(self, name: str, response: str, *, stream: bool = False) -> Callable[..., Any]:
         make = self.channel.stream_stream if stream else self.channel.unary_unary
-        return make(  # type: ignore[no-any-return]
+        return make(
             f"/etcdserverpb.{name}",
             request_serializer=lambda message: message.SerializeToString(),
             response_deserializer=wire.message_class(response).FromString,

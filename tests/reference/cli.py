@@ -43,7 +43,7 @@ def _page() -> str:
 def _subcommands(parent: typer_compat.Context) -> Iterator[str]:
     group = parent.command
     for name in group.list_commands(parent) if isinstance(group, TyperGroup) else ():
-        command = group.get_command(parent, name)  # type: ignore[attr-defined]
+        command = group.get_command(parent, name)
         if command.hidden:
             continue
         context = typer_compat.Context(command, parent, info_name=name)

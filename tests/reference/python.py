@@ -113,7 +113,7 @@ def _members(owner: str, node: ast.ClassDef, seen: set[str]) -> Iterator[str]:
             code = ast.unparse(statement)
             name = code.partition(":")[0]
             is_described = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
-            text = inspect.cleandoc(following.value.value) if is_described else ""  # type: ignore[union-attr]
+            text = inspect.cleandoc(following.value.value) if is_described else ""
         else:
             continue
         is_constructor = name == "__init__" and owner not in _ONLY_RETURNED

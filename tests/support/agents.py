@@ -79,7 +79,7 @@ class AgentProcess(LocalAgent):
         if self.started:
             self.kill()
 
-    def configure(self, extra: str = "") -> None:  # type: ignore[override]
+    def configure(self, extra: str = "") -> None:
         own = {"node": self.node, "address": self.address, "services_dir": self.services_dir}
         super().configure(
             self.cluster.servers, own | {"sync": {"interval_s": self.sync_interval_s}} | tomllib.loads(extra)
@@ -91,7 +91,7 @@ class AgentProcess(LocalAgent):
         """
         shutil.copytree(other.data, self.data, ignore=shutil.ignore_patterns("*.new"))
 
-    def start(self, first: str = "", *, registers: bool = True) -> None:  # type: ignore[override]
+    def start(self, first: str = "", *, registers: bool = True) -> None:
         """Start the agent after the Python code in `first`, and wait until it has registered its node.
 
         Its modules may already be imported. Without `registers`, as in an outage, wait only until it listens.

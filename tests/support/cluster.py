@@ -103,7 +103,7 @@ def hold_port_block(held: contextlib.ExitStack, offsets: Sequence[int]) -> int:
 def wait_for_log(process: LocalProgram, *strings: str) -> None:
     """Wait until the log contains each string. A process writes its log asynchronously."""
     for text in strings:
-        wait_for(lambda text=text: text in process.log, f"{process.name} to log {text!r}")  # type: ignore[misc]
+        wait_for(lambda text=text: text in process.log, f"{process.name} to log {text!r}")
 
 
 class ServerProcess(LocalServer):
@@ -116,7 +116,7 @@ class ServerProcess(LocalServer):
         self.error_output: int | None = None
         """A file descriptor for standard error, in place of the log file."""
 
-    def start(self, preload: list[str] | None = None) -> None:  # type: ignore[override]
+    def start(self, preload: list[str] | None = None) -> None:
         """Start the server after the Python statements in `preload`. Its modules may already be imported."""
         assert not self.running, f"{self.name} is already running"
         self.launcher = python_launcher(

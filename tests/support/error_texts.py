@@ -62,4 +62,4 @@ def without_reasons(reply: T) -> T:
             message = replace(message, result=without_reasons(message.result))
         case ReadResult():
             message = replace(message, value=without_reasons(message.value))
-    return message  # type: ignore[no-any-return]
+    return message

@@ -18,7 +18,7 @@ class SlowLink:
         self.carried_bytes = 0
         self._wire = asyncio.Lock()
         for link in links:
-            link._forward = self._forward  # type: ignore[method-assign]
+            link._forward = self._forward
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):

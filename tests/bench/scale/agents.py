@@ -46,7 +46,7 @@ _COORDINATE_S = TARGET_FLEET / heartbeats.REPORTS_PER_SECOND
 
 
 class _UndecodedDelta(Delta, frozen=True, tag="dl"):
-    value: msgspec.Raw  # type: ignore[assignment]
+    value: msgspec.Raw
 
 
 def skip_entries_of_deltas() -> None:

@@ -71,7 +71,7 @@ class Store:
             request_serializer=lambda message: message.SerializeToString(),
             response_deserializer=wire.message_class(response).FromString,
         )
-        return made  # type: ignore[no-any-return]
+        return made
 
     async def txn(self, compare: Any, *operations: Any, otherwise: bytes = b"") -> Any:
         failure = [wire.RequestOp(request_range=wire.RangeRequest(key=otherwise))] if otherwise else []

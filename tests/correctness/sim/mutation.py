@@ -85,7 +85,7 @@ def _edited(function: FunctionType, edit: Edit) -> CodeType:
     definition.decorator_list = []
     names: dict[str, object] = {}
     exec(compile(tree, edit.where, "exec"), function.__globals__, names)
-    code = names[definition.name].__code__  # type: ignore[attr-defined]
+    code = names[definition.name].__code__
     assert isinstance(code, CodeType)
     assert not code.co_freevars
     if undefined := set(_global_names(code)) - function.__globals__.keys() - vars(builtins).keys():

@@ -51,7 +51,7 @@ class ThreeSites:
             server.on_elected = lambda server: None
         self._replies: dict[int, ClientReply] = {}
         self._numbers = count(1)
-        sim.watchers["writer"] = self  # type: ignore[assignment]  # receives its replies
+        sim.watchers["writer"] = self  # receives its replies
         sim._start_cluster()
         self.run(3)
 

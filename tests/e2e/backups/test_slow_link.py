@@ -31,7 +31,7 @@ TRANSFER_S = 1.3
 def has_value(server: Server) -> bool:
     with Client([server.address], timeout=TIMEOUT_S) as client:
         read = Read(KvGet("large"), "stale")
-        return bool(client.ask(request_types.request(read, server=server.client_address)).value.pairs)  # type: ignore[union-attr]
+        return bool(client.ask(request_types.request(read, server=server.client_address)).value.pairs)
 
 
 @pytest.fixture(scope="module")

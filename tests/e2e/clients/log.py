@@ -22,7 +22,7 @@ def collect_warnings() -> Iterator[None]:
     logger, handler, start = logging.getLogger("coordd"), _Handler(logging.WARNING), threading.Thread.start
 
     def start_in_context(thread: threading.Thread) -> None:
-        thread.run = partial(copy_context().run, thread.run)  # type: ignore[method-assign]
+        thread.run = partial(copy_context().run, thread.run)
         start(thread)
 
     logger.addHandler(handler)

@@ -118,7 +118,7 @@ def test_invitation_grants_read_access_only_to_its_prefixes(tmp_path: Path) -> N
         invited = json.loads((tmp_path / "file").read_text())
         for token in {invited["token"], invited["secret"]}:  # neither is a valid token
             with dc2.client(token=token, timeout=TIMEOUT_S) as client, pytest.raises(DeniedError):
-                wait_for_remote(lambda client=client: get_remote(client, "dc1", "app/a"), b"1")  # type: ignore[misc]
+                wait_for_remote(lambda client=client: get_remote(client, "dc1", "app/a"), b"1")
         coordctl_output(dc2, "kv", "follow", "app/", "--from", "dc1")
         coordctl_output(dc2, "kv", "follow", "secret", "--from", "dc1", status=1)
         with dc2.client(timeout=TIMEOUT_S) as client:

@@ -206,7 +206,7 @@ def test_scrub_and_digest_comparison_have_no_false_positives(tmp_path: Path) -> 
         cluster.bootstrap()
         fill(cluster, "early", KEYS)
         for server in cluster.servers:
-            wait_for(lambda server=server: cluster.metrics(server)["scrubs"] > 1, "two scrubs")  # type: ignore[misc]
+            wait_for(lambda server=server: cluster.metrics(server)["scrubs"] > 1, "two scrubs")
 
             def compared(server: ServerProcess = server) -> bool:
                 """Write more, since a leader change aborts a comparison."""

@@ -177,7 +177,7 @@ def test_full_disk_accepts_deletions_and_regains_space(tmp_path: Path, servers: 
             assert client.kv_keys("many/") == ()
             wait_for(lambda: accepts_write(client), "a write")
         for each in cluster.servers:
-            wait_for(lambda each=each: (cluster.info(each) or {}).get("disk_full") is False, "free space")  # type: ignore[misc]
+            wait_for(lambda each=each: (cluster.info(each) or {}).get("disk_full") is False, "free space")
 
 
 def test_disk_full_of_services_accepts_new_ones_once_half_are_removed(tmp_path: Path) -> None:
@@ -200,7 +200,7 @@ def test_disk_full_of_services_accepts_new_ones_once_half_are_removed(tmp_path: 
 
         wait_for(fill_up, "a refusal because the disk is full")
         for name in registered[::2]:
-            wait_for(lambda name=name: client.write(Deregister("n", service_id=name)).index, "a removal")  # type: ignore[misc]
+            wait_for(lambda name=name: client.write(Deregister("n", service_id=name)).index, "a removal")
         wait_for(lambda: accepts_write(client), "a write")
         register("new")
 

@@ -157,7 +157,7 @@ def test_blocking_read_sees_a_change_in_the_group(deployment: GroupDeployment) -
     key = f"{MOVED}1"
     deployment.main.kv_put(key, b"old")
     views: list[View] = []
-    subscribed = [client.subscribe(KvGet(key), views.append) for client in (deployment.main, deployment.local)]  # type: ignore[arg-type]
+    subscribed = [client.subscribe(KvGet(key), views.append) for client in (deployment.main, deployment.local)]
     _, index = deployment.http("GET", f"/v1/kv/{key}?raw")
     values: list[str] = []
 
@@ -173,7 +173,7 @@ def test_blocking_read_sees_a_change_in_the_group(deployment: GroupDeployment) -
     deployment.http("PUT", f"/v1/kv/{key}", b"new")
     watching.join(TIMEOUT_S)
     assert values == ["new"]
-    wait_for(lambda: sum(view.value.pairs[0].value == b"new" for view in views) == 2, "both subscriptions")  # type: ignore[union-attr]
+    wait_for(lambda: sum(view.value.pairs[0].value == b"new" for view in views) == 2, "both subscriptions")
     assert cluster_of(int(deployment.http("GET", f"/v1/kv/{key}?cached")[1])) == 1
     for subscription in subscribed:
         subscription.close()

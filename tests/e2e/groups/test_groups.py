@@ -179,7 +179,7 @@ def test_group_is_rebootstrapped_like_its_root_cluster(tmp_path: Path) -> None:
         cluster.converged()
         for server in cluster.servers:  # each may be a moment behind
             with cluster.group_client("metrics", only=server.name) as client:
-                wait_for(lambda client=client: has_finished_move(client), f"{server.name} to know the end of the move")  # type: ignore[misc]
+                wait_for(lambda client=client: has_finished_move(client), f"{server.name} to know the end of the move")
         left, *lost = cluster.servers
         children = [child.pid for server in cluster.servers for child in psutil.Process(server.pid).children()]
         for server in cluster.servers:

@@ -61,7 +61,7 @@ def read(paths: Iterable[Path]) -> tuple[list[Claim], list[Write]]:
     writes = []
     for path in paths:
         for text in path.read_bytes().split(b"\n")[:-1]:  # the last line may be incomplete
-            line = msgspec.json.decode(text, type=Line)  # type: ignore[arg-type]
+            line = msgspec.json.decode(text, type=Line)
             if isinstance(line, Claim):
                 claims[line.id] = line
             else:

@@ -203,7 +203,7 @@ def test_exclusive_holders_never_overlap(tmp_path: Path, clocks: mmap.mmap) -> N
 
 def claim(id: str, since: float, until: float, token: int, **overrides: object) -> Claim:
     fields = {"shared": False, "limit": 0, "requested_at": since - 0.5} | overrides
-    return Claim(id, "a", token, since=since, until=until, **fields)  # type: ignore[arg-type]
+    return Claim(id, "a", token, since=since, until=until, **fields)
 
 
 @pytest.mark.parametrize(

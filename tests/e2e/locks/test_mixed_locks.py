@@ -53,7 +53,7 @@ def test_etcd_and_native_clients_acquire_in_fifo_order(cluster: ServerCluster, c
     try:
         for count, thread in enumerate(threads, start=1):
             thread.start()
-            wait_for(lambda count=count: count_contenders(client) == count, f"{count} of them")  # type: ignore[misc]
+            wait_for(lambda count=count: count_contenders(client) == count, f"{count} of them")
     finally:
         may_end.set()
         for thread in threads:

@@ -37,7 +37,7 @@ class Process(LocalProgram):
         self.clock_offset_s = 0
         self.should_run = False
 
-    def start(self) -> None:  # type: ignore[override]
+    def start(self) -> None:
         preload = [shift_clock(self.clock_offset_s)] if self.clock_offset_s else []
         self.launcher = python_launcher(clean_environment(self.directory), preload=preload, source=self.source)
         super().start()

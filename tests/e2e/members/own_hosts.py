@@ -15,4 +15,4 @@ def use(file: str) -> None:
                 return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port))]
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    socket.getaddrinfo = look_up  # type: ignore[assignment]
+    socket.getaddrinfo = look_up

@@ -176,7 +176,7 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
         edit(first, f'meeting_address = "{names[0].partition("=")[2]}"', f"join = {names}")
         for server in cluster.servers:  # without a quorum, s2 asks the second cluster's leader to admit it
             server.start()
-            wait_for(lambda server=server: server is first or "two clusters" in server.log, "the clusters to meet")  # type: ignore[misc]
+            wait_for(lambda server=server: server is first or "two clusters" in server.log, "the clusters to meet")
         for server in cluster.servers:
             wait_for_log(server, "two clusters are named test")
             (line, *_) = re.findall(r"two clusters.*", server.log)

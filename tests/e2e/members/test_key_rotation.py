@@ -169,7 +169,7 @@ def test_servers_that_all_lost_their_key_pairs_reconnect_by_their_files(tmp_path
         cluster.leader()
         for server in cluster.servers:
             cluster.operate(ChangeKeyRequest(server.name, server.keys.public))
-            wait_for(lambda server=server: keys(cluster, server) == (server.keys.public, ""), "the new key alone")  # type: ignore[misc]
+            wait_for(lambda server=server: keys(cluster, server) == (server.keys.public, ""), "the new key alone")
         cluster.configure()
         for server in cluster.servers:
             assert server.stop() == 0

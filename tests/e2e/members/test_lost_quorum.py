@@ -67,7 +67,7 @@ def test_cluster_is_recovered_from_one_of_three_disks(cluster: ServerCluster, tm
     for server, request in ((lost, first), (away, again)):
         server.start()
         cluster.operate(request)
-        wait_for(lambda server=server: cluster.is_voter(server), f"{server.name} to vote")  # type: ignore[misc]
+        wait_for(lambda server=server: cluster.is_voter(server), f"{server.name} to vote")
     cluster.converged()  # includes leaving the joint configuration
     left.kill()
     with cluster.client() as client:

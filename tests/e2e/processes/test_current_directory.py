@@ -46,5 +46,5 @@ def test_every_interpreter_is_started_with_a_safe_path() -> None:
         for node in ast.walk(ast.parse(source)):
             words = [ast.unparse(word) for word in node.elts[:2]] if isinstance(node, ast.List | ast.Tuple) else []
             if words[:1] == ["sys.executable"] and words[1:] not in (["'-P'"], ["'-I'"]):
-                unsafe.append(f"{path}:{node.lineno}")  # type: ignore[attr-defined]
+                unsafe.append(f"{path}:{node.lineno}")
     assert not unsafe

@@ -87,7 +87,7 @@ class Upgrade:
     def group_level(self) -> object:
         leader = wait_for(lambda: self.cluster.group_leader("metrics"), "the group's leader")
         with self.cluster.group_client("metrics", leader) as client:
-            return client.request(InfoRequest()).figures["feature_level"]  # type: ignore[union-attr]
+            return client.request(InfoRequest()).figures["feature_level"]
 
     def restart(self, server: ServerProcess, *, old: bool, **environment: str) -> None:
         assert server.stop() == 0

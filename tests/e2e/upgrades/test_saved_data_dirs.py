@@ -38,7 +38,7 @@ def _assert_has_all_data(client: Client) -> None:
     stored = {pair.key: pair.value for pair in client.kv_list()}
     stored.pop(f"{LOCK}/.lock", None)  # from level 2 on a lock is a key
     assert stored == KEYS | {"leader": b"db1"}
-    session = client.kv_get("leader").session  # type: ignore[union-attr]
+    session = client.kv_get("leader").session
     assert session
     assert [lock.holder for lock in client.read(q.ListLocks(LOCK)).value.locks] == [session]
     (entry,) = client.read(q.ServiceHealth("postgres")).value.entries

@@ -132,9 +132,9 @@ def _heads(endpoint: Endpoint, body: bytes) -> Iterator[tuple[str, Callable[[int
     yield "many parameters and headers", crowded
     for name in (*(parameter.name for parameter in endpoint.parameters), *_GENERAL):
         for kind in ("wide", "duration"):
-            yield f"field ?{name}: {kind}", lambda salt, n=name, k=kind: request("", f"{n}={text(k, salt)}")  # type: ignore[misc]
+            yield f"field ?{name}: {kind}", lambda salt, n=name, k=kind: request("", f"{n}={text(k, salt)}")
     for name in _HEADERS:
-        yield f"field {name}", lambda salt, n=name: request("", "", {n: f"a{salt}" + ",a" * (_HEAD // 2)})  # type: ignore[misc]
+        yield f"field {name}", lambda salt, n=name: request("", "", {n: f"a{salt}" + ",a" * (_HEAD // 2)})
 
 
 def _of_endpoint(endpoint: Endpoint) -> Inputs:
@@ -190,7 +190,7 @@ def _of_grpc(method: Method) -> Inputs:
     for each in MESSAGES[method.request]:
         if each.type in MESSAGES:
             flood = length_delimited(each.number, b"") * ((size - _SLACK) // 2)
-            inputs[f"{each.name} repeated"] = lambda salt, message=flood: request(message)  # type: ignore[misc]
+            inputs[f"{each.name} repeated"] = lambda salt, message=flood: request(message)
     shape = etcd_shape(method.request)
     return {**inputs, **_fields(shape, size, 8192, lambda fields: request(kind(**fields).SerializeToString()))}
 

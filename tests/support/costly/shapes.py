@@ -146,7 +146,7 @@ class OneOf(Shape):
     def variants(self, outer: tuple[Shape, ...] = ()) -> Variants:
         for option in self.options:
             is_named = len(self.options) > 1 and isinstance(option, Record)
-            prefix = f"({option.make.__name__})" if is_named else ""  # type: ignore[attr-defined]
+            prefix = f"({option.make.__name__})" if is_named else ""
             yield from ((prefix + name, build) for name, build in option.variants(outer))
 
 

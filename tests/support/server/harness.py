@@ -664,7 +664,7 @@ def value(body: ReplyBody) -> bytes | None:
 
 def get(server: RequestHarness, **options: object) -> ReplyBody:
     """Read the key `a`."""
-    return server.request(Read(KvGet("a"), **options))  # type: ignore[arg-type]
+    return server.request(Read(KvGet("a"), **options))
 
 
 class RecordingSocket:

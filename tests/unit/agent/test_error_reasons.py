@@ -167,7 +167,7 @@ async def test_blocking_read_reports_that_its_token_was_deleted(acl_api: AclApi)
     policy = await acl_api.create("/v1/acl/policy", Name="reader", Rules='key_prefix "" { policy = "read" }')
     token = await acl_api.create("/v1/acl/token", Policies=[{"ID": policy["ID"]}])
     replies: list[ReplyBody] = []
-    acl_api.cluster.proxy.on_reply = lambda _, reply: replies.append(reply) or reply  # type: ignore[func-returns-value]
+    acl_api.cluster.proxy.on_reply = lambda _, reply: replies.append(reply) or reply
     index = acl_api.cluster.state.done(KvPut("a", b"")).index
     read = Read(KvGet("a"), index=index, wait_ms=5000)
     waiting = asyncio.create_task(acl_api.cluster.agent_client.ask(request_types.relay(read, token["SecretID"], 9)))

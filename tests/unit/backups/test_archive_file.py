@@ -88,7 +88,7 @@ def test_unreadable_rows_are_refused() -> None:
 def test_consul_tools_find_the_files_they_expect() -> None:
     """`consul snapshot save` checks the sums and takes the index out of meta.json."""
     with tarfile.open(fileobj=io.BytesIO(packed()), mode="r:gz") as tar:
-        files = {member.name: tar.extractfile(member).read() for member in tar}  # type: ignore[union-attr]
+        files = {member.name: tar.extractfile(member).read() for member in tar}
     assert list(files) == ["meta.json", "state.bin", "SHA256SUMS"]
     assert msgspec.json.decode(files["meta.json"])["Index"] == 7
     for name in ("meta.json", "state.bin"):

@@ -327,7 +327,7 @@ def test_ttl_check_updates(agent_cli: Cli, agent: SmallCluster) -> None:
     for word, status in (("pass", "passing"), ("warn", "warning"), ("fail", "critical")):
         done = agent_cli.run("checks", word, "service:web", "--note", "so so")
         assert done.returncode == 0
-        assert agent.seen[-1] == UpdateTtlCheck("service:web", status, "so so")  # type: ignore[arg-type]
+        assert agent.seen[-1] == UpdateTtlCheck("service:web", status, "so so")
 
 
 def test_maintenance(agent_cli: Cli, agent: SmallCluster) -> None:

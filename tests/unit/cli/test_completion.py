@@ -112,7 +112,7 @@ def test_debug_report_has_metrics_and_no_values(agent_cli: Cli, agent: SmallClus
     done = agent_cli.run("debug", str(file))
     assert done.returncode == 0, done.stderr
     with tarfile.open(file) as archive:
-        parts = {member.name: archive.extractfile(member).read().decode() for member in archive}  # type: ignore[union-attr]
+        parts = {member.name: archive.extractfile(member).read().decode() for member in archive}
     assert set(parts) == {"host.json", "agent.json", "servers.json", "log.json"}
     assert json.loads(parts["host.json"])["packages"]["coordd"]
     assert not any("hunter2" in part or "password" in part for part in parts.values())

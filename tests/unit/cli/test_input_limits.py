@@ -192,7 +192,7 @@ def test_excess_is_refused(case: Case, cli: Cli, tmp_path: Path) -> None:
 def test_certificate_is_bounded(field: str, excess: str, tmp_path: Path) -> None:
     (large := tmp_path / "large").touch()
     os.truncate(large, limits.CERTIFICATE_FILE.size + 1)
-    tls = dataclasses.replace(Tls(cert_file=large), **{field: large if excess == LARGE else Path("/dev/zero")})  # type: ignore[arg-type]
+    tls = dataclasses.replace(Tls(cert_file=large), **{field: large if excess == LARGE else Path("/dev/zero")})
     with memory_cap(), pytest.raises(ConfigError, match=f"{getattr(tls, field)} .*{limits.CERTIFICATE_FILE.too_large}"):
         tls.context()
 

@@ -293,7 +293,7 @@ def test_subscription_to_an_invalid_query_is_refused() -> None:
         with fake_server(lambda request: Ok()) as server:
             async with AsyncClient([server.target]) as client:
                 with pytest.raises(InvalidError):
-                    await anext(client.subscribe("k"))  # type: ignore[arg-type]
+                    await anext(client.subscribe("k"))
 
     run(work, uv=False)
 

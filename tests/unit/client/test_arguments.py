@@ -51,16 +51,16 @@ WRONG: dict[str, tuple[object, ...]] = {
     "bool": ("false",),
     "Consistency": (True, None, b"stale"),
     "SessionBehavior": (True, None),
-    "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),  # type: ignore[arg-type]
+    "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),
     "Index": ("5", 1.5, None),
     "Index | Changes": ("5", b"5"),
     "tuple[str, ...]": ("abc", b"abc", None, 5, [b"a"]),
     "Sequence[str]": ("abc", None, [5]),
-    "Sequence[str | WantedLock]": ("abc", None, [b"a"], WantedLock("a"), [WantedLock(5)]),  # type: ignore[arg-type]
+    "Sequence[str | WantedLock]": ("abc", None, [b"a"], WantedLock("a"), [WantedLock(5)]),
     "Mapping[str, str]": ("abc", None, {"a": 5}),
-    "tuple[Step, ...]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),  # type: ignore[arg-type]
-    "Command": ("put", None, KvGet("a"), KvPut("a", "text"), KvPut("a", object())),  # type: ignore[arg-type]
-    "Query": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),  # type: ignore[arg-type]
+    "tuple[Step, ...]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),
+    "Command": ("put", None, KvGet("a"), KvPut("a", "text"), KvPut("a", object())),
+    "Query": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),
     "Callable": ("print", 5, None),
     "Requests": ("http://127.0.0.1:1", None),
     "Lock": ("nightly", 5),
@@ -102,7 +102,7 @@ class AsyncOffline(AsyncHttpClient):
 def annotations(function: Callable[..., Any]) -> dict[str, str]:
     """Return the annotations as written in the source, without the prefix `Async`."""
     source = inspect.getsource(inspect.unwrap(function.__init__ if inspect.isclass(function) else function))
-    arguments = ast.parse(textwrap.dedent(source)).body[0].args  # type: ignore[attr-defined]
+    arguments = ast.parse(textwrap.dedent(source)).body[0].args
     written = {arg.arg: ast.unparse(arg.annotation) for arg in arguments.args + arguments.kwonlyargs if arg.annotation}
     return {name: re.sub(r"Async|(?<=Callable)\[.*\]", "", text) for name, text in written.items()}
 
@@ -135,7 +135,7 @@ def outcome(call: Callable[[], Any]) -> Exception | None:
         if inspect.isgenerator(result):
             next(result)
         elif inspect.isasyncgen(result) or inspect.iscoroutine(result):
-            (anext(result) if inspect.isasyncgen(result) else result).send(None)  # type: ignore[attr-defined]
+            (anext(result) if inspect.isasyncgen(result) else result).send(None)
     except Exception as error:
         return error
     return None
@@ -191,9 +191,9 @@ def test_wrong_setting_of_a_client_is_named(kind: Any, tmp_path: Path) -> None:
 
 def test_error_names_the_field_of_a_message(client: Any) -> None:
     with pytest.raises(InvalidError, match=r"invalid steps\[1\].change.value: Expected `bytes`, got `str`"):
-        client.transact([transactions.get("a"), Step(change=KvPut("a", "text"))])  # type: ignore[arg-type]
+        client.transact([transactions.get("a"), Step(change=KvPut("a", "text"))])
     with pytest.raises(InvalidError, match=r"fence.token must be an int, not str"):
-        client.kv_delete("a", fence=Fence("nightly", "5"))  # type: ignore[arg-type]
+        client.kv_delete("a", fence=Fence("nightly", "5"))
     with pytest.raises(InvalidError, match=r"consistency must be one of .*'stale'.*, not 'strong'"):
         client.kv_get("a", consistency="strong")
 
@@ -201,11 +201,11 @@ def test_error_names_the_field_of_a_message(client: Any) -> None:
 def test_recipe_refuses_a_client_or_callback_of_the_other_kind(client: Any) -> None:
     """`run_once` would record a coroutine function as done without running it."""
     with pytest.raises(TypeError, match=r"client must be a client as from connect\(\), not AsyncOffline"):
-        Barrier(AsyncOffline("http://127.0.0.1:1"), "a", 2)  # type: ignore[arg-type]
+        Barrier(AsyncOffline("http://127.0.0.1:1"), "a", 2)
     with pytest.raises(TypeError, match=r"client must be a client as from connect_async\(\)"):
         library.AsyncBarrier(client, "a", 2)
     with pytest.raises(TypeError, match="work must be a plain function"):
-        run_once(client, "a", "1", asyncio.sleep)  # type: ignore[arg-type]
+        run_once(client, "a", "1", asyncio.sleep)
     with pytest.raises(TypeError, match="on_lost must be a plain function"):
         client.lock("a", on_lost=asyncio.sleep)
 
@@ -220,7 +220,7 @@ class Name(enum.Enum):
 )
 def test_values_that_are_encoded_as_the_right_type_are_accepted(key: Any, text: str) -> None:
     flags: Any = enum.IntEnum("Flags", "ONE").ONE
-    ask: Any = request_types.kv_put(key, bytearray(b"v"), flags=flags, fence=("nightly", 5))  # type: ignore[arg-type]
+    ask: Any = request_types.kv_put(key, bytearray(b"v"), flags=flags, fence=("nightly", 5))
     assert command_decoder.decode(ask.body.command) == KvPut(text, b"v", 1, fence=Fence("nightly", 5))
 
 
@@ -229,8 +229,8 @@ def test_lenient_arguments_of_released_programs_are_accepted(client: Any) -> Non
     assert client.lock("a", ttl=Decimal(15), wait=False, limit=1.0, shared=0, purpose=None).name == "a"
     assert client.lock("a", limit=2, shared="", fenced=1.0).is_fenced
     assert client.election("a", None).name == "a"
-    assert Barrier(client, "a", 2, party=None).party  # type: ignore[arg-type]
-    assert library.WorkQueue(client, "a", tries=float("inf")).name == "a"  # type: ignore[arg-type]
+    assert Barrier(client, "a", 2, party=None).party
+    assert library.WorkQueue(client, "a", tries=float("inf")).name == "a"
     with pytest.raises(SentError):
         client.create_session("n", checks=["a"])
     with pytest.raises(SentError):

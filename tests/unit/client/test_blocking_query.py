@@ -25,7 +25,7 @@ A, B = Keys(("a",)), Keys(("b",))
 
 def started(**options: bool) -> BlockingQuery:
     """Return a query with the view A at index 50, read at time 100."""
-    query = BlockingQuery(KvGet("a"), 100.0, **options)  # type: ignore[arg-type]
+    query = BlockingQuery(KvGet("a"), 100.0, **options)
     query.request(100.0)
     assert query.received(ReadResult(50, A), 100.0) == View(1, 50, 0, A, changed=50)
     return query

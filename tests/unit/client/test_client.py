@@ -473,13 +473,13 @@ def test_wrong_servers_are_named(servers: Any) -> None:
 def test_invalid_arguments_are_refused_at_once() -> None:
     with fake_server(pair_reader) as server, Client(f"{server.address}@{server.pair.public}") as client:
         wrong: list[Callable[[], object]] = [
-            lambda: client.kv_get(5),  # type: ignore[arg-type]
-            lambda: client.kv_get("k", consistency="strong"),  # type: ignore[arg-type]
-            lambda: client.kv_list(None),  # type: ignore[arg-type]
-            lambda: client.kv_keys(b"k"),  # type: ignore[arg-type]
-            lambda: client.kv_put("k", 5),  # type: ignore[arg-type]
-            lambda: client.read("k"),  # type: ignore[arg-type]
-            lambda: client.subscribe("k", print),  # type: ignore[arg-type]
+            lambda: client.kv_get(5),
+            lambda: client.kv_get("k", consistency="strong"),
+            lambda: client.kv_list(None),
+            lambda: client.kv_keys(b"k"),
+            lambda: client.kv_put("k", 5),
+            lambda: client.read("k"),
+            lambda: client.subscribe("k", print),
         ]
         for call in wrong:
             with pytest.raises(InvalidError):

@@ -151,7 +151,7 @@ class ModelCluster:
         if isinstance(command, Transaction):  # it spans clusters, and this one coordinates it
             self.applied.append(command)
             return Done(self.index)
-        if ShardMap(self.owners).of(command):  # type: ignore[arg-type]
+        if ShardMap(self.owners).of(command):
             return Failure(self.index, "moved", MOVED)
         assert isinstance(command, KvPut)
         self.applied.append(command)
@@ -546,7 +546,7 @@ def test_lagging_server_does_not_show_keys_from_before_their_moves(fixture: Rout
             return View(request.body.subscription, 450, 0, KvPairs(()))
         return answer(request)
 
-    fixture.main.answer = lagging  # type: ignore[method-assign]
+    fixture.main.answer = lagging
     fixture.advance(1)
     assert subscription.server == "main:1"
     assert len(fixture.views) == seen
@@ -693,13 +693,13 @@ def test_blocking_client_follows_moved_keys(servers: tuple[ModelCluster, ModelCl
         move(main, group)
         views: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
         subscribed = client.subscribe(KvGet(A), views.put)
-        assert views.get(timeout=60).index == INDEXES + 100  # type: ignore[union-attr]
+        assert views.get(timeout=60).index == INDEXES + 100
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(lambda number: client.kv_put(f"metrics/{number}", b"2"), range(50)))
         client.kv_put(B, b"3")
-        assert client.kv_get("metrics/7", consistency="stale").value == b"2"  # type: ignore[union-attr]
+        assert client.kv_get("metrics/7", consistency="stale").value == b"2"
         started = client.start(request_types.kv_get("metrics/8", "default"))
-        assert started.result(60).value == b"2"  # type: ignore[union-attr]
+        assert started.result(60).value == b"2"
         subscribed.close()
     assert views.empty()
     assert not group.results
@@ -721,7 +721,7 @@ def test_async_client_follows_moved_keys(servers: tuple[ModelCluster, ModelClust
             assert isinstance(reply, Written)
             posted: asyncio.Future[ReplyBody | CoorddError] = asyncio.get_running_loop().create_future()
             client.post(Read(KvGet(A)), posted.set_result, token="theirs", timeout=60)
-            assert value(await posted) == b"3"  # type: ignore[arg-type]
+            assert value(await posted) == b"3"
             async with contextlib.aclosing(client.subscribe(KvGet(A))) as views:
                 assert (await anext(views)).index > INDEXES
             open_read = asyncio.ensure_future(client.kv_get(A))
@@ -749,7 +749,7 @@ def test_async_client_follows_moved_keys_on_successive_loops(servers: tuple[Mode
     async def work(number: bytes) -> None:
         async with asyncio.timeout(240):
             await client.kv_put(A, number)
-            assert (await anext(client.subscribe(KvGet(A)))).value.pairs[0].value == number  # type: ignore[union-attr]
+            assert (await anext(client.subscribe(KvGet(A)))).value.pairs[0].value == number
 
     for number in b"1", b"2":
         asyncio.run(work(number))

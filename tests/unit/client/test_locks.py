@@ -294,7 +294,7 @@ def test_loss_is_reported_while_a_renewal_is_in_flight() -> None:
 @pytest.mark.parametrize("settings", [{"ttl": 0.9}, {"ttl": nan}, {"ttl": inf}, {"wait": -1.0}, {"wait": nan}])
 def test_invalid_ttl_or_wait_is_refused(settings: dict[str, float]) -> None:
     with pytest.raises(InvalidError, match="job"):
-        LockSettings("job", **settings)  # type: ignore[arg-type]
+        LockSettings("job", **settings)
 
 
 # --- the steps --------------------------------------------------------------------------------------------------------------
@@ -519,7 +519,7 @@ def test_waiter_gets_the_reason_why_its_wait_ended() -> None:
 @pytest.mark.parametrize("settings", [{"shared": True, "places": 2}, {"places": 0}])
 def test_contradictory_lock_modes_are_refused(settings: dict[str, int]) -> None:
     with pytest.raises(InvalidError, match="job"):
-        LockSettings("job", **settings)  # type: ignore[arg-type]
+        LockSettings("job", **settings)
 
 
 # --- on a scripted server -------------------------------------------------------------------------------------------------

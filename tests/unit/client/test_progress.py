@@ -26,7 +26,7 @@ class Subscriber(CoreHarness):
     def report(self, server: str, age_ms: int = 0, **fields: object) -> None:
         """Answer the server's last probe."""
         request = next(request for probed, request in reversed(self.probes) if probed == server)
-        progress = Progress(**{"cluster_id": "id", "age_ms": age_ms, "first_request": 1, **fields})  # type: ignore[arg-type]
+        progress = Progress(**{"cluster_id": "id", "age_ms": age_ms, "first_request": 1, **fields})
         self.reply(server, request, Ok(progress=progress))
         self.fetch()
 
@@ -71,7 +71,7 @@ def test_report_without_evidence_confirms_nothing(fields: dict[str, object]) -> 
     harness.report("a")
     for _ in range(3):
         harness.advance(2)
-        harness.report("a", **fields)  # type: ignore[arg-type]
+        harness.report("a", **fields)
     assert harness.age == pytest.approx(6)
 
 
@@ -112,7 +112,7 @@ def test_older_view_is_accepted_only_from_a_server_that_has_caught_up() -> None:
     _, again = harness.subscribes[2]
     harness.reply(server, again, view(again, 50, 0))
     [(_, delivered)] = harness.core.take_views()
-    assert (delivered.index, delivered.reset) == (50, True)  # type: ignore[union-attr]
+    assert (delivered.index, delivered.reset) == (50, True)
 
 
 def test_watchdog_waits_twice_as_long_after_each_restart() -> None:

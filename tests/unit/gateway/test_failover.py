@@ -43,7 +43,7 @@ class Remote(FakeLink):
         self.requests.append((query, token))
         return ReadResult(1, self.harness.value(query))
 
-    async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:  # type: ignore[override]
+    async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:
         yield View(1, 1, 0, (await self.forward(Read(query), token, 1)).value)
         await asyncio.Event().wait()
 
@@ -82,11 +82,11 @@ async def instances(
     ours, theirs = map(Pipe, socket.socketpair())
     cache = StaleCache(None)
     gateway = Gateway(theirs, cache)
-    gateway._links["dc2"] = remote  # type: ignore[assignment]
+    gateway._links["dc2"] = remote
     try:
         reply = expect(ReadResult, await gateway._reply(expect(g.Forward, *fixture.children[-1].receive())))
     finally:
-        cache.detach(remote)  # type: ignore[arg-type]
+        cache.detach(remote)
         asyncio.get_running_loop().remove_reader(theirs.poll_target)
         ours.close()
         theirs.close()
@@ -118,4 +118,4 @@ async def test_cache_counts_the_bytes_of_queries() -> None:
         await link.send(view(1))
         await reading
     assert len(cache._entries) * 1_000_000 <= stale_cache.MAX_BYTES / 4
-    cache.detach(link)  # type: ignore[arg-type]
+    cache.detach(link)

@@ -46,7 +46,7 @@ def texts_of(reason: Reason, argument: str) -> Iterator[str]:
 
 
 def expected(reason: Reason) -> str:
-    name = SAME_TEXT.get(reason, reason).name  # type: ignore[call-overload]
+    name = SAME_TEXT.get(reason, reason).name
     return str(name) if name in DERIVED else ""
 
 

@@ -85,7 +85,7 @@ def test_every_intermediate_configuration_is_well_formed(wanted: list[Step]) -> 
             assert set(known.outgoing) <= set(ids), "outgoing voters are still members"
             standbys = {m.id for m in known.members if m.standby}
             assert set(known.leaving) | standbys >= set(known.outgoing) - set(known.voters)
-            assert not any(known.member(server).voter for server in known.leaving)  # type: ignore[union-attr]
+            assert not any(known.member(server).voter for server in known.leaving)
         else:
             assert known.leaving == ()
 

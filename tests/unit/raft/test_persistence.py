@@ -46,7 +46,7 @@ def test_rule_1_newer_term_is_written_in_the_step_that_adopts_it(kind: str) -> N
         "heartbeat": heartbeat(9, "b", "a"),
         "answer": HeartbeatResponse(9, sid("b"), sid("a"), 1, 1, 0),
     }
-    output = cluster.output_of(message[kind])  # type: ignore[arg-type]
+    output = cluster.output_of(message[kind])
     assert output.write is not None
     assert output.write.hard_state.term == 9
 
@@ -212,7 +212,7 @@ def test_rule_98_one_completion_covers_several_writes() -> None:
     for n in range(3):
         cluster.receive(append(1, "b", "a", (n, 1 if n else 0), [1]))
     for job in list(a.jobs):
-        a.disk.write(job)  # type: ignore[arg-type]
+        a.disk.write(job)
     a.jobs.clear()
     a.finished = 3
     cluster.step("a", events.Persisted(3))

@@ -282,7 +282,7 @@ def test_cluster_with_a_round_trip_above_the_floor_keeps_a_leader() -> None:
         delayed += [(cluster.now + trip / 2, message) for message in cluster.network]
         cluster.network.clear()
         while delayed and delayed[0][0] <= cluster.now:
-            cluster.receive(delayed.pop(0)[1])  # type: ignore[arg-type]
+            cluster.receive(delayed.pop(0)[1])
         leaders += [str(s.id) for s in cluster.servers.values() if s.role is Role.LEADER][:1]
     assert len(leaders) > 4000
     assert len(set(leaders[-4000:])) == 1

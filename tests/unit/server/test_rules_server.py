@@ -36,8 +36,8 @@ def test_rule_64_reads_append_no_entries(server: RequestHarness, consistency: st
     before = log.last
     for _ in range(20):
         if consistency == "default":
-            server.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
-        assert isinstance(server.request(Read(KvGet("a"), consistency)), ReadResult)  # type: ignore[arg-type]
+            server.node.raft.replica.leading.lease_until = 0.0
+        assert isinstance(server.request(Read(KvGet("a"), consistency)), ReadResult)
     assert log.last == before
 
 

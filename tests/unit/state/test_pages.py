@@ -232,4 +232,4 @@ def test_key_range_parts_add_up_to_the_whole_list(full: StateHarness, authorizer
             collected += value.keys if isinstance(value, q.Keys) else value.pairs
             query = next_page(query, value)
     whole = full.ask(q.KvList("", keys_only), authorizer).value
-    assert tuple(collected) == (whole.keys if isinstance(whole, q.Keys) else whole.pairs)  # type: ignore[union-attr]
+    assert tuple(collected) == (whole.keys if isinstance(whole, q.Keys) else whole.pairs)

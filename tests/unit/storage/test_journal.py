@@ -583,7 +583,7 @@ def test_journal_id_is_in_both_slots_before_its_first_record(tmp_path: Path, mon
     with pytest.raises(CrashError):
         log._flush()
     monkeypatch.undo()
-    assert not log._journal.can_append(b"")  # type: ignore[union-attr]
+    assert not log._journal.can_append(b"")
     for slot in (0, BLOCK):
         directory = copy_of(tmp_path / "data")
         scribble(directory / MARK, slot + 20)

@@ -135,7 +135,7 @@ class LogHistory(RuleBasedStateMachine):
 class JournaledHistory(LogHistory):
     """The same log with a journal, which fills up after a few writes."""
 
-    log: JournaledLog  # type: ignore[assignment]
+    log: JournaledLog
 
     def open(self) -> Recovered:
         self.store = LogStore.open(self.directory, NAME, wal_limit=50_000)

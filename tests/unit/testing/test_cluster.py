@@ -65,11 +65,11 @@ def test_fixtures_work_in_another_project(tmp_path: Path) -> None:
 def test_agent_keeps_its_services_for_its_next_run(coordd_server: Cluster) -> None:
     for expected in (), ("web",):
         with coordd_server.agent("web1") as agent, Client(agent=str(agent.socket), timeout=TIMEOUT_S) as client:
-            reply = client.ask(request_types.request(ListLocalServices(with_owners=True)))  # type: ignore[arg-type]
+            reply = client.ask(request_types.request(ListLocalServices(with_owners=True)))
             assert isinstance(reply, ReadResult)
             assert isinstance(reply.value, Registered)
             assert tuple(entry.service.id for entry in reply.value.services) == expected
-            client.ask(request_types.request(RegisterService(ServiceDefinition("web", "web"))))  # type: ignore[arg-type]
+            client.ask(request_types.request(RegisterService(ServiceDefinition("web", "web"))))
         assert not agent.running
 
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.processes
 def test_late_host_repeats_no_turn(client: Client, coordd_server: Cluster) -> None:
     done = []
     for turn in ("21", "22", "21", "22", "20", "22", "21", "20"):
-        run_once(client, "nightly", turn, lambda _, turn=turn: done.append(turn), ttl=3600)  # type: ignore[misc]
+        run_once(client, "nightly", turn, lambda _, turn=turn: done.append(turn), ttl=3600)
     assert done == ["21", "22", "20"]
     for turn in ("22", "23", "21", "23"):
         line = ("lock", "nightly", "--ttl", "1h", "--once", turn, "--", "echo", "working")

@@ -90,4 +90,4 @@ def test_backoff_beyond_the_maximum_is_blamed_on_a_wrong_clock() -> None:
 @pytest.mark.parametrize("settings", [{"tries": 0}, {"pause": -1}, {"pause": 301}, {"pause": float("nan")}])
 def test_invalid_settings_are_refused(client: Client, settings: dict[str, int]) -> None:
     with pytest.raises(InvalidError, match="mails"):
-        WorkQueue(client, "mails", **settings)  # type: ignore[arg-type]
+        WorkQueue(client, "mails", **settings)

@@ -9,7 +9,7 @@ from coordd.transport.pipe import Pipe
 
 
 def pair() -> tuple[Pipe, Pipe]:
-    return tuple(map(Pipe, socket.socketpair()))  # type: ignore[return-value]
+    return tuple(map(Pipe, socket.socketpair()))
 
 
 def test_messages_of_any_length_arrive_whole_and_in_order() -> None:

@@ -177,7 +177,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if self.is_paused or self.is_closed():
             return
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(self._asyncgen_firstiter_hook, self._asyncgen_finalizer_hook)  # type: ignore[attr-defined]
+        sys.set_asyncgen_hooks(self._asyncgen_firstiter_hook, self._asyncgen_finalizer_hook)
         asyncio._set_running_loop(self)
         self._thread_id: int | None = threading.get_ident()
         try:

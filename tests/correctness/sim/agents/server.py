@@ -118,7 +118,7 @@ class SocketServer(VirtualServer):
         self._listed = listed
 
     @property
-    def cluster_id(self) -> str:  # type: ignore[override]
+    def cluster_id(self) -> str:
         return self._links.cluster_id
 
     @property
@@ -151,7 +151,7 @@ class SocketServer(VirtualServer):
         )
         super()._assemble(store, machine)
         parts, deps, idle = self.parts, self._last_deps, cast(Any, _Idle())
-        parts.levels.supported_by = lambda member: self.options.level  # type: ignore[method-assign]
+        parts.levels.supported_by = lambda member: self.options.level
         self._peers = PeerHandler(parts, deps, store, Handshake(parts.node, deps, parts.levels, idle), idle)
 
     def _deps(self) -> Deps:

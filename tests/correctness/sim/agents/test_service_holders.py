@@ -341,11 +341,11 @@ async def test_registration_in_flight_does_not_outlive_the_block(app: Applicatio
             await asyncio.sleep(0.5)
         return await ask(wanted)
 
-    process.client.ask = delayed  # type: ignore[method-assign,assignment]
+    process.client.ask = delayed
     await app.send(DeregisterService(ID, force=True))
     await is_sending.wait()
     await process.leave()
-    process.client.ask = ask  # type: ignore[method-assign]
+    process.client.ask = ask
     assert not [task for task in asyncio.all_tasks() if task.get_name() == "coordd-kept"]
     await asyncio.sleep(1)
     assert await app.status() == "gone"

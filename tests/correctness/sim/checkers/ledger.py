@@ -59,7 +59,7 @@ class TermLog:
             return NotImplemented
         return (self.base, self.base_term, self.terms) == (other.base, other.base_term, other.terms)
 
-    __hash__ = None  # type: ignore[assignment]
+    __hash__ = None
 
 
 @dataclass

@@ -87,8 +87,8 @@ class SharedLockWork:
 
         def answered(answer: Answer | None) -> None:
             if answer is not None and not hasattr(answer.body, "code"):
-                assert isinstance(answer.body.value, SessionLocks)  # type: ignore[union-attr]
-                for lock in answer.body.value.held:  # type: ignore[union-attr]
+                assert isinstance(answer.body.value, SessionLocks)
+                for lock in answer.body.value.held:
                     if lock.name in NAMES:
                         self._granted(session, WantedLock(lock.name, lock.shared, lock.places), lock.token, call)
             self._client.done("lists")

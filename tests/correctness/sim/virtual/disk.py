@@ -209,7 +209,7 @@ class Disk:
 
     def _release(self, old: Path) -> None:
         for connection in log_store._abandoned:
-            connection.close()  # type: ignore[attr-defined]
+            connection.close()
         log_store._abandoned.clear()
         shutil.rmtree(old)
 

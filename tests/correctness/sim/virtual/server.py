@@ -292,7 +292,7 @@ class VirtualServer:
             parts.duties,
         )
         # Simulated servers exchange no Hello, and all run this version.
-        parts.levels.supported_by = lambda member: levels.SUPPORTED  # type: ignore[method-assign]
+        parts.levels.supported_by = lambda member: levels.SUPPORTED
         clients, self._operator, self._levels = parts.clients, parts.operator, parts.levels
         self._proposals, self._watches, self._reads, self._api = (
             clients.proposals,

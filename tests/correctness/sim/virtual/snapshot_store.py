@@ -26,7 +26,7 @@ class VirtualSnapshotStore(SnapshotStore):
             with self._health.writing():
                 return real_write(offset, chunk)
 
-        incoming.write = write  # type: ignore[method-assign]
+        incoming.write = write
         return incoming
 
     def room(self) -> int:

@@ -335,8 +335,8 @@ def test_mutation_is_undone_and_must_match_the_source() -> None:
 
     edit = Edit("coordd.raft.quorum:agreed", "return lowest or 0", "return -1")
     with planted(edit):
-        assert quorum.agreed(half, reached) == -1  # type: ignore[arg-type]
-    assert quorum.agreed(half, reached) == 7  # type: ignore[arg-type]
+        assert quorum.agreed(half, reached) == -1
+    assert quorum.agreed(half, reached) == 7
     with pytest.raises(LookupError), planted(edit._replace(old="not in there")):
         pass
 

@@ -247,7 +247,7 @@ async def test_forced_release_of_either_lock_kind_requires_a_reason(consul: Cons
         assert (response.status, response.json) == (200, True)
         assert (await consul.ask("PUT", path, json.dumps(body | {"Reason": "again"}).encode())).json is False
     result = consul.cluster.state.value(ListLocks(keys=True))
-    assert [lock.name for lock in result.locks if lock.holder] == []  # type: ignore[union-attr]
+    assert [lock.name for lock in result.locks if lock.holder] == []
 
 
 # --- the timeline ------------------------------------------------------------------------------------------------------
@@ -261,7 +261,7 @@ async def _report(consul: ConsulApi, status: CheckStatus) -> None:
 
 async def test_timeline_is_filtered_paged_and_blocking(consul: ConsulApi) -> None:
     for status in ("passing", "critical", "passing"):
-        await _report(consul, status)  # type: ignore[arg-type]
+        await _report(consul, status)
     timeline = (await consul.get("/v1/coordd/timeline?service=web&last=10m")).json
     assert [(row["Kind"], row["What"]) for row in timeline["Rows"]] == [
         *(("check", "passing"), ("check", "critical"), ("service", "registered"), ("node", "joined"))

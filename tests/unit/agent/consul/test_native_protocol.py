@@ -151,7 +151,7 @@ async def test_only_checks_about_the_host_are_denied_over_http(cluster: UnitClus
 
 async def test_check_kind_must_declare_about_host() -> None:
     with pytest.raises(TypeError, match="about_host"):
-        Kind("new", KINDS[0].target, "", "")  # type: ignore[call-arg]
+        Kind("new", KINDS[0].target, "", "")
 
 
 async def test_subscribe_request_is_refused_over_http(client: HttpClient) -> None:

@@ -31,7 +31,7 @@ def spy_on_posts(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> list[tup
     """Return a list that receives the command and token of each write. Its quota rejects the value `busy`."""
     posts, post = [], consul.requests.post
 
-    def record(body, token, budget_s, then):  # type: ignore[no-untyped-def]
+    def record(body, token, budget_s, then):
         posts.append((bytes(body.command), token))
         if b"busy" in posts[-1][0]:
             raise BusyError("too many requests at once")
@@ -53,7 +53,7 @@ async def test_plain_and_routed_puts_agree(consul: ConsulApi, monkeypatch: pytes
     stats = CONSUL_REQUESTS["PUT /v1/kv/{key*}"]
     answer, counted = application.answer, Counter[bool]()
 
-    def answer_and_count(incoming):  # type: ignore[no-untyped-def]
+    def answer_and_count(incoming):
         reply = answer(incoming)
         counted[incoming.stats is stats] += 1
         return reply

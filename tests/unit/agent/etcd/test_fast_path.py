@@ -147,7 +147,7 @@ def forget_results(request: Request, reply: ReplyBody) -> ReplyBody:
             return replace(written, result=Done(index=written.result.index))
         return written
 
-    return forget(reply)  # type: ignore[no-any-return]
+    return forget(reply)
 
 
 def decoded(method: str, data: bytes) -> Any:

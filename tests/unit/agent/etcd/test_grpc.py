@@ -266,7 +266,7 @@ async def test_window_updates_flush_streams_once_per_read(client: GrpcClient) ->
         nonlocal flushes
         flushes += 1
 
-    client.server._flush_all = flush_all  # type: ignore[method-assign]
+    client.server._flush_all = flush_all
     client.server.data_received(
         b"\0\x2e\xe0\4\0\0\0\0\0" + 2000 * b"\0\4\0\0\xff\xff" + 100 * b"\0\0\4\x08\0\0\0\0\0\0\0\0\1"
     )

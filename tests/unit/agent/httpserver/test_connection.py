@@ -338,7 +338,7 @@ async def test_stream_continues_after_one_slow_read(
 
 async def test_response_header_cannot_inject_a_line(server: HttpServer, echo: Echo) -> None:
     reply = Reply(200, b"", {"X-Consul-Reason": "a\r\nSet-Cookie: b=c"})
-    echo.answer = lambda incoming: reply  # type: ignore[method-assign]
+    echo.answer = lambda incoming: reply
     received = await talk(server, request())
     assert b"X-Consul-Reason: a Set-Cookie: b=c\r\n" in received
 

@@ -153,7 +153,7 @@ FLOODS = {
 async def test_flood_from_a_client_that_does_not_read_stays_bounded(name: str) -> None:
     link = Http2Link()
     link.backend.memory.maximum = 1 << 20
-    link.gateway.answer = lambda incoming: asyncio.sleep(0, Reply(200))  # type: ignore[method-assign]
+    link.gateway.answer = lambda incoming: asyncio.sleep(0, Reply(200))
     link.to_server += GREETING + frame(HEADERS, END_HEADERS, 1, COUNT + b"\x40\1a\x7f\x81\x0e" + b"v" * 1920)
     link.to_server += b"".join(FLOODS[name](stream) for stream in range(3, 24_000, 2))
     while link.to_server and link.is_reading and not link.closed:

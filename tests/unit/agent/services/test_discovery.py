@@ -264,7 +264,7 @@ def test_report_waits_for_a_hung_server_only_briefly_and_once(
     async def report(status: CheckStatus, output: str) -> None:
         await local.await_report(local.report("ttl", status, output))
 
-    local = LocalRequests(host.registry, host.registrar, host.runner, host.anti_entropy, None, None)  # type: ignore[arg-type]
+    local = LocalRequests(host.registry, host.registrar, host.runner, host.anti_entropy, None, None)
     put(host, msgspec.structs.replace(TTL, ttl_ms=6_000))
     host.cluster.server.pause()
     host.change(partial(add_check, spec=dead("other")))

@@ -26,7 +26,7 @@ def for_each(names: str | tuple[str, ...], cases: Sequence[Any]) -> Callable[[As
                     raise
 
         parameters = [value for name, value in inspect.signature(test).parameters.items() if name not in arguments[0]]
-        run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        run.__signature__ = inspect.Signature(parameters)
         return run
 
     return decorate

@@ -179,14 +179,14 @@ class _ServerState(StateHarness):
         self._cluster = cluster
 
     @property
-    def machine(self) -> Machine:  # type: ignore[override]
+    def machine(self) -> Machine:
         return self._cluster.server.machine
 
     @property
-    def term(self) -> int:  # type: ignore[override]
+    def term(self) -> int:
         return self._cluster.server.term
 
-    def run(self, command: Command) -> CommandResult:  # type: ignore[override]
+    def run(self, command: Command) -> CommandResult:
         replies: list[ReplyBody] = []
         self._cluster.server.propose(command, replies.append)
         loops = [self._cluster.loop, *(host.loop for host in self._cluster.hosts.values() if host.up)]

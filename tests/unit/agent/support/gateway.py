@@ -24,13 +24,13 @@ class Gateway:
         self._cluster = cluster
         self._groups: set[str] = set()
         process = cluster.server.parts.clients.gateway
-        process.ask, process.datacenters = self._forward, self._datacenters  # type: ignore[method-assign,assignment]
+        process.ask, process.datacenters = self._forward, self._datacenters
 
     def add_group(self, name: str, group: UnitCluster) -> None:
         """Add a Raft group. Its state has no tokens: it uses those of the root cluster."""
         self.remotes[name] = group
         self._groups.add(name)
-        group.server.parts.clients.api._authority.find = self._cluster.server.parts.clients.api._authority.find  # type: ignore[method-assign]
+        group.server.parts.clients.api._authority.find = self._cluster.server.parts.clients.api._authority.find
 
     def _datacenters(self, *, groups: bool = False) -> tuple[DatacenterInfo, ...]:
         return tuple(

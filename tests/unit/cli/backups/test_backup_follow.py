@@ -173,7 +173,7 @@ def test_two_clusters_in_one_directory_keep_separate_backups(
             now = time_between_writes()
             for cluster in clusters:
                 cluster.seed(KvPut("a", b"later"))
-                wait_for(lambda own=cluster: logged(tmp_path, own.cluster_id) == own.state.last_index, "the entry")  # type: ignore[misc]
+                wait_for(lambda own=cluster: logged(tmp_path, own.cluster_id) == own.state.last_index, "the entry")
         assert sorted(map(owner, tmp_path.glob("state-*.snap"))) == ["c1", "c2"]
 
         def show(cluster: SmallCluster, *options: str, status: int = 0) -> str:

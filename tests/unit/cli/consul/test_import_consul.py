@@ -599,7 +599,7 @@ def test_invalid_or_damaged_snapshot_is_refused(tmp_path: Path) -> None:
         from_file(tmp_path / "ours")
     with tarfile.open(SNAPSHOT) as old, tarfile.open(tmp_path / "changed", "w:gz") as new:
         for member in old:
-            content = old.extractfile(member).read()  # type: ignore[union-attr]
+            content = old.extractfile(member).read()
             if member.name == "state.bin":
                 content = content.replace(b"app/a", b"app/x")
             new.addfile(member, io.BytesIO(content))

@@ -160,7 +160,7 @@ class Run:
 
     def round(self) -> None:
         for server in list(self.servers.values()):
-            self.guarded(server, lambda server=server: self.run_once(server))  # type: ignore[misc]
+            self.guarded(server, lambda server=server: self.run_once(server))
         for _ in range(8):
             waiting, self.net = self.net, []
             self.rng.shuffle(waiting)
@@ -170,7 +170,7 @@ class Run:
                     self.net.append((sender, to, message))
                 if fate > 0.3:
                     server = self.receiver(to)
-                    self.guarded(server, lambda delivery=(sender, server, message): self.deliver(*delivery))  # type: ignore[misc]
+                    self.guarded(server, lambda delivery=(sender, server, message): self.deliver(*delivery))
                 assert len(self.clusters()) <= 1, "two clusters"
             if self.healed or self.rng.random() < 0.2:
                 self.replicate()

@@ -43,7 +43,7 @@ def test_leader_submits_its_write_and_sends_without_waiting_for_it(make_node: Ma
         order.append("send")
         return send(message)
 
-    harness.disk.submit, harness.links.send = submitted, sent  # type: ignore[method-assign]
+    harness.disk.submit, harness.links.send = submitted, sent
     harness.node.propose([put("a")], harness.now)
     assert order == ["write", "send", "send"]
     assert [type(message) for message in harness.links.sent] == [AppendEntries] * 2
@@ -123,11 +123,11 @@ def test_messages_caused_by_persisting_are_sent_after_those_that_waited(make_nod
     original = harness.node.raft.step
 
     def step(event: object, now: float) -> object:
-        out = original(event, now)  # type: ignore[arg-type]
+        out = original(event, now)
         out.messages_after_persist.append(late)
         return out
 
-    harness.node.raft.step = step  # type: ignore[method-assign,assignment]
+    harness.node.raft.step = step
     harness.links.sent.clear()
     harness.persist()
     assert harness.sent(AppendResponse) == [*messages, late]
@@ -148,7 +148,7 @@ def test_entry_is_applied_only_when_durable_locally(make_node: MakeNode) -> None
     harness.node.propose([put("a")], harness.now)
     term = harness.node.raft.replica.term
     for peer in harness.peers:
-        session = harness.node.raft.replica.leading.peers[peer].session  # type: ignore[union-attr]
+        session = harness.node.raft.replica.leading.peers[peer].session
         harness.receive(AppendResponse(term, peer, harness.me, session, 1, last + 1))
     assert harness.node.raft.replica.log.commit == last + 1
     assert harness.apply() is None
@@ -317,7 +317,7 @@ def test_full_state_disk_pauses_applying_until_space_returns(harness: NodeHarnes
         attempts += 1
         raise DiskFullError("no space")
 
-    machine.apply = full  # type: ignore[method-assign,assignment]
+    machine.apply = full
     harness.node.propose([put("a")], harness.now)
     harness.persist()
     assert harness.apply() is None
@@ -330,7 +330,7 @@ def test_full_state_disk_pauses_applying_until_space_returns(harness: NodeHarnes
     harness.now += 0.21
     assert harness.apply() is None
     assert attempts == 2
-    machine.apply = real  # type: ignore[method-assign]
+    machine.apply = real
     harness.now += 0.21
     assert harness.apply() is not None
     assert not harness.node.machine.held, "on a full disk it is committed at once"

@@ -36,7 +36,7 @@ def test_leader_registers_the_root_cluster_once_the_level_allows(make_server: Ma
     registration.tick(server.now)
     server.advance(0.1)
     assert machine.applied == applied
-    assert server.request(Read(KvGet("a"))).code == "moved"  # type: ignore[union-attr]
+    assert server.request(Read(KvGet("a"))).code == "moved"
 
 
 def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_server: MakeServer) -> None:

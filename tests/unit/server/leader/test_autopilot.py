@@ -12,7 +12,7 @@ STABLE_S = 100.0
 
 
 def server(name: str, **given: object) -> Server:
-    known = Server(sid(name), voter=True, stable=STABLE_S)._replace(**given)  # type: ignore[arg-type]
+    known = Server(sid(name), voter=True, stable=STABLE_S)._replace(**given)
     return known._replace(stable=0.0) if known.silent else known
 
 
@@ -22,12 +22,12 @@ def standby(name: str, **given: object) -> Server:
 
 def change(*servers: Server, **settings: object) -> Change | None:
     """Return the first change that autopilot would make."""
-    advice = advise(servers, Autopilot(**settings))  # type: ignore[arg-type]
+    advice = advise(servers, Autopilot(**settings))
     return next((item.change for item in advice if item.change is not None), None)
 
 
 def advice_text(*servers: Server, **settings: object) -> str:
-    return " ".join(advice.text for advice in advise(servers, Autopilot(**settings)))  # type: ignore[arg-type]
+    return " ".join(advice.text for advice in advise(servers, Autopilot(**settings)))
 
 
 A, B, C = server("a", leads=True), server("b"), server("c")

@@ -206,7 +206,7 @@ def test_idle_vacuum_continues_if_the_wal_has_space_for_only_one_step(
 @pytest.mark.slow
 def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixture) -> None:
     fixture.write(48, MIB // 4)
-    with closing(fixture.node.open_snapshot(fixture.harness.now)):  # type: ignore[type-var]
+    with closing(fixture.node.open_snapshot(fixture.harness.now)):
         fixture.delete_all()
         before = fixture.wal()
         fixture.idle(25)

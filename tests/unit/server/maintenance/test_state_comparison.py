@@ -15,7 +15,7 @@ X, Y, Z = b"x", b"y", b"z"
 
 def comparison_of(*voters: Iterable[object]) -> Comparison:
     halves = tuple(tuple(half) for half in voters)
-    return Comparison(ME, lambda holds: has_quorum(halves, holds))  # type: ignore[arg-type]
+    return Comparison(ME, lambda holds: has_quorum(halves, holds))
 
 
 @pytest.mark.parametrize(

@@ -145,7 +145,7 @@ class MeasuredServer:
             cpu.append(0 if memory else time.process_time() - began)
 
         self.finish()
-        self.server.run_once = run_once  # type: ignore[method-assign]
+        self.server.run_once = run_once
         try:
             with memory_cap(), measured() if memory else counting_lines() as cost:
                 if memory:
@@ -153,5 +153,5 @@ class MeasuredServer:
                 (send or self.send)(frame)
                 answer = self.finish()
         finally:
-            self.server.run_once = self._run_once  # type: ignore[method-assign]
+            self.server.run_once = self._run_once
         return Outcome(max(steps), cost.peak, cost.retained, int(max(cpu) * 1000), len(frame), *answer)

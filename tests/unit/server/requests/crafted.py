@@ -88,8 +88,8 @@ CRAFTED = {
     "ranges in a query": Crafted(lambda: k.KvRead(_ranges())),
     "ranges with one escape": Crafted(lambda: k.KvRead(_ranges("x" * 720 + WIDE))),
     "long range": Crafted(lambda: k.KvRead(k.ReadRange("x" * 65_000 + "a", "x" * 65_000 + "b"))),
-    **{f"write of depth {n}": Crafted(lambda n=n: k.KvChange(nested(n))) for n in (64, 250)},  # type: ignore[misc]
-    **{f"query of depth {n}": Crafted(lambda n=n: k.KvRead(nested(n))) for n in (64, 250)},  # type: ignore[misc]
+    **{f"write of depth {n}": Crafted(lambda n=n: k.KvChange(nested(n))) for n in (64, 250)},
+    **{f"query of depth {n}": Crafted(lambda n=n: k.KvRead(nested(n))) for n in (64, 250)},
     "brackets in check definitions": Crafted(lambda: _registration([[]] * 2700)),
     "strings in check definitions": Crafted(lambda: _registration([[""]] * 340 + [""] * 2100)),
     "checks of the last service": Crafted(_checks_of_services),

@@ -154,7 +154,7 @@ class _Builder:
 
     def _text(self, kind: types.Type, example: Any, size: int | None) -> str | bytes:
         if size is None and example is not msgspec.NODEFAULT and not (example and self._in_list):
-            return example  # type: ignore[no-any-return]
+            return example
         length = _SHORT if size is None else min(size, self._fill.length)
         stem = example[0] if isinstance(example, str) and example else STEM
         serial = f"{next(self._serial):05x}"

@@ -415,10 +415,10 @@ def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: RequestHarne
 
     def slow(secret: str) -> object:
         guarded.now += 0.25  # the process was paused
-        machine.authorizer = authorizer  # type: ignore[method-assign]
+        machine.authorizer = authorizer
         return authorizer(secret)
 
-    machine.authorizer = slow  # type: ignore[method-assign,assignment]
+    machine.authorizer = slow
     number = guarded.enqueue(Read(q.KvGet("mine/a")), token=NEW)
     guarded.clients.receive(guarded.clock)
     assert guarded.replies.to(number) == []

@@ -218,7 +218,7 @@ def test_query_in_other_requests(leader: MeasuredServer, name: str) -> None:
     for token in ("", token_for(leader, query)):
         for carrier, body in carriers.items():
             check(leader, f"{name} in {carrier}", frame_of(body, token), token)
-    server.clients.api.forwarder.connection_of = lambda request: b"costly"  # type: ignore[method-assign,assignment,return-value]
+    server.clients.api.forwarder.connection_of = lambda request: b"costly"
 
     def forward(frame: bytes) -> None:
         server.clients.api.take_forwarded(ForwardedRequest(server.peers[0], server.me, b"c", "", frame), server.now)

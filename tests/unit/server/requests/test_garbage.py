@@ -110,7 +110,7 @@ def test_decoders_raise_only_transport_errors(junk: bytes, at: int, flip: int) -
 
 def test_reply_too_large_for_a_frame_becomes_an_error() -> None:
     socket = RecordingSocket()
-    answers = SocketReplies(socket, ServerMetrics())  # type: ignore[arg-type]
+    answers = SocketReplies(socket, ServerMetrics())
     assert answers.send_to(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
     reply = decode_reply(socket.frames[0])
     assert isinstance(reply.body, Error)
@@ -120,7 +120,7 @@ def test_reply_too_large_for_a_frame_becomes_an_error() -> None:
 def test_read_whose_answer_does_not_fit_the_send_buffer_may_be_retried() -> None:
     """A read gets a retryable error at once. A view gets none, because an error would end its subscription."""
     socket = RecordingSocket(capacity=1000)
-    answers = SocketReplies(socket, ServerMetrics())  # type: ignore[arg-type]
+    answers = SocketReplies(socket, ServerMetrics())
     keys = Keys(("k" * 1001,))
     assert not answers.send_to(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))
     assert socket.frames == []

@@ -17,7 +17,7 @@ def followed(server: RequestHarness, after: int, term: int) -> LogPiece:
 @pytest.mark.parametrize("in_memory", [True, False])
 def test_entries_after_a_backup_come_in_order(server: RequestHarness, *, in_memory: bool) -> None:
     server.request(write(KvPut("a", b"1")))
-    info = server.request(SaveRequest(whole=True)).info  # type: ignore[union-attr]
+    info = server.request(SaveRequest(whole=True)).info
     assert followed(server, info.index, info.term).entries == ()
     for number in range(3):
         server.request(write(KvPut("a", b"value %d" % number)))
@@ -71,5 +71,5 @@ def test_times_follow_the_leaders_clock_when_replicated_time_lags(server: Reques
     machine, log = server.node.machine, server.node.raft.replica.log
     piece = followed(server, machine.applied, log.term(machine.applied) or 0)
     assert 3590 < piece.lag / 1e9 < 3601
-    info = server.request(SaveRequest()).info  # type: ignore[union-attr]
+    info = server.request(SaveRequest()).info
     assert 3590 < (info.time - machine.state_time) / 1e9 < 3601

@@ -17,7 +17,7 @@ def error_for(reply: Reply) -> RequestError | None:
     def ask(datacenter: str, question: Read, then: object) -> None:
         assert datacenter == "dc1"
         assert isinstance(question.query, ReadCopy)
-        then(reply)  # type: ignore[operator]
+        then(reply)
 
     check_source(FOLLOW, ask, errors.append)
     return errors[0]

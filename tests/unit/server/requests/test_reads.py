@@ -120,7 +120,7 @@ def slow_queries(server: RequestHarness, seconds: float) -> list[Query]:
         queries.append(arguments[0])
         return query(*arguments)
 
-    machine.query = slow  # type: ignore[method-assign,assignment]
+    machine.query = slow
     return queries
 
 
@@ -302,7 +302,7 @@ def test_only_stale_reads_continue_without_space_for_committed_entries(
 
 def test_read_without_a_lease_uses_a_read_index(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
-    server.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
+    server.node.raft.replica.leading.lease_until = 0.0
     assert value(get(server)) == b"1"
     assert server.metrics.reads_index == 1
 
@@ -329,7 +329,7 @@ def test_reads_of_one_slice_share_a_round(server: RequestHarness) -> None:
         rounds.append(number)
         original(number, now)
 
-    server.node.read = read  # type: ignore[method-assign,assignment]
+    server.node.read = read
     numbers = [server.enqueue(Read(KvGet("a"), "consistent")) for _ in range(5)]
     server.run()
     assert [value(*server.replies.to(number)) for number in numbers] == [b"1"] * 5
@@ -468,7 +468,7 @@ def index_of(server: RequestHarness) -> int:
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
 def test_blocking_read_waits_for_a_change_of_its_key(server: RequestHarness, consistency: str) -> None:
     server.write(KvPut("a", b"1"))
-    number = server.send(Read(KvGet("a"), consistency, 0, index_of(server), 5_000))  # type: ignore[arg-type]
+    number = server.send(Read(KvGet("a"), consistency, 0, index_of(server), 5_000))
     server.write(KvPut("b", b"1"))
     assert server.replies.to(number) == []
     server.write(KvPut("a", b"2"))
@@ -535,7 +535,7 @@ def test_blocking_read_returns_the_current_value_before_its_deadline(
 ) -> None:
     server.write(KvPut("a", b"1"))
     number = server.send(
-        Read(KvGet("a"), consistency, 0, index_of(server), wait_ms),  # type: ignore[arg-type]
+        Read(KvGet("a"), consistency, 0, index_of(server), wait_ms),
         budget_ms=budget_ms,
     )
     server.advance(0.9)

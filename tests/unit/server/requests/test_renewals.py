@@ -171,7 +171,7 @@ def test_session_clock_stops_while_a_renewal_awaits_confirmation(
         patch.setattr(node, "read", lambda number, now: reads.append(number))
         number = server.send(RenewSession("s"))
         server.advance(3.0)
-    node.read(*reads, server.now)  # type: ignore[call-arg]  # there is one
+    node.read(*reads, server.now)
     server.run()
     assert server.replies.to(number) == [Renewed(10_000)]
 

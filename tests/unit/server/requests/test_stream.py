@@ -143,7 +143,7 @@ def test_whole_view_is_built_once_beside_other_requests(web: RequestHarness, cal
 
 def test_reply_is_sent_with_the_cached_encoding(web: RequestHarness) -> None:
     delta, socket = Subscriber(web).read()[0], RecordingSocket()
-    answers = SocketReplies(socket, ServerMetrics(), web.clients.reads._cache)  # type: ignore[arg-type]
+    answers = SocketReplies(socket, ServerMetrics(), web.clients.reads._cache)
     assert web.clients.reads._cache.encoded(delta.value) is not None
     web.clients.reads._cache._by_value[id(delta.value)] = msgspec.Raw(encode_value(Health(())))
     answers.send_to(Waiter(b"c", 1, 1.0), delta)

@@ -60,7 +60,7 @@ class Clusters:
     def __init__(self, root: RequestHarness, group: RequestHarness) -> None:
         self.root, self.group, self.host = root, group, GroupAndRoot(root, group)
         self.sent: list[Sent] = []
-        root.clients.gateway.forward_own = lambda name, body, then, *times: self.sent.append(Sent(body, then))  # type: ignore[method-assign,assignment,misc]
+        root.clients.gateway.forward_own = lambda name, body, then, *times: self.sent.append(Sent(body, then))
         for command in (SetHistory(), AddGroup("metrics", "main", SECRET), RenewDatacenter("metrics", "c3", SERVERS)):
             apply(root, command)
         apply(root, MoveKeys("m/", "metrics"))

@@ -114,7 +114,7 @@ def random_batch(rng: random.Random, first: int) -> WriteBatch:
 
 
 def fill_disk(server: RequestHarness) -> None:
-    server.node.lacks_space = lambda: True  # type: ignore[method-assign]
+    server.node.lacks_space = lambda: True
 
 
 def move_keys(server: RequestHarness) -> None:

@@ -29,7 +29,7 @@ def write(sequence: int, entries: int = 1, size: int = 100) -> LogWrite:
 
 def make_writer() -> tuple[RecordingWriter, SmallWrites]:
     disk = RecordingWriter()
-    return disk, SmallWrites(disk)  # type: ignore[arg-type]
+    return disk, SmallWrites(disk)
 
 
 def test_small_writes_are_done_inline_at_the_end_of_the_iteration() -> None:

@@ -317,7 +317,7 @@ def test_interrupted_transfer_resumes(pair: TransferPair) -> None:
     pair.begin(6)
     pair.leader.snapshots.stop(FOLLOWER)
     pair.leader.sent.clear()
-    stored = pair.follower.snapshots._expected.incoming.offset  # type: ignore[union-attr]
+    stored = pair.follower.snapshots._expected.incoming.offset
     assert stored > 0
     pair.follower.snapshots.close()
     pair.follower.begin()
@@ -862,10 +862,10 @@ def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair)
     pair.order()
     while not pair.leader.snapshots.builder.made:
         pair.step()
-    pair.leader.run_once = without  # type: ignore[method-assign]
+    pair.leader.run_once = without
     for _ in range(5):
         pair.step()
-    pair.leader.run_once = turn  # type: ignore[method-assign]
+    pair.leader.run_once = turn
     pair.run()
     pair.arrived().close()
 
@@ -876,13 +876,13 @@ def test_follower_without_descriptors_receives_a_snapshot_later(pair: TransferPa
 
     def without(*announced: object) -> None:
         with no_descriptors():
-            expect(*announced)  # type: ignore[arg-type]
+            expect(*announced)
 
     pair.order()
-    pair.follower.snapshots.expect = without  # type: ignore[method-assign, assignment]
+    pair.follower.snapshots.expect = without
     for _ in range(100):
         pair.step()
-    pair.follower.snapshots.expect = expect  # type: ignore[method-assign]
+    pair.follower.snapshots.expect = expect
     pair.run()
     pair.arrived().close()
 

@@ -55,7 +55,7 @@ def test_every_caller_has_the_permissions_of_the_anonymous_token(state: StateHar
     bootstrapped(state)
     state.done(c.AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
     state.done(c.AclPutToken("anonymous", b"", ("dns",)))
-    assert state.machine.authorizer("")[0] == ""  # type: ignore[index]
+    assert state.machine.authorizer("")[0] == ""
     assert state.authorizer("").allows("service", "web", "read")
     assert state.value(ResolveToken()) == TokenRules("", True, False, ('{"service_prefix": {"": "read"}}',))
     state.failed(c.AclPutToken("anonymous", b"", (), management=True))

@@ -21,7 +21,7 @@ NOTHING = Grants()
 
 
 def token(state: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **fields: object) -> None:
-    state.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **fields))  # type: ignore[arg-type]
+    state.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **fields))
 
 
 @pytest.fixture

@@ -48,7 +48,7 @@ def test_malformed_column_is_named(written: dict[str, set[Row]]) -> None:
         kind, facts = TABLES[name]
         for column in readers:
             row = min(written[name])
-            position = kind._fields.index(column)  # type: ignore[attr-defined]  # a NamedTuple
+            position = kind._fields.index(column)
             bad = (*row[:position], "[[", *row[position + 1 :])
             with pytest.raises(InvalidError) as raised:
                 require_readable(((name, (row, bad)),))

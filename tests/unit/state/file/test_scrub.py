@@ -52,7 +52,7 @@ def scrubbed(scrub: Scrub, rows: int = 50) -> tuple[str, int]:
     while True:
         left = iter(range(rows))
         slices += 1
-        finding = scrub.step(lambda left=left: next(left, None) is None)  # type: ignore[misc]  # mypy: a default of a lambda
+        finding = scrub.step(lambda left=left: next(left, None) is None)
         if finding is not None:
             return finding, slices
 

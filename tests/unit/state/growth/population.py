@@ -36,7 +36,7 @@ ORDERS = ("ascending", "descending", "random")
 
 def in_order(items: Iterable[T], order: str) -> list[T]:
     """Return the items in one of `ORDERS`. The random one is the same in every run."""
-    result = sorted(items, reverse=order == "descending")  # type: ignore[type-var]
+    result = sorted(items, reverse=order == "descending")
     if order == "random":
         random.Random(1).shuffle(result)
     return result

@@ -132,7 +132,7 @@ class HistoryModel:
             return [pairs[key]] if key in pairs else []
         first, last = byte_range(key, end) if self._order is bytes_of else (key, end)
         ordered = sorted((self._order(name), name) for name in pairs)
-        return [pairs[name] for sort_key, name in ordered if sort_key >= first and (not last or sort_key < last)]  # type: ignore[operator]
+        return [pairs[name] for sort_key, name in ordered if sort_key >= first and (not last or sort_key < last)]
 
     def read(self, read: k.ReadRange) -> k.Range:
         last = self.revision if self.reached is None else self.reached

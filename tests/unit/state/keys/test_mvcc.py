@@ -157,7 +157,7 @@ def run_in_model(model: HistoryModel, command: c.Command) -> k.OperationResult |
             if command.key in model.pairs:
                 model.delete(command.key)
         case c.Transaction():
-            key = command.steps[0].change.key  # type: ignore[union-attr]  # as drawn above
+            key = command.steps[0].change.key
             model.consul_put(key, b"1")
             model.delete(key)
             model.consul_put(key, b"2")
@@ -432,7 +432,7 @@ def test_put_always_creates_a_revision_and_keeps_a_lock(mvcc: StateHarness) -> N
     mvcc.failed(k.KvChange(k.Put("", b"1")))
     assert change(mvcc, k.Put("b", b"1", lease)) == k.PutDone()
     assert change(mvcc, k.Put("b", b"2", None)) == k.PutDone()
-    assert [pair.session for pair in read(mvcc, k.ReadRange("b")).pairs] == [lease]  # type: ignore[union-attr]  # a `Range`
+    assert [pair.session for pair in read(mvcc, k.ReadRange("b")).pairs] == [lease]
     mvcc.done(c.DestroySession(lease))
     assert keys(mvcc) == ["a", "l/.lock"]
 
@@ -519,7 +519,7 @@ def test_work_of_an_operation_is_bounded_by_the_size_of_values(
         k.ReadRange("a", "d", by="value"),
     ):
         assert "would be compared" in mvcc.failed(k.KvChange(refused))
-        assert error_code(lambda refused=refused: read(mvcc, refused)) == "invalid"  # type: ignore[misc]
+        assert error_code(lambda refused=refused: read(mvcc, refused)) == "invalid"
     for refused in (k.DeleteRange("a", ""), k.Choice(success=(k.Put("a"), k.DeleteRange("b", "")))):
         assert "in smaller parts" in mvcc.failed(k.KvChange(refused))
     assert change(mvcc, k.DeleteRange("a", "c")) == k.Deleted(2)
@@ -541,7 +541,7 @@ def test_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
     for refused in (k.Choice(success=(look, many, look)), k.Choice(failure=(look, k.DeleteRange("a", "c"), look))):
         assert "one by one" in mvcc.failed(k.KvChange(refused))
         if refused.success:
-            assert error_code(lambda refused=refused: read(mvcc, refused)) == "invalid"  # type: ignore[misc]
+            assert error_code(lambda refused=refused: read(mvcc, refused)) == "invalid"
 
 
 def test_range_is_deleted_as_one_change_of_bounded_size(mvcc: StateHarness) -> None:
@@ -562,7 +562,7 @@ def test_large_range_is_paged(mvcc: StateHarness) -> None:
         mvcc.done(c.KvPut(f"k/{number}", bytes(400_000)))
     whole = k.ReadRange("k/", "k0")
     several = k.Choice(success=(whole, whole, replace(whole, keys_only=True), k.ReadRange("k/1"), k.ReadRange("none")))
-    first, second, bare, *single = read(mvcc, several).results  # type: ignore[union-attr]  # a `TxnResult`
+    first, second, bare, *single = read(mvcc, several).results
     assert single == [k.Range(count=1, cut=True), k.Range()]
     assert (len(first.pairs), first.cut, first.count, first.more) == (2, True, 5, False)
     assert (second.pairs, second.cut) == ((), True)

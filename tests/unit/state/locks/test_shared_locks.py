@@ -119,7 +119,7 @@ def test_retried_upgrade_replaces_its_expired_request() -> None:
 
 
 def test_lock_acquired_before_level_5_can_be_downgraded_to_shared(state: StateHarness) -> None:
-    token = state.run(c.LockAcquire("l", state.session("old"))).token  # type: ignore[union-attr]
+    token = state.run(c.LockAcquire("l", state.session("old"))).token
     state.session("waits")
     state.run(c.LockAcquire("l", "waits", WAIT))
     with_sessions(state)
@@ -370,7 +370,7 @@ def test_wait_graph_names_holders_predecessors_and_deadlocks(many: StateHarness)
         (("s1", "s2", "s4"),),
     )
     only_b = with_rules('{"lock": {"b": "read"}}')
-    assert {wait.name for wait in many.value(GetLockGraph(), only_b).waits} == {"b"}  # type: ignore[union-attr]
+    assert {wait.name for wait in many.value(GetLockGraph(), only_b).waits} == {"b"}
     assert graph(many, "a") == LockGraph((LockWait("a", "s4", ("s1",)), LockWait("a", "s2", ("s1", "s4"))))
 
 

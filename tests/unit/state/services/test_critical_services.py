@@ -12,7 +12,7 @@ LIMIT = '{"DeregisterCriticalServiceAfter":"1m30s"}'
 
 
 def register(node: str, status: str, definition: str = LIMIT, service: str = "web") -> c.Register:
-    check = c.CheckDefinition("c", "c", status, service)  # type: ignore[arg-type]
+    check = c.CheckDefinition("c", "c", status, service)
     services = (c.ServiceDefinition("web", "web"),)
     return c.Register(
         node, "10.0.0.1", services=services, checks=(check,), check_details=(c.CheckDetails("c", definition),)
@@ -20,7 +20,7 @@ def register(node: str, status: str, definition: str = LIMIT, service: str = "we
 
 
 def set_agent_status(state: StateHarness, node: str, status: str) -> None:
-    state.done(c.SetNodeStatus(state.term, (c.NodeStatus(node, status),)))  # type: ignore[arg-type]
+    state.done(c.SetNodeStatus(state.term, (c.NodeStatus(node, status),)))
 
 
 def test_leader_deregisters_only_if_the_agent_is_dead(state: StateHarness) -> None:

@@ -121,7 +121,7 @@ def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
     assert listed.filtered
     assert state.ask(ListPreparedQueries("id-1"), DENY_ALL).value == PreparedQueries(())
     assert state.ask(ListPreparedQueries("id-2"), DENY_ALL).value != PreparedQueries(()), "it has no name"
-    assert len(state.ask(ListPreparedQueries(), Authorizer(management=True)).value.queries) == 2  # type: ignore[union-attr]
+    assert len(state.ask(ListPreparedQueries(), Authorizer(management=True)).value.queries) == 2
     assert state.ask(FindPreparedQuery("a"), DENY_ALL).value != PreparedQueries(())
 
     def denied(command: Any) -> set[str]:

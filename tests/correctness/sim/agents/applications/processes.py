@@ -156,7 +156,7 @@ class _BlockingSocket(asyncio.Protocol):
 
     def makefile(self, mode: str) -> io.BufferedReader:
         self._users += 1
-        return io.BufferedReader(socket.SocketIO(self, mode))  # type: ignore[arg-type]
+        return io.BufferedReader(socket.SocketIO(self, mode))
 
     def settimeout(self, timeout: float | None) -> None:
         self._timeout = timeout

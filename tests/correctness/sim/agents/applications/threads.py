@@ -62,7 +62,7 @@ class VirtualThread:
         self._resumed.acquire()
         self._blocked.acquire()
         self._is_started = self._is_killed = self.is_done = False
-        thread.run, thread.daemon = self._run, True  # type: ignore[method-assign]
+        thread.run, thread.daemon = self._run, True
         self.wake()
 
     def wake(self) -> None:
@@ -222,5 +222,5 @@ def virtual_threading(loop: VirtualLoop) -> Iterator[None]:
         mock.patch.object(time, "sleep", _sleep),
     ):
         for module in importers:
-            stack.enter_context(mock.patch.object(module, "SimpleQueue", queue._PySimpleQueue))  # type: ignore[attr-defined]
+            stack.enter_context(mock.patch.object(module, "SimpleQueue", queue._PySimpleQueue))
         yield

@@ -334,7 +334,7 @@ def audited(consul: ConsulApi) -> list[bytes]:
     lines: list[bytes] = []
     application = consul.application
     audit = Audit(lines.append, application._authorizer, lambda: "", reads=False)
-    consul.application = Audited(application, audit)  # type: ignore[assignment]
+    consul.application = Audited(application, audit)
     return lines
 
 

@@ -73,7 +73,7 @@ async def test_login_grants_the_bound_policies_until_logout(sso: AclApi) -> None
     own = {"X-Consul-Token": response.json["SecretID"]}
     assert (await sso.get("/v1/kv/app/a", **own)).status == 200
     assert (await sso.ask("POST", "/v1/acl/logout", headers=own)).json is True
-    sso.application._authorizer.__self__.forget()  # type: ignore[attr-defined]
+    sso.application._authorizer.__self__.forget()
     assert (await sso.get("/v1/kv/app/a", **own)).text == "ACL not found"
 
 

@@ -50,7 +50,7 @@ async def test_lock_delay_is_a_string_or_a_number(consul: ConsulApi, given: dict
 async def test_ttl_is_returned_verbatim(consul: ConsulApi, given: str, kept: str) -> None:
     """The state stores the string only if it is not in whole seconds, which is rare."""
     session = await consul.session(TTL=given)
-    (stored,) = consul.cluster.state.value(ListSessions()).sessions  # type: ignore[union-attr]
+    (stored,) = consul.cluster.state.value(ListSessions()).sessions
     assert stored.ttl == kept
     assert (await consul.get(f"/v1/session/info/{session}")).json[0]["TTL"] == given
 

@@ -155,7 +155,7 @@ async def test_default_token_change_applies_to_repeated_requests(consul: ConsulA
     async def never_called(token: str) -> None:
         raise AssertionError
 
-    application = Application(consul.agent, consul.requests, never_called, never_called, Routes(), lambda: token[0])  # type: ignore[arg-type]
+    application = Application(consul.agent, consul.requests, never_called, never_called, Routes(), lambda: token[0])
     async with connections(application) as (wire,):
         for _ in range(3):
             assert await wire.ask(read) == (200, b"1")
