@@ -122,8 +122,16 @@ def _server(libraries: str) -> socket.socket:
         theirs.set_inheritable(True)
         devnull = [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_RDWR, 0) for number in (0, 1)]
         command = [sys.executable, "-P", __file__, str(theirs.fileno())]
-        os.posix_spawn(sys.executable, command, os.environ | {"LD_PRELOAD": libraries}, file_actions=devnull)
-    atexit.register(ours.close)
+        pid = os.posix_spawn(sys.executable, command, os.environ | {"LD_PRELOAD": libraries}, file_actions=devnull)
+
+    @atexit.register
+    def stop() -> None:
+        """Wait for the server, so that the CPU time of this process includes that of the programs."""
+        ours.shutdown(socket.SHUT_RDWR)  # a forked test may hold a copy
+        ours.close()
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, 0)
+
     return ours
 
 
@@ -136,7 +144,7 @@ def _serve(listener: socket.socket) -> None:
         importlib.import_module(module)
     preload_libraries()
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.signal(signal.SIGCHLD, _reap)
     server = os.getpid()
     while True:
         request, descriptors, _, _ = socket.recv_fds(listener, MAX_REQUEST_BYTES, 4)
@@ -149,6 +157,13 @@ def _serve(listener: socket.socket) -> None:
             return
         for descriptor in descriptors:
             os.close(descriptor)
+
+
+def _reap(*_: object) -> None:
+    """Collect the children that have exited. With SIG_IGN the kernel would discard their CPU time."""
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def _watch(request: tuple[str, tuple[str, ...], dict[str, str], str, str], streams: list[int], status: int) -> None:

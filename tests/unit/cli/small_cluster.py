@@ -23,17 +23,13 @@ from coordd.messages.local import LocalBody, decode_local_request
 from tests.support import fork_server
 from tests.support.server.one_server import OneServer
 from tests.support.waiting import wait_for
+from tests.unit.cli import in_process
 from tests.unit.client.fake_server import PING, Listening
 
 TERM = 2
 """The term of a new cluster's first leader."""
-PATIENT = """
-from coordd.client import request_types
-from coordd_cli import connect
-from coordd_cli.parsing import completion
-completion.SECONDS = connect.SERVER_TIMEOUT_S = request_types._LEAVE_S = 60.0
-"""
-"""Code that runs before coordctl and lengthens its timeouts, which are too short for a busy machine."""
+PATIENT = "".join(f"import {name.rpartition('.')[0]}; {name} = 60.0\n" for name in in_process.TIMEOUTS)
+"""Code that runs before coordctl and lengthens its timeouts."""
 
 
 class SmallCluster(Listening):
@@ -125,4 +121,6 @@ def small_cluster(path: Path | None = None) -> Iterator[SmallCluster]:
 
 def coordctl(*arguments: str, environment: Mapping[str, str], stdin: bytes = b"") -> "subprocess.CompletedProcess[str]":
     """Run coordctl until it exits. Output that is not valid UTF-8 keeps its bytes as surrogates."""
+    if in_process.is_possible(arguments, environment):
+        return in_process.run(arguments, environment, stdin)
     return fork_server.run("coordctl", arguments, environment, stdin, first=PATIENT)

@@ -19,32 +19,33 @@ FOLLOWS = "client.changes("
 """Marks a program that follows changes until it is killed."""
 CAMPAIGNS = "signal.SIGTERM"
 """Marks a leader-elected worker, which test_recipes.py runs."""
+PROGRAMS = {
+    name: with_long_timeouts(code, ttl=3600)
+    for name, code in documented_programs().items()
+    if not any(word in code for word in NOT_STANDALONE)
+}
 
 
-def programs() -> list[object]:
-    return [
-        pytest.param(code, id=name)
-        for name, code in documented_programs().items()
-        if not any(word in code for word in NOT_STANDALONE)
-    ]
+def test_documented_programs_type_check(tmp_path: Path) -> None:
+    for name, code in PROGRAMS.items():
+        (tmp_path / f"{name.replace('-', '_')}.py").write_text(code, encoding="utf-8")
+    checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", tmp_path], capture_output=True, text=True)
+    assert f"no issues found in {len(PROGRAMS)} source files" in checked.stdout, checked.stdout
 
 
-@pytest.mark.timeout(900)  # mypy begins without a cache
-@pytest.mark.parametrize("code", programs())
-def test_documented_program_runs_and_type_checks(code: str, coordd_server: Cluster, tmp_path: Path) -> None:
-    program = tmp_path / "test_program.py"
-    program.write_text(with_long_timeouts(code, ttl=3600), encoding="utf-8")
+@pytest.mark.parametrize("name", [name for name, code in PROGRAMS.items() if CAMPAIGNS not in code])
+def test_documented_program_runs(name: str, coordd_server: Cluster, tmp_path: Path) -> None:
+    program, code = tmp_path / "test_program.py", PROGRAMS[name]
+    program.write_text(code, encoding="utf-8")
     command = [sys.executable, "-W", "error", str(program)]
     if "\ndef test_" in code:
         (tmp_path / "conftest.py").write_text('pytest_plugins = ["coordd.testing.fixtures"]\n', encoding="utf-8")
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
     if FOLLOWS in code:
         assert "orders/1" in first_line(command, coordd_server)
-    elif CAMPAIGNS not in code:
+    else:
         done = subprocess.run(command, env=coordd_server.environment, cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
-    checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", str(program)], capture_output=True, text=True)
-    assert checked.returncode == 0, checked.stdout
 
 
 def first_line(command: list[str], server: Cluster) -> str:

@@ -1,0 +1,61 @@
+"""Runs coordctl in the test's process, for tests of its parsing and output. That takes a quarter of a fork's time."""
+
+import io
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from tempfile import TemporaryFile
+from unittest import mock
+
+import pytest
+
+from coordd_cli.main import app
+from coordd_cli.parsing.completion import COMPLETE
+
+TIMEOUTS = (
+    "coordd.client.request_types._LEAVE_S",
+    "coordd_cli.connect.SERVER_TIMEOUT_S",
+    "coordd_cli.parsing.completion.SECONDS",
+)
+"""These are too short for a busy machine, so tests raise them to a minute."""
+_NEEDS_A_PROCESS = frozenset({"demo", "dev", "elect", "follow", "lock", "template", "watch"})
+"""Commands that start other programs or run until a signal."""
+
+
+def is_possible(arguments: Sequence[str], environment: Mapping[str, str]) -> bool:
+    """Return whether the command can run here. The streams and the environment are global, so only one can at a time."""
+    return (
+        threading.current_thread() is threading.main_thread()
+        and _NEEDS_A_PROCESS.isdisjoint(arguments)
+        and COMPLETE not in environment
+        and not any("/dev/" in word for word in arguments)
+    )
+
+
+def run(arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes) -> "subprocess.CompletedProcess[str]":
+    """Run a command like `fork_server.run`."""
+    with ExitStack() as stack:
+        files = {name: stack.enter_context(TemporaryFile()) for name in ("stdin", "stdout", "stderr")}
+        files["stdin"].write(stdin)
+        files["stdin"].seek(0)
+        for name, file in files.items():
+            errors = "backslashreplace" if name == "stderr" else "surrogateescape"
+            stream = stack.enter_context(io.TextIOWrapper(file, "utf-8", errors, write_through=True))
+            stack.enter_context(mock.patch.object(sys, name, stream))
+        for timeout in TIMEOUTS:
+            stack.enter_context(mock.patch(timeout, 60.0))
+        stack.enter_context(mock.patch.dict(os.environ, environment, clear=True))
+        stack.enter_context(mock.patch.object(logging.root, "handlers", []))  # the library's warnings go to stderr
+        stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        with pytest.raises(SystemExit) as exited:
+            app(list(arguments), prog_name="coordctl")
+        output = []
+        for file in (files["stdout"], files["stderr"]):
+            file.seek(0)
+            output.append(file.read().decode("utf-8", "surrogateescape"))
+    return subprocess.CompletedProcess(["coordctl", *arguments], exited.value.code or 0, *output)
