@@ -96,6 +96,7 @@ from coordd.types import (
     server_name,
 )
 from tests.support.server import builders
+from tests.support.state.empty import open_state
 
 KEY = builders.key
 T = TypeVar("T")
@@ -331,7 +332,7 @@ class NodeHarness:
         self.budget = Budget()
         self.deps = self._deps()
         self.parts = Parts(
-            self.deps, Machine.open(str(self.files.path(recovered.base.state_file))), cast(Any, self.snapshots)
+            self.deps, open_state(str(self.files.path(recovered.base.state_file))), cast(Any, self.snapshots)
         )
         self.node = self.parts.node
         self.node.on_configuration = self._configured

@@ -21,6 +21,7 @@ from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
 from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Configuration, Member, ServerId
+from tests.support.state.empty import open_state
 
 SECOND = 1_000_000_000
 LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
@@ -55,7 +56,7 @@ class StateHarness:
 
     def __init__(self, path: str = ":memory:", limits: Limits | None = None, level: int = levels.FIRST) -> None:
         self.opened.add(self)
-        self.machine = Machine.open(path, limits=limits)
+        self.machine = open_state(path, limits)
         self.time = SECOND
         self.term = 1
         self.author = ""

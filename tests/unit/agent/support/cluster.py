@@ -8,10 +8,8 @@ a `Proxy`.
 
 import asyncio
 import dataclasses
-import functools
 import hashlib
 from collections.abc import Coroutine
-from pathlib import Path
 from typing import Any, Self
 from unittest import mock
 
@@ -22,17 +20,15 @@ from coordd.messages.command import Command, CommandResult, Register, ServiceDef
 from coordd.messages.query import Catalog, CatalogEntry, Health, NodeCatalog, ServiceHealth
 from coordd.raft.settings import RaftSettings
 from coordd.server.settings import ClientSettings
-from coordd.state.access import lookups
-from coordd.state.file.connections import connect
 from coordd.state.limits import Limits
-from coordd.state.machine import PAGE_CACHE_MIB, Machine, StateFile
+from coordd.state.machine import Machine
 from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.loop import DeadlockError, running_loop
 from tests.correctness.sim.agents.server import ServerOptions, SocketServer
-from tests.correctness.sim.simulation import memory_directory
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions
+from tests.support.state.empty import empty_state_file
 from tests.support.state.harness import StateHarness
 from tests.support.waiting import eventually
 from tests.unit.agent.support.proxy import Proxy
@@ -57,13 +53,6 @@ _NO_NODE_FAILURES = ClientSettings(heartbeat_timeout_ms=10**9, reap_after_s=10**
 
 def secret_hash(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
-
-
-@functools.cache
-def _empty_state_file() -> bytes:
-    with memory_directory() as directory:
-        Machine.open(str(directory / "state")).close()
-        return (directory / "state").read_bytes()
 
 
 class UnitCluster(SimulatedCluster):
@@ -111,12 +100,7 @@ class UnitCluster(SimulatedCluster):
             raise DeadlockError(f"the test is still running after {self.schedule.now:.0f} s of virtual time")
 
     def _create_state(self, path: str, *, examined: bool) -> WatchedMachine:
-        """Open a copy of an empty state file. Creating and verifying one would double a test's CPU time."""
-        Path(path).write_bytes(_empty_state_file())
-        file = StateFile(connect(path, PAGE_CACHE_MIB), self._limits)
-        file.rows.load({})
-        lookups.create(file.rows)
-        return WatchedMachine(file, path)
+        return WatchedMachine(empty_state_file(path, self._limits), path)
 
     async def _close(self) -> None:
         while self._tasks:

@@ -29,6 +29,9 @@ from tests.support.server.harness import MakeNode, NodeHarness, agreeing_respons
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
 
+pytestmark = pytest.mark.slow
+
+
 MIB = 1 << 20
 
 
@@ -102,7 +105,6 @@ def test_start_does_not_trigger_a_checkpoint(harness: NodeHarness) -> None:
     assert fixture.worker.jobs == fixture.flusher.jobs == []
 
 
-@pytest.mark.slow
 def test_checkpoint_is_due_by_time_or_entries(fixture: CompactionFixture) -> None:
     fixture.write(1)
     fixture.harness.now += 9.9
@@ -118,7 +120,6 @@ def test_checkpoint_is_due_by_time_or_entries(fixture: CompactionFixture) -> Non
     assert fixture.compaction.checkpoints == 1
 
 
-@pytest.mark.slow
 def test_free_space_is_returned_in_steps_while_writes_continue(fixture: CompactionFixture) -> None:
     fixture.write(48, MIB // 4)
     fixture.idle(11)
@@ -135,7 +136,6 @@ def test_free_space_is_returned_in_steps_while_writes_continue(fixture: Compacti
     assert fixture.node.machine.verify()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page_s", [0.001, 0.03])
 def test_vacuum_is_sized_by_time_and_takes_a_bounded_share_of_the_loop(
     fixture: CompactionFixture, page_s: float
@@ -162,7 +162,6 @@ def test_vacuum_is_sized_by_time_and_takes_a_bounded_share_of_the_loop(
     assert PACE.share / 2 < sum(steps) / (harness.now - began) <= PACE.share
 
 
-@pytest.mark.slow
 def test_idle_server_returns_the_space_of_its_state_and_its_wal(
     fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +178,6 @@ def test_idle_server_returns_the_space_of_its_state_and_its_wal(
     assert fixture.compaction.checkpoints == checkpoints
 
 
-@pytest.mark.slow
 def test_idle_vacuum_continues_if_the_wal_has_space_for_only_one_step(
     fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,7 +201,6 @@ def test_idle_vacuum_continues_if_the_wal_has_space_for_only_one_step(
     assert fixture.reports == []
 
 
-@pytest.mark.slow
 def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixture) -> None:
     fixture.write(48, MIB // 4)
     with closing(fixture.node.open_snapshot(fixture.harness.now)):
@@ -215,7 +212,6 @@ def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixtu
     assert fixture.file_bytes() < MIB + MIB // 2
 
 
-@pytest.mark.slow
 def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     """The periodic check may always fall inside a long entry, so each completed batch must check the WAL's size too."""
     monkeypatch.setattr("coordd.state.rows._MAX_BUFFERED_BYTES", 1)
@@ -330,7 +326,6 @@ def test_log_is_also_compacted_by_size(harness: NodeHarness) -> None:
     assert len(fixture.compactions) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_log_size_is_bounded_in_bytes(harness: NodeHarness, restarts: bool) -> None:
     """A few large entries among many small ones all fit into `trailing_entries`."""
@@ -459,14 +454,14 @@ def test_state_with_an_open_transaction_is_not_shrunk(
 def test_checkpoint_happens_before_the_wal_outgrows_the_reserve(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The file's growth must fit into the reserve. Small values need several times their own size."""
+    """The file's growth must fit into the reserve."""
     monkeypatch.setattr(compaction, "_MIN_PENDING_GROWTH", 1000)
     harness = make_node(lead=True)
     for size, checkpoints in ((10_000_000, 0), (100_000, 1)):
         harness.node.reserve = Reserve(harness.directory, size)
         harness.node.reserve.renew(harness.now)
         fixture = CompactionFixture(harness, compact_after_entries=10_000)
-        fixture.write(15, size=1100)
+        fixture.write(15, size=4000)
         fixture.round()
         assert fixture.compaction.checkpoints == checkpoints
 
@@ -552,7 +547,6 @@ def test_rule_83_log_is_kept_for_a_lagging_follower_while_it_responds(
     assert fixture.compactions[-1] == harness.node.machine.applied - 5
 
 
-@pytest.mark.slow
 def test_rule_82_slow_transfer_retains_no_more_log_than_the_states_size(harness: NodeHarness) -> None:
     """The transfer continues, although the follower will need a newer snapshot afterwards."""
     fixture = CompactionFixture(harness, compact_after_bytes=64 * 1024)

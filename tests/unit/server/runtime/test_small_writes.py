@@ -97,8 +97,7 @@ def test_loop_does_not_sleep_while_a_write_is_waiting() -> None:
     daemon = MagicMock(_small_writes=small, _tick_at=float("inf"))
     daemon._node.behind = daemon._clients.awake = daemon._clients.has_backlog = daemon._snapshots.active = False
     daemon._node.machine.applied = daemon._node.committed = 0
-    maintenance = daemon._maintenance
-    daemon._node.next_deadline = maintenance.scrubbing.next_at = maintenance.compaction.next_at = float("inf")
+    daemon._node.next_deadline = daemon._maintenance.next_at = float("inf")
     assert Daemon._sleep(daemon) > 0
     small.submit(write(2))
     assert Daemon._sleep(daemon) == 0
