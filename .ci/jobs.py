@@ -1,9 +1,11 @@
-"""The table of CI's jobs. The first three stages are the gate. tests/lint/test_jobs.py checks that no test is missing."""
+"""The table of CI's jobs. The first three stages are the gate. tests/lint/test_jobs.py checks that each test runs once."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
 
 STATIC, DETERMINISTIC, PROCESSES, EXTENDED = "static", "deterministic", "processes", "extended"
+MAX_MINUTES = 30
+"""Split a job that takes longer."""
 
 
 class Job(NamedTuple):
@@ -12,12 +14,56 @@ class Job(NamedTuple):
     purpose: str
     commands: tuple[str, ...]
     """Shell commands, with .venv/bin first in the PATH."""
+    minutes: int = MAX_MINUTES
+    """The budget of wall time, on two slow cores. The summary reports it, and nothing enforces it."""
+    paths: tuple[str, ...] = ()
+    """`--changed` selects the job if a changed path begins with one of these."""
     cores: int = 2
     """With 1, it may run beside a neighbour in the table that also has 1."""
     packages: str = ""
     """The Debian packages that it needs besides `PACKAGES`."""
     may_be_left_out: bool = False
     """Whether it needs a third-party program that its registry may drop."""
+
+
+def below(directory: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{directory}/{name}" for name in names.split())
+
+
+def core(names: str) -> tuple[str, ...]:
+    return below("coordd/coordd", names)
+
+
+def agent(names: str) -> tuple[str, ...]:
+    return below("agent/coordd_agent", names)
+
+
+def cli(names: str) -> tuple[str, ...]:
+    return below("cli/coordd_cli", names)
+
+
+def tests(names: str) -> tuple[str, ...]:
+    return below("tests", names)
+
+
+def pytest(workers: int, markers: str, paths: Iterable[str] = (), *, ignore: Iterable[str] = ()) -> str:
+    words = [*paths, *(f"--ignore {path}" for path in ignore)]
+    return " ".join([f"pytest -q -n {workers} --dist loadgroup -m '{markers}'", *words])
+
+
+def extended(name: str, purpose: str, *commands: str, **fields: object) -> Job:
+    return Job(name, EXTENDED, purpose, commands, **fields)
+
+
+def third_party(name: str, purpose: str, *commands: str, **fields: object) -> Job:
+    return extended(name, purpose, *commands, may_be_left_out=True, **fields)
+
+
+def subject(name: str, purpose: str, minutes: int, paths: tuple[str, ...], directory: str = "") -> Job:
+    """Return the job for the extended tests in one directory of tests/e2e, by default that with the job's name."""
+    own = tests(f"e2e/{directory or name}")
+    command = pytest(3, "extended", own, ignore=(path for path in PACKAGE_TESTS if path.startswith(own)))
+    return extended(name, purpose, command, minutes=minutes, paths=own + paths)
 
 
 PACKAGES = """chromium chromium-driver curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 libc6-dev
@@ -27,10 +73,6 @@ ENGINES = (
     "aardvark-dns conntrack containerd containernetworking-plugins iptables jq netavark podman podman-compose runc"
 )
 
-PYTEST = "pytest -q --dist loadgroup"
-WITH_PROCESSES = "-m 'processes and not extended'"
-HEAVY = [f"tests/e2e/{name}" for name in ("datacenters", "disks", "groups", "monitoring", "systemd")]
-"""About half of the time of the tests with real processes."""
 SIM = "python -m tests.correctness.sim"
 CLIENTS = "python -m tests.compat.clients"
 DIFFERENTIAL = "python -m tests.compat.differential"
@@ -39,20 +81,117 @@ BENCH = "python -m tests.bench"
 NEW_SEED = 'seed=$((SRANDOM % 1000000 + 1000)); echo "seed $seed";'
 """The gate's seeds are below 1000."""
 
+# Subjects, as paths of the source.
+CONSENSUS = core("raft storage transport server/consensus server/peers server/snapshots server/daemon.py")
+PROTOCOL = core("messages client/protocol server/requests server/rpc server/forwarding.py") + agent("cluster requests")
+MEMBERS = core("server/bootstrap server/leader server/members") + cli("commands/members")
+BACKUPS = core("backups state/backups") + cli("backups commands/backups.py")
+GROUPS = core("server/groups") + cli("commands/groups")
+ACCESS = core("access state/access") + agent("access")
+CONSUL = agent("consul httpserver")
+ETCD = agent("etcd") + core("state/keys")
+STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_settings.py") + agent("main.py")
 
-def extended(name: str, purpose: str, *commands: str, packages: str = "") -> Job:
-    return Job(name, EXTENDED, purpose, commands, packages=packages)
+# Extended tests that are not in the job of their directory.
+PACKAGE_TESTS = tests("e2e/systemd/test_package.py e2e/systemd/test_package_files.py")
+COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
+OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS
+
+SUBJECTS = (
+    subject("backups", "saving, archiving and restoring", 2, BACKUPS),
+    subject("datacenters", "joined datacenters and mirrors", 3, core("gateway server/gateway.py state/datacenters")),
+    subject(
+        "disks", "full, failing and lying disks", 8, core("storage state/file server/maintenance server/snapshots")
+    ),
+    subject("groups", "Raft groups", 5, GROUPS),
+    subject("members", "bootstrap, joins, moves and recovery", 4, MEMBERS + STARTUP + core("transport server/peers")),
+    subject(
+        "monitoring",
+        "the alerts and the dashboard, in a real Prometheus",
+        8,
+        ("configs/prometheus-rules.yml", "configs/grafana.json", *agent("metrics"), *core("server/runtime")),
+    ),
+    subject(
+        "daemons",
+        "signals, logs, token files and refused starts",
+        2,
+        ACCESS + STARTUP + core("processes settings") + agent("httpserver"),
+        directory="processes",
+    ),
+    subject(
+        "systemd",
+        "the manual's installation, on hosts with systemd",
+        8,
+        (
+            "systemd",
+            *below(
+                "docs", "install.md production.md backup.md packages.md from-consul.md upgrade.md python.md agents.md"
+            ),
+            *cli("commands/host"),
+            *STARTUP,
+        ),
+    ),
+    subject("ui", "the web UI in a browser", 6, agent("ui consul/access")),
+    subject(
+        "upgrades",
+        "earlier versions and all their data directories",
+        4,
+        ("package_version.py", *tests("e2e/saved"), *core("messages storage state/file state/schema.py")),
+    ),
+)
+"""The gate has one or a few tests of each."""
+_SUBJECT_TESTS = tuple(job.paths[0] for job in SUBJECTS)
+_LOADED = (
+    tests("e2e/disks e2e/monitoring"),
+    tests("e2e/systemd e2e/ui e2e/upgrades"),
+    tests("e2e/backups e2e/datacenters e2e/groups e2e/members e2e/processes"),
+)
+_NEW_SEEDS = {"raft": tests("unit/raft"), "state": tests("unit/state")}
 
 
-def third_party(name: str, purpose: str, *commands: str, packages: str = "") -> Job:
-    return Job(name, EXTENDED, purpose, commands, packages=packages, may_be_left_out=True)
+def under_load(part: int, paths: Iterable[str], ignore: Iterable[str]) -> Job:
+    command = (
+        f"yes >/dev/null & yes >/dev/null & {NEW_SEED} COORDD_SEED=$seed {pytest(3, 'processes', paths, ignore=ignore)}"
+    )
+    return extended(f"loaded-{part}", "the tests with real processes, with a new seed and under CPU load", command)
+
+
+def with_new_seed(name: str, paths: Iterable[str], ignore: Iterable[str] = ()) -> Job:
+    variables = "COORDD_SEED=$seed COORDD_EXAMPLES=300 COORDD_LAB_SEEDS=50"
+    selection = pytest(2, "not (processes or lint or extended)", paths, ignore=ignore)
+    command = f"{NEW_SEED} {variables} {selection} --hypothesis-seed=$seed --timeout 900"
+    return extended(f"new-seeds-{name}", "randomized tests with a new seed", command)
+
+
+def helm(name: str, scenarios: str) -> Job:
+    return third_party(
+        f"helm-{name}",
+        "the Helm chart on a real Kubernetes",
+        f"COORDD_SCENARIOS={scenarios} .ci/with-podman {CLIENTS} helm",
+        paths=("configs/helm", "configs/containers", *tests("compat/clients/helm"), *STARTUP),
+        packages=ENGINES,
+    )
 
 
 JOBS = (
-    Job("check", STATIC, "format, lint, types and import layers", ("make check",), cores=1),
-    Job("lint", STATIC, "the layout of code and docs, and generated files", ("pytest -q -m lint tests/lint",), cores=1),
+    Job("check", STATIC, "format, lint, types and import layers", ("make check",), minutes=3, cores=1),
+    Job(
+        "lint",
+        STATIC,
+        "the layout of code and docs, and generated files",
+        ("pytest -q -m lint tests/lint",),
+        minutes=3,
+        cores=1,
+    ),
     # It needs one core while it installs, which takes as long as the simulators.
-    Job("readme", DETERMINISTIC, "the README's commands, on a Debian with only Python", (".ci/newcomer",), cores=1),
+    Job(
+        "readme",
+        DETERMINISTIC,
+        "the README's commands, on a Debian with only Python",
+        (".ci/newcomer",),
+        minutes=8,
+        cores=1,
+    ),
     Job(
         "simulators",
         DETERMINISTIC,
@@ -65,69 +204,112 @@ JOBS = (
             f"{SIM}.agents --seeds 333",  # a new bootstrap reaches an agent between two waits of a blocking query
             f"{SIM}.agents.operator --seeds 1..5 --jobs 1",
         ),
+        minutes=5,
         cores=1,
-    ),
-    Job(
-        "coverage",
-        DETERMINISTIC,
-        "every branch of raft/ and state/",
-        ("COORDD_EXAMPLES=100 make coverage ARGS='-n 2'",),
     ),
     Job(
         "slow",
         DETERMINISTIC,
         "the other tests without real processes, with the model checks",
-        (f"{PYTEST} -n 2 -m '(slow or needs) and not (processes or coverage or lint)'",),
+        (pytest(2, "(slow or needs) and not (processes or extended or promised)", ignore=tests("e2e lint")),),
+        minutes=11,
     ),
-    Job("real-processes", PROCESSES, "the tests with real processes", (f"{PYTEST} -n 3 {WITH_PROCESSES}",)),
-    extended("newest", "the README's tests on the newest Python and dependencies", ".ci/newest"),
+    Job(
+        "real-processes",
+        PROCESSES,
+        "the main jobs on real processes, and a test of each other subject",
+        (pytest(3, "processes and not (extended or promised)"),),
+        minutes=12,
+    ),
+    *SUBJECTS,
+    extended(
+        "main-jobs",
+        "the long tests of keys, locks, services and the demo, and the clients' contract under further faults",
+        pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + tests("e2e/large e2e/neighbours")),
+        minutes=5,
+        paths=tests("e2e/clients e2e/keys e2e/locks e2e/services unit/cli/dev unit/cli/locks unit/testing")
+        + core("client testing")
+        + agent("catalog cluster dns httpserver keys requests services")
+        + cli("commands/keys commands/locks demo dev locks sync versions watching"),
+    ),
+    extended(
+        "coverage",
+        "every branch of raft/ and state/",
+        "COORDD_EXAMPLES=100 make coverage ARGS='-n 2 --dist loadgroup'",
+        minutes=12,
+        paths=core("raft state") + tests("unit/raft unit/state correctness/scenarios"),
+    ),
+    extended(
+        "newest",
+        "the README's tests and the unit tests on the newest Python and dependencies",
+        ".ci/newest",
+        paths=("pyproject.toml", "requirements.lock", "build_hook.py"),
+    ),
     extended(
         "mutations",
         "a test fails for each change of a core rule",
         "python -m tests.correctness.mutation --jobs 2 --quiet",
+        paths=CONSENSUS + PROTOCOL + tests("correctness/mutation"),
     ),
-    extended("planted-bugs", "the simulators find each planted bug", f"{SIM}.planted --check --jobs 2"),
+    extended(
+        "planted-bugs",
+        "the simulators find each planted bug",
+        f"{SIM}.planted --check --jobs 2",
+        paths=CONSENSUS + PROTOCOL + tests("correctness/sim"),
+    ),
     extended(
         "more-seeds",
-        "many fixed seeds of each simulator",
+        "further seeds and sizes of the unit tests, and many fixed seeds of each simulator",
+        pytest(2, "extended and not processes", ignore=tests("e2e unit/raft") + COST_TESTS),
         f"{SIM} --seeds 1..50 --seconds 30 --jobs 2 --quiet",
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",
         f"{SIM}.agents.versions --seeds 1..40 --jobs 2",
+        paths=CONSENSUS + PROTOCOL + core("state") + agent("dns etcd services") + tests("correctness/sim"),
     ),
     extended(
         "operator",
         "a simulated operator follows the manual and all advice",
         f"{SIM}.agents.operator --seeds 1..200 --jobs 2",
+        paths=MEMBERS + BACKUPS + tests("correctness/sim/agents/operator"),
     ),
+    *(with_new_seed(name, paths) for name, paths in _NEW_SEEDS.items()),
+    with_new_seed("others", (), ignore=sum(_NEW_SEEDS.values(), ())),
     extended(
-        "new-seeds",
-        "randomized tests and simulators with a new seed",
-        f"{NEW_SEED} COORDD_SEED=$seed COORDD_EXAMPLES=300 COORDD_LAB_SEEDS=50 {PYTEST} -n 2 --hypothesis-seed=$seed"
-        " --timeout 900 -m 'not (processes or lint or extended)'",
+        "new-seeds-simulators",
+        "the simulators with new seeds",
         f"{NEW_SEED} {SIM} --seeds $seed..$((seed + 19)) --seconds 30 --jobs 2 --quiet --no-floors",
         f"{NEW_SEED} {SIM}.agents --seeds $seed..$((seed + 19)) --jobs 2",
     ),
+    *(under_load(part, paths, PACKAGE_TESTS) for part, paths in enumerate(_LOADED, start=1)),
+    under_load(len(_LOADED) + 1, (), sum(_LOADED, OWN_JOB_TESTS)),
     *(
         extended(
-            f"loaded-{part}",
-            "the tests with real processes, with a new seed and under CPU load",
-            f"yes >/dev/null & yes >/dev/null & {NEW_SEED} COORDD_SEED=$seed {PYTEST} -n 3 {WITH_PROCESSES} {paths}",
+            f"matrix-{part}",
+            "each feature survives each event",
+            f"python -m tests.e2e.matrix --part {part}/2",
+            paths=MEMBERS + BACKUPS + GROUPS + tests("e2e/matrix"),
         )
-        for part, paths in ((1, " ".join(HEAVY)), (2, " ".join(f"--ignore {path}" for path in HEAVY)))
-    ),
-    *(
-        extended(f"matrix-{part}", "each feature survives each event", f"python -m tests.e2e.matrix --part {part}/2")
         for part in (1, 2)
     ),
-    extended("drills", "the manual's procedures, from each initial state", "python -m tests.e2e.matrix --initial all"),
     extended(
-        "limits", "a client at a documented limit costs others nothing", "pytest -q -m extended tests/e2e/neighbours"
+        "drills",
+        "the manual's procedures, from each initial state",
+        "python -m tests.e2e.matrix --initial all",
+        paths=MEMBERS + BACKUPS + tests("e2e/matrix"),
+    ),
+    extended(
+        "limits",
+        "the costliest requests stay within budget, and a client at a documented limit costs others nothing",
+        pytest(2, "extended and not processes", COST_TESTS),
+        "pytest -q -m extended tests/e2e/neighbours",
+        paths=CONSUL + ETCD + COST_TESTS + core("limits quotas.py server/requests") + tests("e2e/neighbours"),
     ),
     extended(
         "large-state",
         "with 2 GB of values, a new server, a backup and a large deletion cost no write and no lock",
         "pytest -q -s -m extended tests/e2e/large",
+        paths=core("state/file server/maintenance server/snapshots") + tests("e2e/large"),
     ),
     extended(
         "fuzz",
@@ -135,25 +317,48 @@ JOBS = (
         # Not a dependency of the project, because it lacks wheels for some versions of Python and some CPUs.
         "pip install --quiet --upgrade --only-binary :all: --target build/atheris atheris==3.0.0",
         "PYTHONPATH=build/atheris python -m tests.fuzz --seconds 50 --jobs 2",
+        paths=core("access backups expressions limits settings")
+        + agent("dns etcd/connection httpserver services/consul_json.py")
+        + cli("consul")
+        + tests("fuzz"),
     ),
-    extended("bad-links", "leaders on bad and on saturated links", "pytest -q -n 2 -m extended tests/unit/raft"),
+    extended(
+        "bad-links",
+        "leaders on bad and on saturated links",
+        pytest(2, "extended and not processes", tests("unit/raft")),
+        paths=core("raft") + tests("unit/raft/test_bad_links.py"),
+    ),
     extended(
         "release",
         "the files of a release, and the Debian package on clean hosts",
         # In a clone, because it refuses uncommitted changes, such as the seeds that `planted-bugs` records.
         "rm -rf build/release; git clone -q . build/release; make -C build/release release;"
         " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
-        "pytest -q -m extended --ignore tests/e2e/large --ignore tests/e2e/neighbours --ignore tests/unit/raft",
+        f"pytest -q -m extended {' '.join(PACKAGE_TESTS)}",
+        paths=("release", "systemd", "package_version.py", "pyproject.toml", "requirements.lock", *PACKAGE_TESTS),
         packages="lintian man-db",
     ),
-    extended("upgrade", "a rolling upgrade from the last release, under load", "python -m tests.e2e.upgrades.rolling"),
-    extended("transfers", "transactions across Raft groups, under faults", "python -m tests.e2e.groups.bank"),
+    extended(
+        "rolling-upgrade",
+        "a rolling upgrade under load and the way back, from the last release and from the last of a lower level",
+        "python -m tests.e2e.upgrades.rolling",
+        "python -m tests.e2e.upgrades.rolling --old 0.3.0",
+        minutes=5,
+        paths=("package_version.py", *CONSENSUS, *PROTOCOL, *tests("e2e/upgrades/rolling.py")),
+    ),
+    extended(
+        "transfers",
+        "transactions across Raft groups, under faults",
+        "python -m tests.e2e.groups.bank",
+        paths=GROUPS + tests("e2e/groups/bank.py"),
+    ),
     third_party(
         "etcd-guarantees",
         "etcd's guarantees under faults, with a planted bug and on etcd itself",
         f"{GUARANTEES} --seconds 30 --seed 1",
         f"{GUARANTEES} --seconds 20 --skip-read-index",
         f"{GUARANTEES} --target etcd --seed 1",
+        paths=ETCD + core("state/stream") + tests("correctness/etcd_guarantees"),
     ),
     third_party(
         "differential",
@@ -163,34 +368,65 @@ JOBS = (
         *(f"{DIFFERENTIAL} {area} --seeds 1..2" for area in ("acl", "catalog", "kv", "query", "session", "txn")),
         f"{DIFFERENTIAL}.datacenters --seeds 1..3",
         f"{DIFFERENTIAL}.logins --seeds 1..5",
+        paths=CONSUL + ETCD + ACCESS + tests("compat/differential"),
     ),
-    third_party("clients", "third-party clients of Consul and etcd", CLIENTS, packages="jq"),
-    third_party("patroni", "Patroni's own acceptance tests", f"{CLIENTS} patroni"),
+    third_party(
+        "clients",
+        "third-party clients of Consul and etcd",
+        CLIENTS,
+        paths=CONSUL + ETCD + tests("compat/clients"),
+        packages="jq",
+    ),
+    third_party(
+        "patroni",
+        "Patroni's own acceptance tests",
+        f"{CLIENTS} patroni",
+        paths=agent("consul/keys consul/locks etcd") + core("state/locks") + tests("compat/clients/patroni.py"),
+    ),
     third_party(
         "engines",
         "DNS follows the containers of real Docker and Podman",
         "python -m tests.compat.engines",
+        paths=agent("services") + tests("compat/engines"),
         packages=f"{ENGINES} busybox-static docker.io slirp4netns",
     ),
     third_party(
-        "compose", "the image under Compose", f".ci/with-podman --netavark {CLIENTS} containers", packages=ENGINES
+        "compose",
+        "the image under Compose",
+        f".ci/with-podman --netavark {CLIENTS} containers",
+        paths=("configs/containers", *STARTUP, *tests("compat/clients/containers.py")),
+        packages=ENGINES,
     ),
     third_party(
-        "kubernetes", "Kubernetes on coordd", f".ci/with-podman {CLIENTS} kubernetes-cluster", packages=ENGINES
+        "kubernetes",
+        "Kubernetes on coordd",
+        f".ci/with-podman {CLIENTS} kubernetes-cluster",
+        paths=("configs/containers", *STARTUP, *tests("compat/clients/kubernetes_cluster.py")),
+        packages=ENGINES,
     ),
-    third_party("helm", "the Helm chart on a real Kubernetes", f".ci/with-podman {CLIENTS} helm", packages=ENGINES),
-    third_party("kubernetes-day", "a day of Kubernetes' controllers", f"{CLIENTS} kubernetes-day", packages=ENGINES),
-    third_party("kubernetes-large", "Kubernetes with much data", f"{CLIENTS} kubernetes-large", packages=ENGINES),
+    helm("upgrade", "upgrade"),
+    helm("pods", "single,template,pods,restricted"),
+    helm("recovery", "restore,recover,spread"),
+    *(
+        third_party(name, purpose, f"{CLIENTS} {name}", paths=agent("etcd") + tests(file), packages=ENGINES)
+        for name, purpose, file in (
+            ("kubernetes-day", "a day of Kubernetes' controllers", "compat/clients/kubernetes_day.py"),
+            ("kubernetes-large", "Kubernetes with much data", "compat/clients/kubernetes_large.py"),
+        )
+    ),
     third_party(
         "partial-failures",
         "a bad server or link costs no lock and no healthy instance, on real networks",
         f"{BENCH}.faults --products coordd --jobs 3",
         f"{BENCH}.faults --products etcd consul --faults killed download-20 --seconds 15",
+        paths=CONSENSUS + PROTOCOL + tests("bench/faults"),
         packages="nftables",
     ),
     extended(
         "benchmarks",
-        "short runs without thresholds, to check that the benchmarks work",
+        "short runs that check that the benchmarks work, and the function calls of a write",
+        f"{BENCH}.calls",
+        f"{BENCH}.calls --kubernetes",
         f"{BENCH}.dns --seconds 2 --rounds 1 --no-thresholds",
         f"{BENCH}.checks --checks 50 --interval 2 --seconds 4",
         f"{BENCH}.containers --containers 50 --seconds 2",
@@ -203,6 +439,7 @@ JOBS = (
         f"{BENCH}.compare --against HEAD --pairs 1 --clients 64 --seconds 2",
         f"{BENCH}.scale --short",
         f"{BENCH}.speed --rounds 1 --seconds 0.3",
+        paths=CONSENSUS + core("server/requests state/machine") + tests("bench"),
         packages="wrk",
     ),
 )
@@ -211,4 +448,4 @@ JOBS = (
 def setup(jobs: Iterable[Job]) -> Job:
     """Return the job that installs what these jobs need."""
     packages = sorted({*PACKAGES.split(), *(package for job in jobs for package in job.packages.split())})
-    return Job("setup", "", "", (f".ci/setup {' '.join(packages)}",))
+    return Job("setup", "", "", (f".ci/setup {' '.join(packages)}",), minutes=2)

@@ -1,6 +1,7 @@
 """Run the jobs of jobs.py. Without arguments, run the gate.
 
 A run continues after a failure. It keeps each job's output in .ci/logs, and exits with 1 if a job has failed.
+A job that exceeds its budget is reported, and still passes.
 """
 
 import argparse
@@ -10,8 +11,9 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
@@ -22,7 +24,7 @@ ROOT = Path(__file__).parents[1]
 LOGS = ROOT / ".ci" / "logs"
 CORES = 2
 TIMEOUT_S = 45 * 60
-"""Only for a job that hangs. Each is meant to take less than 30 minutes."""
+"""Only for a job that hangs. No budget exceeds `jobs.MAX_MINUTES`."""
 LEFT_OUT = 3
 """The exit code of a command whose third-party program is no longer available (tests/support/packages.py)."""
 _running: set[int] = set()
@@ -30,20 +32,22 @@ _running: set[int] = set()
 
 
 class Result(NamedTuple):
-    name: str
+    job: Job
     outcome: str
     """One of passed, left out and FAILED."""
-    seconds: float
+    wall_s: float
+    cpu_s: float
 
 
 def environment() -> dict[str, str]:
     variables = os.environ | {"CI": "true", "PATH": f"{ROOT}/.venv/bin:{os.environ['PATH']}:/opt/helm/bin"}
+    variables["PYTEST_ADDOPTS"] = f"--durations=20 {os.environ.get('PYTEST_ADDOPTS', '')}"
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of processes would compile the same modules
     return variables
 
 
-def execute(command: str, log: Path, deadline: float) -> int:
-    """Run a shell command, kill whatever it leaves behind, and return its exit code."""
+def execute(command: str, log: Path, deadline: float) -> tuple[int, float]:
+    """Run a shell command, kill whatever it leaves behind, and return its exit code and CPU seconds."""
     with log.open("a", encoding="utf-8", buffering=1) as output:
         print(f"$ {command}", file=output)
         process = subprocess.Popen(
@@ -56,15 +60,17 @@ def execute(command: str, log: Path, deadline: float) -> int:
             start_new_session=True,
         )
         _running.add(process.pid)
-        try:
-            process.wait(deadline - time.monotonic())
-        except subprocess.TimeoutExpired:
-            print(f"timed out after {TIMEOUT_S} s", file=output)
+        timeout = threading.Timer(deadline - time.monotonic(), kill, [process.pid])
+        timeout.start()
+        _, wait_status, usage = os.wait4(process.pid, 0)
+        process.returncode = os.waitstatus_to_exitcode(wait_status)
+        timeout.cancel()
         kill(process.pid)
         _running.discard(process.pid)
-        if status := process.wait():
-            print(f"exit code {status}: {command}", file=output)
-    return status
+        if process.returncode:
+            cause = f"timed out after {TIMEOUT_S} s, " if time.monotonic() >= deadline else ""
+            print(f"{cause}exit code {process.returncode}: {command}", file=output)
+    return process.returncode, usage.ru_utime + usage.ru_stime
 
 
 def kill(group: int) -> None:
@@ -77,16 +83,21 @@ def report(*lines: str) -> None:
     print("".join(f"{line}\n" for line in lines), end="", flush=True)
 
 
+def minutes(seconds: float) -> str:
+    return "{}:{:02}".format(*divmod(round(seconds), 60))
+
+
 def run_job(job: Job, logs: Path) -> Result:
     """Run all commands of a job, even after one has failed, and print the end of their output."""
     log, began = logs / f"{job.name}.log", time.monotonic()
     log.write_text("")
     report(f"== {job.name}: started")
-    statuses = {execute(command, log, began + TIMEOUT_S) for command in job.commands} - {0}
+    executed = [execute(command, log, began + TIMEOUT_S) for command in job.commands]
+    statuses = {status for status, _ in executed} - {0}
     outcome = "passed" if not statuses else "left out" if job.may_be_left_out and statuses == {LEFT_OUT} else "FAILED"
-    result = Result(job.name, outcome, time.monotonic() - began)
+    result = Result(job, outcome, time.monotonic() - began, sum(cpu_s for _, cpu_s in executed))
     lines = log.read_text(encoding="utf-8", errors="replace").splitlines()[-300 if statuses else -2 :]
-    report(*lines, f"== {job.name}: {outcome}, {result.seconds:.0f} s")
+    report(*lines, f"== {job.name}: {outcome}, {minutes(result.wall_s)}")
     return result
 
 
@@ -100,19 +111,31 @@ def run_jobs(jobs: Sequence[Job], logs: Path) -> Iterator[Result]:
 def summarize(results: Sequence[Result], logs: Path) -> int:
     """Print a line for each job and the commands that repeat the failed ones, and return the exit code."""
     print(f"\n== summary; the logs are in {logs}")
-    for result in results:
-        print(f"{result.name:22}{result.outcome:10}{result.seconds:5.0f} s")
-    failed = [result.name for result in results if result.outcome == "FAILED"]
+    print(f"{'':32}{'wall':>7}{'CPU':>7}{'budget':>8}")
+    for job, outcome, wall_s, cpu_s in results:
+        times = f"{minutes(wall_s):>7}{minutes(cpu_s):>7}{minutes(60 * job.minutes):>8}"
+        print(f"{job.name:22}{outcome:10}{times}{'  over budget' if wall_s > 60 * job.minutes else ''}")
+    failed = [result.job.name for result in results if result.outcome == "FAILED"]
     for name in failed:
         print(f"to repeat: .ci/run {name}")
     return int(bool(failed))
 
 
-def select(names: Sequence[str], *, everything: bool) -> list[Job]:
-    """Return the jobs with these names or stages, in the table's order. The default is the gate."""
-    if names and not everything:
-        return [job for job in JOBS if {job.name, job.stage} & {*names}]
-    return [job for job in JOBS if everything or job.stage != EXTENDED]
+def select(names: Collection[str], changed: Collection[str] = ()) -> list[Job]:
+    """Return the jobs with these names or stages, and those that cover these paths, in the table's order."""
+    return [
+        job for job in JOBS if {job.name, job.stage} & {*names} or any(path.startswith(job.paths) for path in changed)
+    ]
+
+
+def changed_since(base: str) -> list[str]:
+    """Return the paths that differ from this commit, with uncommitted and new files."""
+    commands = (
+        ["diff", "-z", "--name-only", "--no-renames", "--end-of-options", base, "--"],
+        ["ls-files", "-z", "--others", "--exclude-standard"],
+    )
+    listed = b"".join(subprocess.check_output(["git", *command], cwd=ROOT) for command in commands)
+    return os.fsdecode(listed).split("\0")[:-1]
 
 
 def stop(number: int, _: object) -> None:
@@ -121,26 +144,40 @@ def stop(number: int, _: object) -> None:
     os._exit(128 + number)
 
 
-def main() -> int:
+def parse(arguments: Sequence[str]) -> tuple[list[Job], bool]:
+    """Return the jobs that the arguments select, and whether they are only to be listed."""
     parser = argparse.ArgumentParser(prog=".ci/run", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="JOB", help="a job, or a stage for all its jobs")
+    parser.add_argument("--changed", metavar="BASE", help="run the extended jobs that cover the changes since a commit")
     parser.add_argument("--all", action="store_true", help="run the gate and all extended jobs, which takes hours")
-    parser.add_argument("--list", action="store_true", help="list the jobs with their stages")
-    options = parser.parse_args()
+    parser.add_argument("--list", action="store_true", help="only list the selected jobs, or else all jobs")
+    options = parser.parse_args(arguments)
     if unknown := {*options.names} - {name for job in JOBS for name in (job.name, job.stage)}:
         parser.error(f"unknown job {', '.join(sorted(unknown))}; see --list")
-    if options.list:
-        for job in JOBS:
-            print(f"{job.stage:15}{job.name:22}{job.purpose}")
+    if options.all or not (options.names or options.changed is not None):
+        return [job for job in JOBS if options.all or options.list or job.stage != EXTENDED], options.list
+    try:
+        return select(options.names, () if options.changed is None else changed_since(options.changed)), options.list
+    except subprocess.CalledProcessError:
+        parser.error(f"can't compare with {options.changed!r}: expected a commit")
+
+
+def main() -> int:
+    jobs, only_list = parse(sys.argv[1:])
+    if only_list or not jobs:
+        for job in jobs:
+            print(f"{job.stage:15}{job.name:22}{job.minutes:3} min  {job.purpose}")
+        print(f"{len(jobs)} jobs, with budgets of {sum(job.minutes for job in jobs)} minutes")
         return 0
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, stop)
     LOGS.mkdir(exist_ok=True)
-    jobs, began = select(options.names, everything=options.all), time.monotonic()
-    if run_job(setup(jobs), LOGS).outcome != "passed":
-        return 1
-    status = summarize(list(run_jobs(jobs, LOGS)), LOGS)
-    print(f"== all: {time.monotonic() - began:.0f} s")
+    began = time.monotonic()
+    results = [run_job(setup(jobs), LOGS)]
+    if results[0].outcome == "passed":
+        results += run_jobs(jobs, LOGS)
+    status = summarize(results, LOGS)
+    print(f"== all: {minutes(time.monotonic() - began)}")
     return status
 
 

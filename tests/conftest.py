@@ -5,6 +5,7 @@ import logging
 import random
 import signal
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.support.runner.installed_copy import find_difference
 from tests.support.runner.leaks import LeakDetector
 from tests.support.runner.needs import skip_without
 from tests.support.runner.processes import ProcessGuard
-from tests.support.runner.selection import mark_by_path, select_quick
+from tests.support.runner.selection import is_not_needed, mark_by_path, select_quick
 from tests.support.seeds import SEED
 
 
@@ -42,6 +43,10 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return is_not_needed(config, collection_path) or None  # False would overrule other plugins
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     mark_by_path(item)
 
@@ -50,6 +55,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     select_quick(config, items)
     for item in items:
         skip_without(item)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> None:
+    """Exclude what earlier files left behind from garbage collection. Otherwise a collection takes a second."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

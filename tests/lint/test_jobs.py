@@ -1,12 +1,14 @@
-"""CI's table of jobs leaves out no test, and its runner reports every failure."""
+"""CI's table of jobs runs each test once, and its runner reports every failure."""
 
+import functools
 import importlib
 import itertools
 import re
 import shlex
+import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Set
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -14,9 +16,10 @@ from unittest import mock
 import pytest
 
 from tests.compat.clients.__main__ import CLIENTS, LONG
+from tests.compat.clients.helm.__main__ import SCENARIOS
 from tests.lint.definitions import ROOT
 from tests.support.processes import has_ended
-from tests.support.runner.selection import is_quick, markers_of_path
+from tests.support.runner.selection import is_quick, markers_of_path, markers_of_test
 from tests.support.waiting import wait_for
 
 with mock.patch.object(sys, "path", [str(ROOT / ".ci"), *sys.path]):
@@ -25,56 +28,104 @@ with mock.patch.object(sys, "path", [str(ROOT / ".ci"), *sys.path]):
 
 FILES = [str(file.relative_to(ROOT)) for file in (ROOT / "tests").rglob("test_*.py")]
 COMMANDS = [command for job in jobs.JOBS for command in job.commands]
-OWN_MARKERS = ("slow", "processes", "extended", "promised", "needs")
+OWN_MARKERS = ("slow", "processes", "extended", "gate", "promised", "needs")
 """The markers that a test can declare, and that jobs select by."""
 
 
-def selects(command: str, file: str, markers: set[str]) -> bool:
-    """Return whether a job's command runs a test with these markers."""
-    if command == ".ci/newcomer":  # the README's tests, which skip what a plain Debian lacks
-        return is_quick(markers) and "needs" not in markers
-    if "make coverage" in command:
-        command = re.findall(r"coverage run -m (pytest .*) \$\(ARGS\)", (ROOT / "Makefile").read_text())[0]
+@functools.cache
+def parse(command: str) -> tuple[tuple[str, ...], tuple[str, ...], str]:
+    """Return the paths, the ignored paths and the markers of a pytest command."""
+    words = shlex.split(command)
+    assert not {"-k", "--deselect", "--ignore-glob"} & {word.partition("=")[0] for word in words}, command
+    pairs = list(itertools.pairwise(words))
+    paths = tuple(word for option, word in pairs if word.startswith("tests") and option != "--ignore")
+    return paths, tuple(word for option, word in pairs if option == "--ignore"), dict(pairs)["-m"]
+
+
+def is_below(file: str, paths: Iterable[str]) -> bool:
+    return any(f"{file}/".startswith(f"{path}/") for path in paths)
+
+
+def selects(command: str, file: str, markers: Set[str]) -> bool:
+    """Return whether a command runs a test with these markers. Repetitions with other seeds or Pythons don't count."""
+    if command == ".ci/newcomer":
+        return is_quick(markers)
     if not command.startswith("pytest "):
         return False
-    words = shlex.split(command)
-    options = dict(itertools.pairwise(words))
-    assert not {"-k", "--deselect", "--ignore-glob"} & {word.partition("=")[0] for word in words}, command
-    paths = [word for option, word in itertools.pairwise(words) if word.startswith("tests") and option != "--ignore"]
-    ignored = [word for option, word in itertools.pairwise(words) if option == "--ignore"]
-    if not file.startswith(tuple(paths or [""])) or file.startswith(tuple(ignored)):
+    paths, ignored, expression = parse(command)
+    if (paths and not is_below(file, paths)) or is_below(file, ignored):
         return False
-    return bool(eval(options["-m"], {}, {name: name in markers for name in re.findall(r"\w+", options["-m"])}))
+    return bool(eval(expression, {}, {name: name in markers for name in re.findall(r"\w+", expression)}))
 
 
-def kinds_of_tests() -> Iterator[tuple[str, set[str]]]:
-    """Yield a file of each directory, with each combination of markers that its tests could have."""
-    for file in {(Path(file).parent, *markers_of_path(file)): file for file in FILES}.values():
-        for count in range(len(OWN_MARKERS) + 1):
-            for own in itertools.combinations(OWN_MARKERS, count):
-                yield file, markers_of_path(file) | {*own}
-
-
-def left_out(table: list[object]) -> list[tuple[str, set[str]]]:
-    """Return the kinds of tests that no job runs. Only `extended` tests may be outside the gate."""
-    gate = [command for job in table if job.stage != jobs.EXTENDED for command in job.commands]
-    every = [command for job in table for command in job.commands]
+@functools.cache
+def kinds_of_tests() -> list[tuple[str, Set[str]]]:
+    """Return a file of each kind that the jobs distinguish, with each combination of markers that makes sense."""
+    named = {path for command in COMMANDS if command.startswith("pytest ") for path in sum(parse(command)[:2], ())}
+    files = {(markers_of_path(file), *(is_below(file, [path]) for path in named)): file for file in FILES}
     return [
-        (file, markers)
-        for file, markers in kinds_of_tests()
-        if not any(selects(command, file, markers) for command in (every if "extended" in markers else gate))
+        (file, markers_of_test(file, {*own}))
+        for file in files.values()
+        for count in range(len(OWN_MARKERS) + 1)
+        for own in itertools.combinations(("slow", "needs") if file.startswith("tests/lint") else OWN_MARKERS, count)
+        if not {"extended", "promised"} <= {*own}
     ]
 
 
-def test_each_test_is_in_a_job() -> None:
-    assert left_out(jobs.JOBS) == []
+def misplaced(table: Iterable[object]) -> list[tuple[str, Set[str], list[str]]]:
+    """Return the kinds of tests that don't run exactly once. Only `extended` tests run outside the gate."""
+    wrong = []
+    for file, markers in kinds_of_tests():
+        runs = [job for job in table for command in job.commands if selects(command, file, markers)]
+        if [job.stage == jobs.EXTENDED for job in runs] != ["extended" in markers]:
+            wrong.append((file, markers, [job.name for job in runs]))
+    return wrong
 
 
-@pytest.mark.parametrize(
-    "name", ["lint", "readme", "coverage", "slow", "real-processes", "limits", "large-state", "release"]
-)
-def test_missing_job_is_detected(name: str) -> None:
-    assert left_out([job for job in jobs.JOBS if job.name != name])
+def test_each_test_runs_once() -> None:
+    assert misplaced(jobs.JOBS) == []
+
+
+@pytest.mark.parametrize("name", ["lint", "readme", "slow", "real-processes", "ui", "more-seeds", "limits", "release"])
+def test_missing_and_repeated_job_are_detected(name: str) -> None:
+    assert misplaced([job for job in jobs.JOBS if job.name != name])
+    assert misplaced([*jobs.JOBS, *runner.select([name])])
+
+
+@pytest.mark.parametrize("job", jobs.SUBJECTS, ids=lambda job: job.name)
+def test_gate_has_a_test_of_each_subject(job: object) -> None:
+    files = [file for file in FILES if is_below(file, job.paths[:1])]
+    assert all("extended" in markers_of_path(file) for file in files)
+    assert any("pytest.mark.gate" in (ROOT / file).read_text(encoding="utf-8") for file in files)
+
+
+def test_paths_of_the_jobs_exist() -> None:
+    assert [path for job in jobs.JOBS for path in job.paths if not (ROOT / path).exists()] == []
+
+
+def test_changed_paths_select_their_extended_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def selected(*arguments: str) -> set[str]:
+        return {job.name for job in runner.parse(["--changed", "HEAD", *arguments])[0]}
+
+    def git(*arguments: str) -> None:
+        subprocess.run(
+            ["git", "-c", "user.name=a", "-c", "user.email=a@example.com", *arguments], cwd=tmp_path, check=True
+        )
+
+    monkeypatch.setattr(runner, "ROOT", tmp_path)
+    (tmp_path / "release").mkdir()
+    (tmp_path / "release" / "déb.py").write_text("a")
+    git("init", "-q")
+    git("add", ".")
+    git("commit", "-qm", "first")
+    assert selected() == set()
+    git("mv", "release/déb.py", "deb.py")
+    assert selected() == {"release"}
+    (tmp_path / "agent/coordd_agent/ui").mkdir(parents=True)
+    (tmp_path / "agent/coordd_agent/ui/new.js").touch()
+    assert selected("lint") == {"lint", "release", "ui"}
+    with pytest.raises(SystemExit, match="2"):
+        runner.parse(["--changed", "nothing"])
 
 
 def test_each_file_with_tests_is_collected() -> None:
@@ -93,17 +144,19 @@ def test_each_part_of_a_divided_suite_is_in_a_job() -> None:
     for command in COMMANDS:
         if part := re.fullmatch(r"(.*--part )\d+/(\d+)", command):
             assert {f"{part[1]}{number + 1}/{part[2]}" for number in range(int(part[2]))} <= {*COMMANDS}
+    scenarios = ",".join(re.findall(r"COORDD_SCENARIOS=(\S+)", "\n".join(COMMANDS)))
+    assert sorted(scenarios.split(",")) == sorted(SCENARIOS)
 
 
 def test_gate_has_its_stages_in_order_and_real_processes_alone() -> None:
-    gate = runner.select([], everything=False)
+    gate = runner.parse([])[0]
     assert [stage for stage, _ in itertools.groupby(job.stage for job in gate)] == [
         "static",
         "deterministic",
         "processes",
     ]
     assert {job.cores for job in gate if job.stage == "processes"} == {runner.CORES}
-    assert runner.select([], everything=True) == list(jobs.JOBS)
+    assert runner.parse(["--all"])[0] == runner.parse(["--list"])[0] == list(jobs.JOBS)
     assert len({job.name for job in jobs.JOBS} | {job.stage for job in jobs.JOBS}) == len(jobs.JOBS) + 4
 
 
@@ -127,6 +180,16 @@ def test_run_reports_each_failure_and_continues(tmp_path: Path, capsys: pytest.C
     assert re.search(r"second +passed.*\n.*\ngone +left out", output)
     assert {"one", "two"} <= {*(tmp_path / "first.log").read_text().splitlines()}
     assert runner.summarize(list(runner.run_jobs(table[1:2], tmp_path)), tmp_path) == 0
+
+
+def test_summary_has_the_times_and_does_not_enforce_the_budget(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    busy = f"{sys.executable} -c 'import time\nwhile time.process_time() < 0.6: pass'"
+    result = runner.run_job(jobs.Job("busy", "", "", (f"{busy} | cat", busy), minutes=0), tmp_path)
+    assert result.cpu_s >= 1.2, "the children of both commands count"
+    assert runner.summarize([result._replace(wall_s=75.0, cpu_s=119.8)], tmp_path) == 0
+    assert re.search(r"busy +passed +1:15 +2:00 +0:00  over budget", capsys.readouterr().out)
 
 
 def test_job_that_hangs_fails_and_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

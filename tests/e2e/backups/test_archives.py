@@ -3,6 +3,8 @@
 import io
 import threading
 
+import pytest
+
 from coordd.backups.archive_file import Archive, ArchiveWriter, read
 from coordd.client import Client
 from coordd.client.procedures.archives import restore, save
@@ -28,6 +30,7 @@ def save_archive(cluster: ServerCluster) -> tuple[ArchiveInfo, bytes]:
         return wait_for(attempt, "an archive")
 
 
+@pytest.mark.gate
 def test_archive_saved_during_writes_has_the_state_at_its_index(cluster: ServerCluster) -> None:
     stop, written = threading.Event(), []
 

@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(900)]
 
 Results = Callable[[Fault], Trials]
 
+IN_THE_GATE = (faults.NO_FAULT, faults.LEADER_KILLED, faults.AGENT_KILLED)
+
 has_history = cache(is_in_history)
 
 _ONLY_FOR_THE_CLIENT = {"Freshness.confirm", "Freshness.lapse"}
@@ -59,7 +61,13 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Results]:
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize(
     ("fault", "variant"),
-    [pytest.param(fault, each, id=f"{fault.name}-{each.name}") for fault in ROUNDS for each in ROUNDS[fault]],
+    [
+        pytest.param(
+            fault, each, id=f"{fault.name}-{each.name}", marks=() if fault in IN_THE_GATE else pytest.mark.extended
+        )
+        for fault in ROUNDS
+        for each in ROUNDS[fault]
+    ],
 )
 def test_case(results: Results, fault: Fault, variant: Variant, case: str) -> None:
     if obstacle := find_obstacle(variant):
@@ -72,6 +80,7 @@ def test_table_has_the_situations_of_the_suite() -> None:
     assert list(read_table()) == [situation.value for situation in Situation]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("variant", CLIENTS, ids=lambda variant: variant.name)
 def test_table_lists_only_errors_that_occur(results: Results, variant: Variant) -> None:
     rounds = results(faults.AGENT_KILLED), results(faults.AGENT_DOWN)

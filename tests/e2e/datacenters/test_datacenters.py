@@ -33,6 +33,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
         yield dc1, dc2
 
 
+@pytest.mark.gate
 def test_joined_datacenters_forward_requests_to_each_other(pair: tuple[Cluster, Cluster]) -> None:
     dc1, dc2 = pair
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:

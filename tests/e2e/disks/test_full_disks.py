@@ -96,6 +96,7 @@ def test_one_full_disk_does_not_stop_the_cluster(tmp_path: Path, role: str) -> N
         assert_no_write_lost(cluster, writers)
 
 
+@pytest.mark.gate
 def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
     with small_disks(tmp_path, 3) as cluster:
         with cluster.client() as client:

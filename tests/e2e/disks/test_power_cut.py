@@ -30,6 +30,7 @@ NOT_SYNCED = (
 pytestmark = pytest.mark.needs("mounts", "mkfs.ext4")
 
 
+@pytest.mark.gate
 @pytest.mark.timeout(300 + 30 * CUTS)
 def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
     rng = seeded_rng()

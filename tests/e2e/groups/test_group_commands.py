@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from coordd.client import Client
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.group_cluster import ChainWriter, GroupCluster
@@ -14,6 +16,7 @@ def written(chains: ChainWriter) -> int:
     return sum(map(len, list(chains.acknowledged.values())))
 
 
+@pytest.mark.gate
 def test_group_add_and_merge_lose_no_write_through_an_agent(tmp_path: Path) -> None:
     """One client writes both keys that move and keys that stay."""
     with GroupCluster(tmp_path) as cluster:

@@ -88,11 +88,13 @@ def test_count_leaves_released_output_unchanged(root: Cli) -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.extended
 def test_count_covers_all_pages(root: Cli) -> None:
     root("kv", "import", "-", stdin=exported(*(f"long/{number:02000}" for number in range(2500))).encode())
     assert json.loads(root("kv", "delete", "--recurse", "long/", "-o", "json"))["keys"] == 2500
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("token", "command", "warning", "progress"),
     [

@@ -78,6 +78,7 @@ def test_policy_written_over_http_restricts_a_token(cluster: ServerCluster, tmp_
         cluster.converged("root")
 
 
+@pytest.mark.extended
 def test_raft_group_enforces_a_large_policy(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
@@ -96,6 +97,7 @@ def test_raft_group_enforces_a_large_policy(tmp_path: Path) -> None:
                 assert [pair.key for pair in app.kv_list(listed)] == [ALLOWED]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not released.is_in_history("a5af06c4"), reason="the release is not in this clone")
 def test_agent_of_0_3_0_fails_closed_for_that_token_only(cluster: ServerCluster, tmp_path: Path) -> None:
     (source := tmp_path / "released").mkdir()

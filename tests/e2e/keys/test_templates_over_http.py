@@ -64,6 +64,7 @@ def test_reloads_get_whole_transactions_and_empty_lists(site: Site, tmp_path: Pa
         wait_for(lambda: content(made) == ".", "the empty list")
 
 
+@pytest.mark.extended
 def test_hanging_commands_are_killed_and_retried(site: Site, tmp_path: Path) -> None:
     (source := tmp_path / "in").write_text('{{key("app/x", "")}}')
     template = ("template", f"{source}:{tmp_path / 'made'}", "--command-timeout", "200ms")
@@ -74,6 +75,7 @@ def test_hanging_commands_are_killed_and_retried(site: Site, tmp_path: Path) -> 
             wait_for(lambda: stderr.read_text().count("and will be run again") >= 2, "the retry")
 
 
+@pytest.mark.extended
 def test_outage_and_hanging_command_are_reported_once(site: Site, tmp_path: Path) -> None:
     (source := tmp_path / "in").write_text('{{key("app/x", "x")}}{{service("web")|length}}')
     with ExitStack() as stack:
@@ -96,6 +98,7 @@ def test_outage_and_hanging_command_are_reported_once(site: Site, tmp_path: Path
         assert [log.read_text().count("may be outdated") for log in logs] == [1] * 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("transport", ["http", "socket"])
 def test_old_token_that_loses_its_policy_does_not_empty_the_file(site: Site, tmp_path: Path, transport: str) -> None:
     source, made, reloads, token = (tmp_path / name for name in ("in", "made", "reloads", "token"))

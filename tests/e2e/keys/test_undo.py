@@ -106,6 +106,7 @@ def test_undo_refuses_if_a_key_has_changed_or_a_version_is_gone(t: Setup) -> Non
     assert t.values() == {"a": b"2", "b": b"4"}
 
 
+@pytest.mark.extended
 def test_5000_deleted_keys_need_non_atomic_and_the_undo_resumes(t: Setup) -> None:
     for start in range(0, 5000, 250):
         t.write(**{f"{number * 7919 % 5000}": b"%d" % number for number in range(start, start + 250)})

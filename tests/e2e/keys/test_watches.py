@@ -92,6 +92,7 @@ def test_watch_and_templates_miss_no_change(cluster: ServerCluster, agent: Agent
             process.wait()
 
 
+@pytest.mark.extended
 def test_agent_restart_does_not_remove_its_services_from_local_templates(
     cluster: ServerCluster, agent: AgentProcess, tmp_path: Path
 ) -> None:

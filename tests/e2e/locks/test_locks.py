@@ -169,6 +169,7 @@ def test_paused_holder_loses_its_lock_and_is_fenced_off(
         waiter.release()
 
 
+@pytest.mark.extended
 def test_paused_program_detects_the_loss_of_its_lock(cluster: ServerCluster) -> None:
     """`check` uses the local clock, and needs no message from a server."""
     with cluster.client() as client, cluster.client() as second:
@@ -195,6 +196,7 @@ def test_paused_program_detects_the_loss_of_its_lock(cluster: ServerCluster) -> 
             process.communicate()
 
 
+@pytest.mark.extended
 def test_lock_queue_keeps_its_order_through_an_outage_longer_than_the_ttl() -> None:
     """The holder gives up by its own clock, while the waiters keep their positions."""
     order: list[str] = []

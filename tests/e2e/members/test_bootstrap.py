@@ -4,6 +4,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from coordd.client import Client
 from coordd.messages.client import BootstrapRequest
 from coordd.messages.query import Health, ServiceHealth
@@ -14,6 +16,7 @@ from tests.support.cluster import ServerCluster, get_value, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
+@pytest.mark.gate
 def test_bootstrap_needs_only_a_secret_and_names(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         share_secret(cluster)

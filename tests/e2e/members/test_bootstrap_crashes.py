@@ -33,7 +33,6 @@ STEPS = {
     "election": [line.format(condition="node.raft.replica.leader") for line in _DIE_AFTER],
     "first entries": [line.format(condition="node.machine.applied") for line in _DIE_AFTER],
 }
-IN_THE_GATE = {("s1", "promise"), ("s1", "commit"), ("s1", "election"), ("s2", "promise"), ("s2", "commit")}
 ANONYMOUS: tuple[Body, ...] = (
     Read(KvGet("a"), "stale"),
     Read(KvGet("a")),
@@ -54,14 +53,8 @@ def count_refusals(cluster: ServerCluster, stop: Event) -> int:
     return count
 
 
-@pytest.mark.parametrize(
-    ("name", "step"),
-    [
-        pytest.param(name, step, marks=() if (name, step) in IN_THE_GATE else pytest.mark.extended)
-        for name in ("s1", "s2", "s3")
-        for step in STEPS
-    ],
-)
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("name", ["s1", "s2", "s3"])
 def test_rule_77_server_dies_at_a_step_of_the_bootstrap(tmp_path: Path, name: str, step: str) -> None:
     """The server dies before its peers hear of the step. It is restarted only if no other server has committed."""
     with ServerCluster(tmp_path) as cluster, ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:

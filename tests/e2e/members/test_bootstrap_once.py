@@ -100,7 +100,7 @@ def test_cluster_waits_for_the_command_and_is_closed_after_all_disks_are_lost(tm
             put(client, "a", b"1")
 
 
-@pytest.mark.parametrize("follows_plan", [pytest.param(True, marks=pytest.mark.extended), False])
+@pytest.mark.parametrize("follows_plan", [True, False])
 def test_initial_servers_join_the_survivor_of_a_grown_cluster(tmp_path: Path, follows_plan: bool) -> None:
     """All have the same file, which does not name s4. The announcements suffice if the plan's settings are skipped."""
     with ServerCluster(tmp_path, 4) as cluster:
@@ -191,7 +191,6 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
             assert any("two clusters are named test" in text for text in health.advice)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("older", ["s1", "s2"])
 def test_server_of_0_3_takes_part_only_without_initial_acl(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()

@@ -23,6 +23,7 @@ def content(server: ServerProcess) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in files}
 
 
+@pytest.mark.gate
 def test_cluster_is_recovered_from_one_of_three_disks(cluster: ServerCluster, tmp_path: Path) -> None:
     left, lost, away = cluster.servers
     with cluster.client() as client:

@@ -116,6 +116,7 @@ def test_follower_names_the_leader(cluster: ServerCluster) -> None:
 # --- shutdown and restart ---
 
 
+@pytest.mark.gate
 def test_sigterm_hands_leadership_over(cluster: ServerCluster) -> None:
     def handed_over() -> bool:
         """Return False if the server had just lost leadership, or no follower could take over in time."""
@@ -172,6 +173,7 @@ def test_all_servers_stop_and_start_again(cluster: ServerCluster) -> None:
 # --- membership ---
 
 
+@pytest.mark.gate
 def test_added_server_is_promoted_from_learner_to_voter(cluster: ServerCluster) -> None:
     with cluster.client() as client:
         put(client, "before", b"1")
@@ -229,6 +231,7 @@ def leads_among(cluster: ServerCluster, servers: list[ServerProcess]) -> bool:
     return any((metrics := cluster.info(server)) and metrics["role"] == "leader" for server in servers)
 
 
+@pytest.mark.gate
 def test_leadership_transfer_reaches_its_target(cluster: ServerCluster) -> None:
     for _ in range(3):
         target = cluster.followers()[0]

@@ -49,6 +49,7 @@ def count_keys(server: ServerProcess) -> int:
     return count
 
 
+@pytest.mark.gate
 def test_server_that_missed_too_much_gets_a_snapshot(small: ServerCluster) -> None:
     fill(small, "early", 20)
     small.converged()

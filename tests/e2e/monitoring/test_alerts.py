@@ -153,6 +153,7 @@ def test_server_is_down_and_returns_without_its_disk(site: Site) -> None:
     site.assert_resolved()
 
 
+@pytest.mark.gate
 def test_all_servers_are_down(site: Site) -> None:
     for server in site.cluster.servers:
         server.kill()

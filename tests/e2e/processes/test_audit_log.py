@@ -119,6 +119,7 @@ def paused(servers: list[ServerProcess]) -> Iterator[None]:
             server.signal(signal.SIGCONT)
 
 
+@pytest.mark.gate
 def test_both_logs_name_each_key(site: Site, tmp_path: Path) -> None:
     (source := tmp_path / "s.json").write_text(json.dumps({f"k{n}": VALUE.decode() for n in range(40)}))
     sync = ("kv", "sync", source, PREFIX + "sync", "--apply")

@@ -88,6 +88,7 @@ sys.addaudithook(record)
 """
 
 
+@pytest.mark.gate
 def test_first_login_imports_no_library_on_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy host, these imports take longer than an election timeout."""
     monkeypatch.delenv("PYTEST_CURRENT_TEST")  # a forked server would inherit the modules

@@ -50,6 +50,7 @@ def scrape(agent: AgentProcess, path: str) -> str:
     return wait_for(attempt, "metrics")
 
 
+@pytest.mark.gate
 def test_reported_and_declared_metrics_are_the_same(running: tuple[ServerCluster, AgentProcess]) -> None:
     cluster, agent = running
     reported = {"coordd": wait_for(lambda: cluster.info(cluster.servers[0]), "info"), "coordd_agent": agent.metrics()}

@@ -102,6 +102,7 @@ def test_restarted_and_a_renamed_host_keep_their_services(hosts: AgentFleet) -> 
     assert hosts.nodes() == {"h2"}
 
 
+@pytest.mark.extended
 def test_recreated_container_takes_over_from_its_predecessor(hosts: AgentFleet) -> None:
     """The new agent has an empty directory. While the old one lives, the new one's services and heartbeats are ignored."""
     first = start_first_host(hosts)
@@ -215,6 +216,7 @@ def test_agent_reconfigured_for_another_cluster_ignores_discovered_servers(
         wait_for(lambda: AgentFleet(other).has("h1", "127.0.0.1", "web"), "the service in the other cluster")
 
 
+@pytest.mark.extended
 def test_agent_uses_servers_saved_by_an_earlier_version(hosts: AgentFleet) -> None:
     agent = hosts.agent("web1", "h1", "127.0.0.1")
     (server,) = hosts.cluster.servers

@@ -210,6 +210,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.extended
 def test_cached_reads_survive_the_loss_of_the_quorum_and_of_all_servers(
     cluster: ServerCluster, tmp_path: Path, stack: ExitStack
 ) -> None:
@@ -234,6 +235,7 @@ def test_cached_reads_survive_the_loss_of_the_quorum_and_of_all_servers(
     assert call(agent, with_cached(target), tokens[target], "max-age=1").body == bodies[target, "", ""]
 
 
+@pytest.mark.extended
 def test_cached_reads_of_another_datacenter_survive_the_loss_of_the_servers(tmp_path: Path, stack: ExitStack) -> None:
     here, there = (stack.enter_context(Cluster(1, settings={"cluster_name": name})) for name in ("dc1", "dc2"))
     run_coordctl(here, "datacenter", "invite", "--out", str(tmp_path / "invitation"))

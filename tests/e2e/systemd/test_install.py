@@ -34,6 +34,7 @@ def leader(host: Container) -> str:
     return match[1] if match else ""
 
 
+@pytest.mark.gate
 def test_install_guide_leads_to_a_cluster_with_a_service(installed: dict[str, Container]) -> None:
     h1, alpha = installed["h1"], installed["alpha"]
     wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "web to be found")

@@ -25,6 +25,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.gate
 def test_each_view(page: Page) -> None:
     page.open("services")
     page.wait_for_text("web", "passing", "db", "critical", "v1")

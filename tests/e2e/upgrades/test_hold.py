@@ -121,6 +121,7 @@ def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
                 writers.stop()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("release", [LAST_RELEASE_OF_A_LOWER_LEVEL])
 def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:

@@ -12,7 +12,9 @@ from tests.support.agents import coordctl
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-@pytest.mark.parametrize("commit", [milestone.commit for milestone in HISTORY])
+@pytest.mark.parametrize(
+    "commit", [pytest.param(row.commit, marks=pytest.mark.gate if row.release else ()) for row in HISTORY]
+)
 @pytest.mark.xdist_group("saved folders")  # the saved data contains fixed addresses
 def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, commit: str) -> None:
     with SavedCluster(tmp_path) as cluster:

@@ -20,7 +20,7 @@ from tests.unit.access import etcd_api, permission_matrix
 from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cluster import UnitCluster
 
-pytestmark = pytest.mark.usefixtures("real_io")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("real_io")]
 
 
 @pytest.fixture
@@ -29,7 +29,6 @@ async def api() -> AsyncIterator[ConsulApi]:
         yield served
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # thousands of requests
 async def test_permissions_match_the_docs() -> None:
     """After an intended change of permissions, run `python -m tests.unit.access.permission_matrix`."""

@@ -50,6 +50,8 @@ from tests.unit.agent.support.proxy import query_of, reject_commands_above
 from tests.unit.agent.support.registry import NODE, WEB, new_anti_entropy, put_service, registered, syncing
 from tests.unit.agent.support.tasks import running
 
+pytestmark = pytest.mark.slow
+
 
 def test_new_node_is_registered_with_its_services_in_one_command() -> None:
     registry = registered(WEB)

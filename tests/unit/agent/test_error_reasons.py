@@ -155,6 +155,7 @@ CASES: dict[str, tuple[Callable[[Apis, str], Awaitable[tuple[object, str]]], obj
 """A failing request with a string of the user's, the status or reason, and the beginning of the text."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_error_does_not_depend_on_the_users_strings(apis: Apis, case: str) -> None:
     send, status, beginning = CASES[case]

@@ -27,6 +27,8 @@ from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
 from tests.unit.agent.support.proxy import Forward
 
+pytestmark = pytest.mark.slow
+
 
 class Gate:
     """Holds back requests of one type until `opened` is set."""

@@ -28,6 +28,8 @@ from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.requests import new_requests
 
+pytestmark = pytest.mark.slow
+
 
 def blocking_read(index: int) -> Read:
     return Read(KvGet("k"), index=index, wait_ms=60_000)

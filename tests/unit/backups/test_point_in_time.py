@@ -16,6 +16,7 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import NOOP_ENTRY, CommandHeader, encode_command
 from coordd.state.backups.loading import load
 from coordd.state.machine import Machine
+from tests.support.state.empty import open_state
 from tests.unit.backups.support import saved
 from tests.unit.state import recording
 
@@ -25,7 +26,7 @@ def test_loaded_state_continues_like_the_saved_one(tmp_path: Path) -> None:
     """The recorded log has every kind of command."""
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
     entries = [(line.term, bytes.fromhex(line.entry)) for line in recorded]
-    machine = Machine.open(":memory:")
+    machine = open_state()
     for cut in range(20, len(entries), len(entries) // 6):
         machine.apply(machine.applied + 1, entries[machine.applied : cut])
         archive = saved(machine, tmp_path / "a.snap")
@@ -58,7 +59,7 @@ def with_clock_offsets(offsets: tuple[int, ...]) -> list[tuple[list[tuple[int, b
 @pytest.fixture
 def machine() -> Iterator[Machine]:
     """Yield a state machine that has applied the first entry."""
-    machine = Machine.open(":memory:")
+    machine = open_state()
     machine.apply(1, LOG[:1])
     yield machine
     machine.close()

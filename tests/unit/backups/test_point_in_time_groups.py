@@ -21,6 +21,8 @@ from tests.support.state.harness import StateHarness
 from tests.unit.backups.support import saved
 from tests.unit.state.raft_groups import ADD, PREFIX, clusters, decision, move, prepare
 
+pytestmark = pytest.mark.slow
+
 
 class Backup:
     """A cluster's backup, and its log from then on."""
@@ -62,7 +64,6 @@ def backups(tmp_path: Path) -> tuple[Backup, Backup]:
     return both
 
 
-@pytest.mark.slow
 def test_group_has_exactly_the_commits_of_the_root(backups: tuple[Backup, Backup]) -> None:
     root, group = backups
     group.write_log()
@@ -166,7 +167,6 @@ def test_moment_during_a_handover_of_keys_is_refused(tmp_path: Path) -> None:
         backup.names_at(moved, RootCommits())
 
 
-@pytest.mark.slow
 def test_group_has_the_keys_that_the_root_assigns_to_it(tmp_path: Path) -> None:
     """The clocks of two logs can differ by more than a move takes."""
     states = clusters()

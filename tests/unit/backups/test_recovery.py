@@ -19,6 +19,7 @@ from coordd.storage import identity as identities
 from coordd.storage.log_store import LogStore
 from coordd.storage.resync import discard_log
 from coordd.types import Base, Configuration, HardState, LogSlice, LogWrite, Member, ServerId, Term
+from tests.support.state.empty import open_state
 
 SECOND = 10**9
 NOBODY = 65_534
@@ -229,7 +230,7 @@ def test_passwords_of_etcd_users_keep_working(stopped: StoppedServer) -> None:
     tail = store.recover().tail
     store.close()
     terms = [term for (begin, term), (end, _) in pairwise((*tail.runs, (tail.last + 1, 0))) for _ in range(begin, end)]
-    machine = Machine.open(":memory:")
+    machine = open_state()
     machine.apply(1, list(zip(terms, tail.entries, strict=True)))
     rules = machine.query(ResolveToken(), ALLOW_ALL).value
     assert isinstance(rules, TokenRules)

@@ -1,5 +1,6 @@
 """Runs coordctl in the test's process, for tests of its parsing and output. That takes a quarter of a fork's time."""
 
+import functools
 import io
 import logging
 import os
@@ -7,12 +8,13 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from tempfile import TemporaryFile
 from unittest import mock
 
 import pytest
+import typer
 
 from coordd_cli.main import app
 from coordd_cli.parsing.completion import COMPLETE
@@ -25,6 +27,12 @@ TIMEOUTS = (
 """These are too short for a busy machine, so tests raise them to a minute."""
 _NEEDS_A_PROCESS = frozenset({"demo", "dev", "elect", "follow", "lock", "template", "watch"})
 """Commands that start other programs or run until a signal."""
+
+
+@functools.cache
+def command() -> Callable[..., object]:
+    """Return coordctl's command tree, which takes longer to build than most commands take to run."""
+    return typer.main.get_command(app)
 
 
 def is_possible(arguments: Sequence[str], environment: Mapping[str, str]) -> bool:
@@ -47,13 +55,14 @@ def run(arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes) 
             errors = "backslashreplace" if name == "stderr" else "surrogateescape"
             stream = stack.enter_context(io.TextIOWrapper(file, "utf-8", errors, write_through=True))
             stack.enter_context(mock.patch.object(sys, name, stream))
+        stack.enter_context(mock.patch.object(sys, "argv", ["coordctl", *arguments]))
         for timeout in TIMEOUTS:
             stack.enter_context(mock.patch(timeout, 60.0))
         stack.enter_context(mock.patch.dict(os.environ, environment, clear=True))
         stack.enter_context(mock.patch.object(logging.root, "handlers", []))  # the library's warnings go to stderr
         stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
         with pytest.raises(SystemExit) as exited:
-            app(list(arguments), prog_name="coordctl")
+            command()(prog_name="coordctl")
         output = []
         for file in (files["stdout"], files["stderr"]):
             file.seek(0)

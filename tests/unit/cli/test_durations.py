@@ -44,6 +44,7 @@ def test_invalid_duration_is_refused(text: str) -> None:
         milliseconds(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "two_days"),
     [

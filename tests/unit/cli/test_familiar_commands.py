@@ -17,6 +17,7 @@ from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDef
 from coordd_cli.main import app
 from coordd_cli.parsing import suggestions, typer_compat
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.cli import in_process
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
 from tests.unit.cli.support import COORDCTL
 
@@ -103,7 +104,7 @@ def test_foreign_commands_suggest_the_equivalent(capsys: pytest.CaptureFixture[s
     for line in lines(NAMED):
         typed, _, name = line.partition(": ")
         with pytest.raises(SystemExit) as ended:
-            app(typed.split(), prog_name="coordctl")
+            in_process.command()(typed.split(), prog_name="coordctl")
         errors = capsys.readouterr().err
         assert ended.value.code == 2
         assert name in errors, (typed, errors)
@@ -127,7 +128,7 @@ def test_usage_error_is_json_if_json_was_requested(typed: str, environment: dict
 def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) -> None:
     for typed, is_value in (("lock -bogus a", False), ("kv put a -bogus", True), ("lock -5", True)):
         with pytest.raises(SystemExit):
-            app(typed.split(), prog_name="coordctl")
+            in_process.command()(typed.split(), prog_name="coordctl")
         assert ("Put -- before" in capsys.readouterr().err) == is_value, typed
 
 
@@ -140,7 +141,7 @@ def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
             continue
         tried += 1
         with pytest.raises(SystemExit) as ended:
-            app(words, prog_name="coordctl")
+            in_process.command()(words, prog_name="coordctl")
         errors = capsys.readouterr().err
         assert (ended.value.code, f"Missing {wanted[0].param_type_name} '" in errors) == (2, True), (words, errors)
     assert tried > 40

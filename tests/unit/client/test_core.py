@@ -42,6 +42,9 @@ from coordd.messages.query import KvGet
 from coordd.types import ServerId
 from tests.unit.client.core_harness import EMPTY_RESULT, CoreHarness, indexes, put, subscribe, view
 
+pytestmark = pytest.mark.slow
+
+
 READ = Read(KvGet("k"))
 
 

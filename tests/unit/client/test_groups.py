@@ -69,6 +69,7 @@ from coordd.messages.groups import GroupInfo, Groups, ListGroups, PrefixOwner
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListNodes
 from coordd.messages.shard_map import ShardMap
 from coordd.state.views import folded_keys
+from tests.support.seeds import seeds
 from tests.unit.client.fake_server import fake_server, listing
 
 MOVED = "these keys have moved"
@@ -632,7 +633,7 @@ def test_write_that_may_have_reached_a_removed_group_is_not_rerouted(fixture: Ro
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(24))
+@seeds(24)
 def test_no_write_is_lost_or_applied_twice(seed: int) -> None:
     """Keys move back and forth while connections are lost."""
     rng = random.Random(seed)

@@ -39,6 +39,7 @@ def test_numbers_of_every_width() -> None:
     assert_counted([*numbers, (1 << 64) - 1, 1.5, True, False, None])
 
 
+@pytest.mark.slow
 def test_random_nested_values_are_counted() -> None:
     rng = random.Random(7)
 

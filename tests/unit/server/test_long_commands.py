@@ -29,6 +29,9 @@ from tests.support.server.harness import MakeServer, RequestHarness, raise_level
 from tests.unit.server.acl_setup import ROOT, hashed
 from tests.unit.server.work import WorkPerTurn
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = 500
 LEASE = lease_session("1")
 DELETE = KvChange(DeleteRange("k", "l"))
@@ -65,7 +68,6 @@ def keys_in(body: object) -> int:
     return len(expect(KvPairs, body.value).pairs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [DELETE, KvDeleteTree("k"), DestroySession(LEASE), Transaction((Step(change=KvDeleteTree("k")),))],

@@ -9,6 +9,7 @@ from coordd.messages import command as c
 from coordd.messages.entry import NOOP_ENTRY
 from coordd.state.limits import Limits
 from coordd.state.machine import Applied, Machine
+from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, entry
 
 NAMES = st.sampled_from(["a", "b", "c"])
@@ -70,7 +71,7 @@ def make_log(steps: Sequence[tuple[c.Command, tuple[int, int, int, int]]]) -> li
 
 def applied_in(log: Sequence[tuple[int, bytes]], sizes: Sequence[int]) -> tuple[Machine, list[Applied]]:
     """Apply the log in batches, cycling through `sizes`."""
-    machine = Machine.open(":memory:", limits=Limits(topics=8, replies_for_one_client=3))
+    machine = open_state(limits=Limits(topics=8, replies_for_one_client=3))
     results: list[Applied] = []
     turn = 0
     while machine.applied < len(log):

@@ -37,6 +37,7 @@ from coordd.messages.usage import GetUsage
 from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
 from coordd.types import Member, ServerId
+from tests.support.seeds import seeds
 from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.datacenters.mirroring import info, pairs, part, pull
 from tests.unit.state.raft_groups import (
@@ -418,7 +419,7 @@ def test_request_that_spans_clusters_is_refused(main: StateHarness) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(30))
+@seeds(30)
 def test_no_write_is_lost_during_random_moves(main: StateHarness, group: StateHarness, seed: int) -> None:
     """Each write takes effect in at most one cluster."""
     rng, expected = random.Random(seed), dict[str, bytes]()

@@ -36,6 +36,8 @@ from tests.support.state.harness import (
     trace,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def filled(path: str) -> StateHarness:
     state = StateHarness(path)

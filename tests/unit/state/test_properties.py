@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from coordd.messages import levels
 from coordd.messages.command import Command, Failure, RaiseFeatureLevel, RegisterClient
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
-from coordd.state.machine import Machine
 from tests.support.seeds import seeded_rng
+from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, entry, result_of, rows
 from tests.support.state.model import Model, plain
 from tests.unit.state.random_logs import (
@@ -72,7 +72,7 @@ def test_long_random_log_matches_the_model() -> None:
 
 
 def compare_with_model(steps: Sequence[tuple[Command, tuple[int, int, int, int]]]) -> None:
-    machine = Machine.open(":memory:")
+    machine = open_state()
     model = Model()
     log = make_log(steps)
     machine.apply(1, log[:3])
@@ -151,7 +151,7 @@ def is_supported(command: Command) -> bool:
     )
 )
 def test_no_command_makes_apply_fail(commands: list[tuple[Command, int, int, int, int]]) -> None:
-    machine = Machine.open(":memory:")
+    machine = open_state()
     machine.apply(1, [(1, entry(RegisterClient()))])
     for command, time, client, number, lowest in commands:
         (applied,) = machine.apply(machine.applied + 1, [(1, entry(command, time, client, number, lowest))])

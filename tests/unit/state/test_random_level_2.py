@@ -32,6 +32,7 @@ from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
 from tests.support.seeds import seeded_rng
+from tests.support.state.empty import open_state
 from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, covers, entry, result_of, rows, with_rules
 
 pytestmark = pytest.mark.slow
@@ -218,7 +219,7 @@ def test_restarts_and_errors_leave_no_trace(tmp_path: Path) -> None:
     rng = seeded_rng()
     log = random_log(rng)
     path = str(tmp_path / "state.db")
-    steady, shaken = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
+    steady, shaken = open_state(limits=LIMITS), Machine.open(path, limits=LIMITS)
     while steady.applied < len(log):
         first, count = steady.applied, rng.randrange(1, 40)
         part = log[first : first + count]
@@ -256,7 +257,7 @@ def holders(machine: Machine, name: str) -> set[str]:
 
 def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:
     log = random_log(seeded_rng())
-    machine = Machine.open(":memory:", limits=LIMITS)
+    machine = open_state(limits=LIMITS)
     before: dict[q.Query, QueryAnswer] = {}
     for index, logged in enumerate(log, 1):
         machine.apply(index, [logged])
@@ -309,7 +310,7 @@ def test_result_does_not_depend_on_hidden_rows() -> None:
     """The index may differ only if the result is marked as filtered."""
     rng = seeded_rng()
     seen = Limits(events=1_000)
-    knowing, ignorant = Machine.open(":memory:", limits=seen), Machine.open(":memory:", limits=seen)
+    knowing, ignorant = open_state(limits=seen), open_state(limits=seen)
     queries: list[q.Query] = [
         *QUERIES,
         q.KvList("", keys_only=True),

@@ -18,6 +18,7 @@ from coordd.server.requests.watches import Watches
 from coordd.server.rpc.replies import Waiter
 from coordd.state.machine import Machine
 from coordd.state.topics import TOKEN, token_topic
+from tests.support.state.empty import open_state
 from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.every_write import (
     OBJECT_ID,
@@ -83,7 +84,7 @@ def woken(watches: Watches, machine: Machine, now: float) -> set[q.Query]:
 
 def replay(log: list[Batch], changed: set[q.Query]) -> list[str]:
     """Return the changes that a watcher misses, and add the queries whose result changed to `changed`."""
-    machine = Machine.open(":memory:")
+    machine = open_state()
     watches = Watches(10_000, 1e9, machine.topics)
     for number, query in enumerate(WATCHED_QUERIES):
         watches.subscribe(Waiter(b"client", number, 1e9), "", Subscribe(number, query, 1), 0, "management")

@@ -39,6 +39,9 @@ from tests.support.storage.raft_log import (
 )
 from tests.support.storage.wal import read_frames
 
+pytestmark = pytest.mark.slow
+
+
 COUNT = 40
 SIZE = 3000
 """The size of an entry: about a page, so that damage anywhere in the files hits data."""
@@ -321,7 +324,6 @@ def test_free_list_with_a_live_page_is_refused(stopped: Path) -> None:
     assert_refused(stopped, "raft.db is damaged")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_damaged_checkpointed_wal_yields_no_mixed_log(tmp_path: Path, seed: int) -> None:
     """SQLite replays the WAL's valid prefix over newer pages, and the result must not be accepted."""
@@ -361,7 +363,6 @@ def test_files_are_synced_before_they_are_read(crashed: Path, monkeypatch: pytes
     assert before_reading >= {"raft.db-wal", "raft.db"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -400,7 +401,6 @@ def _empty(name: str) -> Callable[[Path], object]:
     return lambda data_dir: (data_dir / name).write_bytes(b"")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "text"),
     [

@@ -37,6 +37,9 @@ from tests.support.storage.raft_log import (
     scribble,
 )
 
+pytestmark = pytest.mark.slow
+
+
 BLOCK = 4096
 MARK = "high_water"
 
@@ -308,7 +311,6 @@ def after(state: State, step: LogWrite | Base | None, installed: bool) -> State:
     return State(state.base, entries, step.hard_state.term, step.hard_state.vote)
 
 
-@pytest.mark.slow
 def test_power_loss_at_any_write_loses_nothing_acked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = journaled(tmp_path / "data", 4, stored=3, full_bytes=1)
     state = State(0, tuple(expected(4)), 1, None)

@@ -172,6 +172,7 @@ def test_database_without_wal_mode_is_refused(directory: Path, monkeypatch: pyte
         LogStore.open(directory, NAME)
 
 
+@pytest.mark.slow
 def test_wal_stays_near_its_limit(directory: Path) -> None:
     store = filled(directory, 0, wal_limit=400_000)
     for index in range(1, 1500):

@@ -21,6 +21,9 @@ from coordd.types import Configuration, SnapshotMeta
 from tests.support.descriptors import no_descriptors
 from tests.support.storage.raft_log import rows, scribble
 
+pytestmark = pytest.mark.slow
+
+
 LiveFile = tuple[str, sqlite3.Connection]
 
 
@@ -156,7 +159,6 @@ def test_writeback_is_started_for_the_wal_of_a_live_state(
     assert begun == [Path(f"{store.path(live[0])}-wal")]
 
 
-@pytest.mark.slow
 def test_failed_writeback_is_ignored(store: SnapshotStore, live: LiveFile) -> None:
     store.start_writeback(store.new_name(7))  # it has no WAL
     with no_descriptors():

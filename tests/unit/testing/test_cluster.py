@@ -73,6 +73,7 @@ def test_agent_keeps_its_services_for_its_next_run(coordd_server: Cluster) -> No
         assert not agent.running
 
 
+@pytest.mark.extended
 def test_groups_can_be_added() -> None:
     with Cluster(servers=3) as cluster:
         for arguments in (("kv", "put", "a/b", "1"), ("group", "add", "busy", "--prefix", "a/"), ("kv", "get", "a/b")):
@@ -134,6 +135,7 @@ def test_partitioned_server_is_reachable_after_healing() -> None:
         assert client.kv_get("a")
 
 
+@pytest.mark.extended
 def test_partition_holds_while_servers_try_other_addresses() -> None:
     with Cluster(servers=3) as cluster:
         isolated = cluster.leader()

@@ -171,6 +171,7 @@ def is_balanced(hosts: list[RecipeProcess]) -> bool:
     return sum(sizes) == 12 and max(sizes) == 12 // len(hosts)
 
 
+@pytest.mark.extended
 def test_shards_are_rebalanced_when_members_join_die_or_stall(start: Start) -> None:
     hosts = [start("Shard assignment", ttl=SHORT_TTL)]
     wait_for(lambda: is_balanced(hosts), "one owner of all")
@@ -187,6 +188,7 @@ def test_shards_are_rebalanced_when_members_join_die_or_stall(start: Start) -> N
     assert all(owned(hosts[0])[shard] > generation for shard, generation in lost.items())
 
 
+@pytest.mark.extended
 def test_training_job_publishes_once_although_its_coordinator_stalls(start: Start, coordd_server: Cluster) -> None:
     workers = {name: start("Training job", "v7", name, ttl=SHORT_TTL) for name in "abc"}
     wait_for(lambda: any("coordinating" in host.lines for host in workers.values()), "a coordinator")

@@ -120,6 +120,7 @@ def test_delivered_bytes_equal_the_kernels_count() -> None:
         assert server.clients._incoming.delivered == {fd: tcp.byte_counts(fd)[1] - handshake}
 
 
+@pytest.mark.slow
 def test_backpressure_on_the_largest_requests_keeps_the_connection() -> None:
     with serving() as server:
         client, request = server.dealer(), zmq.Frame(bytes(MAX_REQUEST_BYTES - 100))
@@ -213,6 +214,7 @@ def test_reused_descriptor_is_not_shut_down() -> None:
         wait_for(lambda: not client.up)
 
 
+@pytest.mark.slow
 def test_requests_of_closed_connections_are_shed_while_memory_grows(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = [0]
     monkeypatch.setattr(tcp.ResidentMemory, "read", lambda _: memory[0])

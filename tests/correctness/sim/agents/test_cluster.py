@@ -17,6 +17,8 @@ from tests.correctness.sim.agents.connections import VirtualConnection
 from tests.correctness.sim.agents.grpc import GrpcError
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def test_agent_answers_on_all_listeners(cluster: SimulatedCluster) -> None:
     host = await cluster.start_agent()
@@ -47,7 +49,6 @@ async def test_token_has_only_its_permissions(cluster: SimulatedCluster) -> None
         await client.kv_put("b", b"1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "pause", "partition"])
 async def test_writes_continue_after_a_fault_of_the_leader(cluster_of_three: SimulatedCluster, fault: str) -> None:
     cluster, leader = cluster_of_three, cluster_of_three.leader

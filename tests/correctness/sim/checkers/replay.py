@@ -16,6 +16,7 @@ from coordd.state.machine import Applied, Machine, QueryAnswer
 from coordd.types import Index, Term
 from tests.correctness.sim.checkers.oracle import UNMODELLED, Reference
 from tests.correctness.sim.checkers.violation import check
+from tests.support.state.empty import open_state
 from tests.support.state.model import plain
 
 EVERYTHING = Authorizer(management=True)
@@ -36,7 +37,7 @@ class Replay:
         self.tables: list[dict[str, int]] = [{}]
         """The digest of each table, by name."""
         self.answers: dict[Query, list[QueryAnswer]] = {query: [] for query in {*queries, ALL_LOCKS}}
-        machine = Machine.open(":memory:")
+        machine = open_state()
         self._evaluate_queries(machine)
         for index, entry in enumerate(log, 1):
             self.applied += machine.apply(index, [entry])

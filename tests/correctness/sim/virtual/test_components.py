@@ -35,6 +35,7 @@ from tests.correctness.sim.virtual.server import VirtualServer
 from tests.correctness.sim.virtual.torn_writes import SECTOR, mixed, torn
 from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
+from tests.support.seeds import seeds
 from tests.support.storage.wal import read_frames
 
 NAMES = ["s1", "s2", "s3", "s4", "s5"]
@@ -155,7 +156,7 @@ def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: in
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(25))
+@seeds(25)
 def test_power_failure_during_background_work_keeps_the_state_intact(seed: int, directory: Path) -> None:
     env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"helper/{seed}")
     disk = Disk(env, "d1", rng)

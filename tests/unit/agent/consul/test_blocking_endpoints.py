@@ -10,6 +10,7 @@ from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages import levels
 from coordd.state.machine import Machine
 from coordd_agent.consul.routes import ENDPOINTS, Routes
+from tests.support.state.empty import open_state
 from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.state.every_write import NODE_ID, OBJECT_ID, SESSION, Batch, describe, every_command, field_changes
@@ -160,7 +161,7 @@ class BlockingReaders(ConsulApi):
     def replace_state(self, log: list[Batch]) -> Machine:
         """Let the server answer from an empty state, to which the test applies the entries. Raft would not accept them:
         they have their own indexes, times and configurations."""
-        machine, server = Machine.open(":memory:"), self.cluster.server
+        machine, server = open_state(), self.cluster.server
         for batch in log[:PRELOADED]:
             machine.apply(machine.applied + 1, batch)
         assert machine.applied >= server.node.committed

@@ -27,6 +27,8 @@ from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def dc2(start_cluster: StartCluster) -> UnitCluster:

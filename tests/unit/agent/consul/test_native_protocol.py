@@ -31,6 +31,9 @@ from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import command_of
 
+pytestmark = pytest.mark.slow
+
+
 T = TypeVar("T")
 
 

@@ -29,6 +29,7 @@ A_RECORD = b"\0\1\0\1\0\0\1\0\0\4\x0a\0\0\1"
 LONGEST_NAME = b"\x3e" + b"\x3e".join([b"a" * 62] * 4) + b"\0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [records.ip_of, records.domain_name, records.host_name])
 def test_memoized_addresses_are_bounded_in_bytes(function: Callable[[str], object]) -> None:
     with measured() as cost:

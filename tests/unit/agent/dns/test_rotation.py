@@ -20,6 +20,7 @@ from coordd_agent.dns.resolver import PendingQuery
 from coordd_agent.settings import DnsSettings
 from tests.support.costs import measured
 from tests.support.dns_catalog import HandmadeCatalog, large, node, server
+from tests.support.seeds import further
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.agent.dns.sockets import HOST, answer, name_server, serving
 from tests.unit.agent.dns.turns import TCP, UDP, WARM_UP, answers, new_resolver, packet, replies, shares, with_addresses
@@ -73,7 +74,7 @@ def test_instances_beyond_the_srv_limit_of_tcp_get_their_turn() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("qtype", ["A", "SRV"])
+@pytest.mark.parametrize("qtype", [*further("A"), "SRV"])
 def test_rotations_stay_within_the_cache_size(qtype: str) -> None:
     resolver = new_resolver(large(100), DnsSettings(packet_cache_bytes=1 << 19))
     replies(resolver, packet("big.service.coord", qtype), 1)

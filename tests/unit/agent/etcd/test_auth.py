@@ -21,6 +21,9 @@ from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import command_of
 
+pytestmark = pytest.mark.slow
+
+
 MAX_STEPS = 12
 
 
@@ -50,7 +53,6 @@ async def is_interrupted(etcd: EtcdApi, step: int, name: str, token: str = "", /
     return False
 
 
-@pytest.mark.slow
 async def test_interrupted_auth_enable_never_locks_out_root(start_cluster: StartCluster) -> None:
     for step in range(MAX_STEPS):
         etcd = EtcdApi(await start_cluster())
@@ -198,7 +200,6 @@ async def test_older_servers_support_all_but_password_changes(start_cluster: Sta
     await etcd.call("Range", await etcd.login("ann", "a"), key=b"a")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["web", "team/web", "team_2Fweb", "a b", "ünï", "-", "_", "etcd_", "%2F", "\n"])
 async def test_roles_may_have_any_name(etcd: EtcdApi, role: str) -> None:
     await add_user(etcd, role, role, {"key": b"a"})

@@ -28,6 +28,7 @@ from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.keys import replicas
 from coordd_agent.requests import dispatch
+from tests.support.seeds import seeds
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.served import enable_auth
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
@@ -240,7 +241,7 @@ async def agent(cluster: UnitCluster) -> Agent:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@seeds(SEEDS, in_the_gate=1)
 async def test_both_paths_agree(
     start_cluster: StartCluster, tasks: list[EagerTask], codes: list[int], monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

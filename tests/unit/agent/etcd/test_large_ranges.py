@@ -17,6 +17,9 @@ from coordd_agent.etcd.keys import key_of
 from tests.unit.agent.etcd.grpc_client import GrpcClient, responses, resume
 from tests.unit.agent.etcd.served import EtcdApi, ask, pages_read
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = [b"big/\xfd%02d" % number for number in range(24)]
 VALUE = bytes(400_000)
 QUOTA = 8 << 20
@@ -43,7 +46,6 @@ async def stall(client: GrpcClient) -> int:
     return stream
 
 
-@pytest.mark.slow
 async def test_large_range_is_sent_at_one_revision_with_backpressure(client: GrpcClient, etcd: EtcdApi) -> None:
     revision, stream = etcd.state.index, await stall(client)
     assert pages_read(etcd) == len(KEYS) // 2
@@ -116,7 +118,6 @@ async def test_large_transaction_response_is_sent_in_slices(client: GrpcClient) 
     assert client.backend.memory.taken == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"limit": 5, "sort_order": 1}, {"count_only": True}, {"keys_only": True}])
 async def test_range_stream_merges_to_a_range(client: GrpcClient, etcd: EtcdApi, options: dict[str, Any]) -> None:
     stream = client.call("RangeStream", wire.RangeRequest(**PREFIX, **options))

@@ -19,12 +19,13 @@ from coordd.messages.keyspace import (
     SetHistory,
 )
 from coordd_agent.etcd.keys import bytes_of, key_of, range_of, rest_of
+from tests.support.seeds import seeds
 from tests.support.state.harness import StateHarness
 from tests.support.state.ranges import random_range, within
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@seeds(20)
 def test_ranges_follow_byte_order(seed: int) -> None:
     rng, state, keys = random.Random(seed), StateHarness(), set[bytes]()
     state.done(RaiseFeatureLevel(state.term, 7))

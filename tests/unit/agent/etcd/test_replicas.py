@@ -18,10 +18,14 @@ from coordd.state import pages
 from coordd_agent.etcd import replica_reads
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.keys import replicas
+from tests.support.seeds import seeds
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, ignore_after_index
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.proxy import Forward
+
+pytestmark = pytest.mark.slow
+
 
 KEYS = (b"a/", b"a/1", b"a/2", b"a/2/x", b"a/\x00", b"a/\xc3\xa4", b"a/\xc3", b"a/\xff", b"a0", b"b/1")
 
@@ -68,8 +72,7 @@ def random_range(rng: random.Random) -> dict[str, Any]:
     return fields | {name: option for name, option in options.items() if rng.random() < 0.2}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@seeds(3, in_the_gate=1)
 async def test_replica_agrees_with_the_server(etcd: EtcdWithFeeds, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages are small, so that writes arrive during loading. Some pushes are lost."""
     monkeypatch.setattr(pages, "MAX_ROWS", 2)

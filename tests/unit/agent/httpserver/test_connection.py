@@ -17,6 +17,8 @@ from coordd_agent.settings import HttpSettings
 from tests.support.waiting import eventually
 from tests.unit.agent.httpserver.echo import LIMIT, Echo, connect, request, serving, talk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _frequent_deadline_checks(monkeypatch: pytest.MonkeyPatch) -> None:

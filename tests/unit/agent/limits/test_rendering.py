@@ -109,6 +109,7 @@ async def test_transactions_that_arrive_together(consul: ConsulApi, monkeypatch:
     assert {len(reply.json["Results"]) for reply in replies} == {128}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sort_target", ["KEY", "VALUE"])
 @pytest.mark.parametrize("path", ["range", "txn"])
 async def test_etcd_ranges(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch, path: str, sort_target: str) -> None:

@@ -21,7 +21,7 @@ from tests.compat.engines.hosts import ENGINES, HOST_ADDRESS
 from tests.compat.engines.replay import Replay, State, state_of, states_after
 from tests.unit.agent.services.container_harness import Disk, Follower
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 each_engine = pytest.mark.parametrize("name", ENGINES)
 AFTER_A_LISTING_S = LIST_INTERVAL_S + 2
 
@@ -108,7 +108,6 @@ async def test_event_costs_no_list_of_networks(name: str) -> None:
         assert engine.requests == {f"/containers/{state.id}/json": 1}
 
 
-@pytest.mark.slow
 async def test_event_costs_one_inspection_among_a_thousand_containers() -> None:
     engine = with_containers(1000)
     async with Follower().following(engine, settle_s=3) as agent:

@@ -14,11 +14,11 @@ from coordd_agent.services.container_engine import LIST_INTERVAL_S
 from coordd_agent.services.registrations import remove_service
 from tests.compat.engines.hosts import ENGINES
 from tests.compat.engines.replay import Replay, State, states_after
-from tests.support.seeds import SEED
+from tests.support.seeds import SEED, seeds
 from tests.unit.agent.services.container_harness import Disk, Follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
-SEEDS = range(int(os.environ.get("COORDD_CONTAINER_SEEDS", "25")))
+SEEDS = int(os.environ.get("COORDD_CONTAINER_SEEDS", "25"))
 FAMILIES = (("web", "old"), ("db",), ("api",), ("vpn", "guest"), ("member", "infra"), ("two", "local", "env", "six"))
 """A run uses few containers, so that they interact."""
 
@@ -73,7 +73,7 @@ async def assert_equals_a_new_agent(agent: Follower, engine: Replay, name: str) 
         assert (registered, answers) == (new.registry.registered, new.answers())
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(SEEDS)
 @pytest.mark.parametrize("name", ENGINES)
 async def test_agent_converges_after_lost_events_and_faults(name: str, seed: int) -> None:
     rng, engine, disk = random.Random(f"{SEED} {seed}"), Replay(name), Disk()
@@ -93,7 +93,7 @@ async def test_agent_converges_after_lost_events_and_faults(name: str, seed: int
     await assert_equals_a_new_agent(agent, engine, name)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(SEEDS)
 @pytest.mark.parametrize("name", ENGINES)
 async def test_agent_is_right_two_seconds_after_the_last_event(name: str, seed: int) -> None:
     """Replies overtake each other, and the list lags for as long as it likes."""

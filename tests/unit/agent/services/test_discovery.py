@@ -28,6 +28,9 @@ from tests.correctness.sim.agents.loop import ITERATION_S
 from tests.unit.agent.services.discovery_harness import DISK_S, SHOP, TTL, DiscoveryHarness, dead, put, started
 from tests.unit.agent.support.registry import NODE
 
+pytestmark = pytest.mark.slow
+
+
 LOOP_S = 10 * ITERATION_S
 """The virtual time that a call takes if it waits for nothing."""
 TCP = CheckSpec(id="tcp", tcp="h:1", interval_ms=2_000, deregister_critical_service_after_ms=60_000)
@@ -222,7 +225,6 @@ def test_service_with_more_checks_than_fit_one_write_begins_with_the_worst(host:
     assert host.anti_entropy.unsynced == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [40, MAX_ITEMS])
 def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: DiscoveryHarness, count: int) -> None:
     def services(shift: int) -> Iterator[ServiceWithChecks]:

@@ -281,6 +281,7 @@ def test_maintenance_is_a_separate_status() -> None:
         assert Evaluation(parse(text), functions(lambda query: health, str, FILES.__getitem__)).text() == ports
 
 
+@pytest.mark.slow
 def test_random_templates_render_like_go() -> None:
     different = []
     for line in TEMPLATES.read_text(encoding="utf-8").splitlines():

@@ -99,6 +99,7 @@ def demo(environment: dict[str, str], directory: Path) -> tuple[int, dict[str, A
     return done.returncode, document
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:

@@ -46,6 +46,7 @@ def test_all_ports_can_be_chosen(environment: dict[str, str], short_dir: Path) -
             assert connected.kv_put("hello", b"world").ok
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_data_dir_with_bootstrapped_acls_can_be_reused(environment: dict[str, str], short_dir: Path) -> None:
     options = dev_ports()

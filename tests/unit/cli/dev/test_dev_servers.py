@@ -29,6 +29,7 @@ def running(environment: dict[str, str], *options: str) -> Iterator["subprocess.
             process.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_servers_can_be_killed_and_restarted_as_printed(environment: dict[str, str], short_dir: Path) -> None:
     options = ["--data-dir", str(short_dir), *dev_ports()]

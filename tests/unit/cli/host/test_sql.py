@@ -15,6 +15,7 @@ from coordd.messages.command import AclBootstrap, AclPutToken, CreateSession
 from coordd.state.machine import Machine
 from tests.support import fork_server
 from tests.support.cluster import ServerCluster
+from tests.support.state.empty import open_state
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.processes
@@ -126,7 +127,7 @@ def test_secrets_are_not_in_the_log(cluster: ServerCluster) -> None:
 
 
 def test_every_column_that_may_hold_a_secret_is_classified() -> None:
-    machine = Machine.open(":memory:")
+    machine = open_state()
     names = {
         (table.name, column)
         for table in machine._rows.tables

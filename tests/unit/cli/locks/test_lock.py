@@ -301,6 +301,7 @@ def lock_as_other_user(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.needs("mounts", "setpriv")
 def test_unkillable_command_keeps_the_lock_until_its_ttl(
     cli: Cli, server: SmallCluster, environment: Environment

@@ -16,6 +16,9 @@ from coordd_cli.watching.templates import ConsulTemplate, Template
 from tests.unit.cli.support import instance
 from tests.unit.cli.watching.driver import Driver
 
+pytestmark = pytest.mark.slow
+
+
 MIXED = "can't be read in one transaction"
 
 

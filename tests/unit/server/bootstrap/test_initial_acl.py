@@ -15,10 +15,10 @@ from coordd.messages.query import KvGet
 from coordd.server.bootstrap.participant import initial_entries
 from coordd.server.members.initial_acl import read_initial_acl
 from coordd.server.settings import InitialAclSettings, InitialToken
-from coordd.state.machine import Machine
 from coordd.types import Configuration
 from tests.support.server.builders import expect, sid
 from tests.support.server.harness import MakeServer, member
+from tests.support.state.empty import open_state
 from tests.unit.server.requests.examples import BODIES
 
 FILES = {"management": "m-secret\n", "agent": "a-secret\n", "rules": 'node_prefix "" { policy = "write" }'}
@@ -38,7 +38,7 @@ def test_first_entries_set_the_level_and_the_tokens(tmp_path: Path, default: str
         levels.SUPPORTED, read_initial_acl(replace(write_files(tmp_path), default_policy=default))
     )
     assert not any(b"-secret" in entry for entry in entries)
-    machine = Machine.open(":memory:")
+    machine = open_state()
     first = encode_configuration(Configuration("c1", "test", (member(sid("s1")),)))
     applied = machine.apply(1, [(1, entry) for entry in (first, *entries)])
     assert all(expect(Done, each.result).ok for each in applied[1:])

@@ -33,6 +33,9 @@ from tests.support.server import harness as support
 from tests.support.server.builders import sid
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
+
 SECRET = ClusterSecret(ClusterSecret.generate())
 
 

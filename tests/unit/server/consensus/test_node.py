@@ -24,7 +24,11 @@ from coordd.storage.writer import CompactLog, DiskFull, InstallBase, Job, ReadLo
 from coordd.types import Index, LogSlice, LogWrite, ServerId
 from tests.support.server.builders import expect, put, sid
 from tests.support.server.harness import MakeNode, NodeHarness, agreeing_response
+from tests.support.state.empty import open_state
 from tests.unit.server.follower import append, snapshot_of, value_of
+
+pytestmark = pytest.mark.slow
+
 
 # --- order of writes and messages ---
 
@@ -237,7 +241,7 @@ def test_restart_replays_the_entries_that_the_state_lacks(harness: NodeHarness) 
     digest, applied = harness.node.machine.digest, harness.node.machine.applied
     harness.node.machine.close()
     harness.files.remove(harness.node.state_file)  # as if none of it had become durable
-    harness.node._use(Machine.open(":memory:"))
+    harness.node._use(open_state())
     harness.restart()
     assert harness.node.machine.applied == 0
     replica = harness.node.raft.replica
@@ -257,7 +261,7 @@ def test_replay_reads_evicted_entries_from_disk(harness: NodeHarness) -> None:
     last = harness.node.committed
     replica.log.evict(0)
     assert replica.log.first > 2
-    harness.node._use(Machine.open(":memory:"))  # a state that is far behind the log in memory
+    harness.node._use(open_state())  # a state that is far behind the log in memory
     harness.disk.seen.clear()
     harness.settle()
     assert [job for job in harness.disk.seen if isinstance(job, ReadLog)]
@@ -278,7 +282,7 @@ def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNo
     log.evict(100)
     assert 10 < log.first < log.last
     harness.node.machine.close()
-    harness.node._use(Machine.open(":memory:"))
+    harness.node._use(open_state())
     assert harness.apply() is None
     harness.persist()
     batches = []

@@ -17,6 +17,8 @@ from coordd.types import ServerId
 from tests.support.server.builders import expect
 from tests.support.server.harness import FakeInbox, MakeServer, RequestHarness, run_until, upgrade
 
+pytestmark = pytest.mark.slow
+
 
 def passing(server: RequestHarness, node: str = "n1") -> bool | None:
     return server.node.machine.nodes_alive()[node]
@@ -64,7 +66,6 @@ def test_renewal_that_waited_for_a_suspended_server_is_accepted(make_server: Mak
     assert isinstance(server.request(RenewSession("s")), Renewed)
 
 
-@pytest.mark.slow
 def test_permanent_overload_still_detects_dead_nodes_and_holders(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,8 @@ from tests.support.server.builders import sid
 from tests.support.server.harness import agreeing_response, member
 from tests.unit.server.leader.health_harness import HealthFixture
 
+pytestmark = pytest.mark.slow
+
 
 def test_silent_server_is_not_healthy(tmp_path: Path) -> None:
     fixture = HealthFixture(tmp_path, 3)
@@ -100,7 +102,6 @@ def test_dead_voter_without_a_replacement_is_removed_after_days(tmp_path: Path) 
     assert fixture.dead() == dead
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("servers", "silent", "settings"),
     [

@@ -23,6 +23,9 @@ from tests.support.server.harness import MakeNode, ManualWorker, NodeHarness, pa
 from tests.support.state.harness import execute_sql
 from tests.unit.server.follower import append, following
 
+pytestmark = pytest.mark.slow
+
+
 INTERVAL = 60.0
 
 
@@ -122,7 +125,6 @@ def test_age_counts_from_the_start_the_last_scrub_or_a_new_state(fixture: ScrubF
     assert scrubbing.age(harness.now + 100) == 0
 
 
-@pytest.mark.slow
 def test_scrub_outruns_keys_that_are_inserted_ahead_of_it(harness: NodeHarness) -> None:
     """Each loop iteration inserts more rows than a step at the usual pace verifies."""
     harness.commit(put("z"))

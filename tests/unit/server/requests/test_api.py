@@ -68,6 +68,9 @@ from tests.unit.state.example_queries import (
     QUERIES_WITH_PERMISSION,
 )
 
+pytestmark = pytest.mark.slow
+
+
 SUBSCRIBER = b"subscriber"
 """A separate connection, since other tests on the shared server expect theirs to have no subscriptions."""
 
@@ -121,7 +124,6 @@ def state(server: RequestHarness) -> list[bytes]:
     return [repr(connection.execute(f"SELECT * FROM {name}").fetchall()).encode() for name in keep]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("token", [NOBODY, ""])
 @pytest.mark.parametrize("kind", COMMANDS, ids=lambda kind: kind.__name__)
 def test_command_without_its_permission_is_denied(shared: RequestHarness, kind: type, token: str) -> None:
@@ -141,7 +143,6 @@ def test_internal_command_is_denied_to_a_management_token(shared: RequestHarness
     assert code(shared.request(write(COMMANDS[kind]), token=ROOT)) == "denied"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(set(COMMANDS) - INTERNAL, key=str))
 def test_management_token_may_send_every_other_command(guarded: RequestHarness, kind: type) -> None:
     assert code(guarded.request(write(COMMANDS[kind]), token=ROOT)) == "Written"
@@ -445,7 +446,6 @@ def test_deduplicated_write_takes_effect_once(server: RequestHarness) -> None:
     assert code(server.request(write(c.RegisterClient(), client=client, number=2, lowest=1))) == "invalid"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("field", ["client", "number", "lowest"])
 @pytest.mark.parametrize("number", [-1, -(1 << 63), 1 << 63, (1 << 64) - 1])
 def test_out_of_range_numbers_are_refused_without_harm(server: RequestHarness, field: str, number: int) -> None:
@@ -510,7 +510,6 @@ def test_oversized_command_is_refused_with_the_limit(make_server: MakeServer) ->
     assert str(MAX_COMMAND_BYTES) in body.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [q.KvGet, q.KvList, q.NodeCatalog, q.ServiceHealth, q.ListLocks])
 @pytest.mark.parametrize("make_body", [Read, lambda query: Subscribe(1, query)], ids=["read", "subscription"])
 def test_overlong_name_is_refused(server: RequestHarness, kind: type, make_body: Callable[[q.Query], Body]) -> None:
@@ -572,7 +571,6 @@ MANY: dict[str, Any] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("body", MANY.values(), ids=MANY)
 def test_request_with_too_many_values_is_refused_before_decoding(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch, body: Any
@@ -802,7 +800,6 @@ def test_logged_ids_use_the_catalogs_spelling(guarded: RequestHarness) -> None:
     assert reply.value == q.Health(())
 
 
-@pytest.mark.slow
 def test_client_registration_expires_without_keepalives(server: RequestHarness) -> None:
     bodies = [server.request(write(c.RegisterClient())) for _ in range(2)]
     kept, _ = (body.result.index for body in bodies if isinstance(body, Written))
@@ -846,7 +843,6 @@ def test_stalled_leader_marks_no_agent_failed(make_server: MakeServer, servers: 
     run_until(server, lambda: nodes() == {"n1": False}, 7.0)
 
 
-@pytest.mark.slow
 def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(server: RequestHarness) -> None:
     server.write(c.Register("n1", "10.1.1.1"))
     server.request(AgentBeat("n1"))

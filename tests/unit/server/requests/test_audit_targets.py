@@ -22,6 +22,9 @@ from tests.support.server.harness import MakeServer, upgrade
 from tests.unit.server.acl_setup import ROOT, USER, secured
 from tests.unit.server.requests.costs import body_of, counting_lines
 
+pytestmark = pytest.mark.slow
+
+
 KEY = "mine/" + "long/" * 30 + "ü'db"
 SECRET = b"s3cret"
 NESTED = k.Choice((), (k.Put(KEY, SECRET),), ())

@@ -26,6 +26,7 @@ def versions(server: RequestHarness, **fields: int) -> tuple[m.KeyVersion, ...]:
     return result_of(server.node.machine, m.KeyVersions, m.ListVersions(recurse=True, **fields)).versions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_batched", [False, True])
 @pytest.mark.parametrize(
     "command",

@@ -15,6 +15,8 @@ from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, code
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:

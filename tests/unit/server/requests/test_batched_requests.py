@@ -62,6 +62,7 @@ def client() -> Iterator[BatchingClient]:
         client.close()
 
 
+@pytest.mark.slow
 def test_batch_takes_one_frame_each_way_and_resolves_its_token_once(client: BatchingClient) -> None:
     machine = client.leader._node.machine
     with (
@@ -75,6 +76,7 @@ def test_batch_takes_one_frame_each_way_and_resolves_its_token_once(client: Batc
     assert (requests.call_count, replies.call_count, resolutions.call_count) == (1, 1, 1)
 
 
+@pytest.mark.slow
 def test_each_request_of_a_batch_is_authorized(client: BatchingClient) -> None:
     allowed, outside = KvPut("bench/key", b""), KvPut("other", b"")
     results = client.write(

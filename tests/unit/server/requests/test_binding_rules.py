@@ -18,6 +18,9 @@ from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until
 from tests.unit.server.acl_setup import ROOT, hashed, secured
 
+pytestmark = pytest.mark.slow
+
+
 SIGNER = Signer("key")
 METHOD = AclSetMethod(
     "sso", "jwt", config=json.dumps({"JWKSURL": "https://sso.invalid", "ClaimMappings": {"team": "team"}})

@@ -20,6 +20,9 @@ from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, code, run_until, text, upgrade
 from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
 
+pytestmark = pytest.mark.slow
+
+
 OLD, NEW = Signer("old"), Signer("new")
 DOWN = FetchError("connection failed: Connection refused")
 
@@ -70,7 +73,6 @@ def test_known_key_and_malformed_token_cause_no_fetch(sso: RequestHarness) -> No
     assert len(sso.key_fetches) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rotated", [NEW, Signer("old")], ids=["new id", "same id"])
 def test_rotated_key_works_at_its_first_login_and_replaces_the_old(sso: RequestHarness, rotated: Signer) -> None:
     request = login(sso, rotated.token())
@@ -92,7 +94,6 @@ def test_login_is_not_denied_by_a_fetch_that_started_before_it(sso: RequestHarne
     assert sso.codes(request) == ["Written"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("result", [OLD, DOWN], ids=["up", "down"])
 def test_unknown_key_ids_cause_one_fetch_per_interval(sso: RequestHarness, result: Signer | Exception) -> None:
     requests = []

@@ -28,6 +28,9 @@ from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
 from tests.unit.server.work import WorkPerTurn
 from tests.unit.state.example_queries import QUERIES
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = 384
 LIST = KvList("mine/k")
 
@@ -86,7 +89,6 @@ def test_no_iteration_exceeds_the_budget(server: RequestHarness, query: Query, m
     assert work.maximum < 1_200 < 2_400 < work.total
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("token", [ROOT, USER])
 def test_every_query_has_the_same_result_on_a_snapshot(server: RequestHarness, token: str) -> None:
     for query in QUERIES.values():

@@ -44,6 +44,9 @@ from tests.support.server.harness import (
     upgrade,
 )
 
+pytestmark = pytest.mark.slow
+
+
 FOUR = sid("s4")
 
 
@@ -172,7 +175,6 @@ def test_hello_of_an_earlier_incarnation_adds_no_server(server: RequestHarness) 
     assert server.codes(number) == ["conflict"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "named"),
     [
@@ -518,7 +520,6 @@ def oldest(server: RequestHarness) -> tuple[Any, Any]:
     return body.figures["oldest_index"], body.figures["oldest_entry_age_s"]
 
 
-@pytest.mark.slow
 def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> None:
     assert oldest(server) == (1, -1.0)  # only Raft's own entries so far
     server.write(KvPut("a", b"1"))

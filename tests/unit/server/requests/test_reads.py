@@ -45,6 +45,9 @@ from tests.support.server.builders import expect, put, write
 from tests.support.server.harness import MakeServer, RequestHarness, code, get, value
 from tests.unit.server.acl_setup import hashed
 
+pytestmark = pytest.mark.slow
+
+
 # --- while a leader is elected ----------------------------------------------------------------------------------------
 
 
@@ -307,7 +310,6 @@ def test_read_without_a_lease_uses_a_read_index(server: RequestHarness) -> None:
     assert server.metrics.reads_index == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
 def test_denied_read_leaves_no_reference_cycle(server: RequestHarness, consistency: str) -> None:
     """The garbage collector seldom runs in a server, and a request may exceed a megabyte."""

@@ -28,6 +28,9 @@ from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
 from tests.unit.server.acl_setup import hashed
 
+pytestmark = pytest.mark.slow
+
+
 PUT = write(c.KvPut("a", b"1"))
 
 

@@ -27,6 +27,8 @@ from tests.support.server.builders import expect, write
 from tests.support.server.harness import RecordingSocket, RequestHarness
 from tests.unit.server.requests.subscriber import ALL_NODES, ONE_NODE, WEB, Subscriber, grant, register, run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def web(upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> RequestHarness:
@@ -302,7 +304,6 @@ def deploy(server: RequestHarness, subscriber: Subscriber, nodes: int, turns: in
     return deltas
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("checks", [5, 40])
 def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: RequestHarness, checks: int) -> None:
     run_together(upgraded, [instance(node, checks=checks) for node in range(150)])
@@ -355,7 +356,6 @@ def test_failed_task_is_retried_if_transient_and_else_ends_the_subscription(
     assert [expect(Error, body).code for body in web.replies.to(subscriber.request)] == ["invalid"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ring", [1000, 8])
 def test_view_completes_regularly_while_writes_outpace_the_chunks(
     web: RequestHarness, ring: int, monkeypatch: pytest.MonkeyPatch

@@ -29,6 +29,9 @@ from tests.support.state.harness import result_of
 from tests.unit.server.acl_setup import hashed
 from tests.unit.server.rpc.group_harness import GroupAndRoot
 
+pytestmark = pytest.mark.slow
+
+
 SECRET = "s" * 64
 ROOT, USER = "the secret of the operator", "the secret of the user"
 SERVERS = (ServerElsewhere("10.0.0.1:8311", "k" * 40),)
@@ -325,7 +328,6 @@ def test_proclamation_in_a_group_is_not_reported_as_a_lost_lock(clusters: Cluste
     assert clusters.root.codes(request) == ["invalid"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("body", "code"), [(READ_BOTH, "timed-out"), (write(BOTH), "outcome-unknown")])
 def test_started_request_frees_its_slot_if_a_callback_is_lost(
     make_server: MakeServer, add_group: AddsGroup, body: Read | Write, code: str
@@ -442,7 +444,6 @@ def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root
         assert listed_values(clusters, request) == [b"2"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("quiet_round", [1, 2, 3, None])
 def test_default_list_of_busy_clusters_shows_whole_transactions(clusters: Clusters, quiet_round: int | None) -> None:
     clusters.root.write(BOTH)

@@ -24,6 +24,7 @@ from coordd.server.requests.timing import SAMPLE_EVERY
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_S
+from tests.support.seeds import seeds
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer, RecordingSocket, RequestHarness, code, upgrade, value
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
@@ -137,7 +138,7 @@ CONDITIONS: list[Callable[[RequestHarness], None]] = [fill_disk, move_keys, limi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
+@seeds(10)
 def test_batches_and_single_writes_give_the_same_replies_log_and_audit_records(
     make_server: MakeServer, seed: int
 ) -> None:

@@ -8,7 +8,7 @@ from coordd.errors import RequestError
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.server.rpc.answer_cache import AnswerCache, _follows_topics
-from coordd.state.machine import Machine
+from tests.support.state.empty import open_state
 from tests.support.state.harness import StateHarness
 from tests.unit.state.every_write import WATCHED_QUERIES, describe, every_command, field_changes
 
@@ -20,7 +20,7 @@ def test_cached_answer_equals_the_query_after_every_write() -> None:
     queries = [q.ServiceHealth("web"), q.ListChecks(), *filter(_follows_topics, WATCHED_QUERIES)]
     hits = 0
     for log in (field_changes(), every_command()):
-        machine, cache = Machine.open(":memory:"), AnswerCache()
+        machine, cache = open_state(), AnswerCache()
         for batch in log:
             machine.apply(machine.applied + 1, batch)
             for query, whose in ((query, whose) for query in queries for whose in (None, NARROW)):

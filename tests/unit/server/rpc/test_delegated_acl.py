@@ -21,6 +21,9 @@ from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 from tests.unit.server.rpc.group_harness import GroupAndRoot
 
+pytestmark = pytest.mark.slow
+
+
 PUT = write(c.KvPut("mine/a", b"1"))
 
 
@@ -77,7 +80,6 @@ def test_deleted_token_is_denied_within_seconds_despite_a_flood(host: GroupAndRo
     assert last == "denied"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cache_age_s", [0, 0.6 * KEPT_S, 2 * KEPT_S], ids=["fresh", "refreshing", "expired"])
 def test_each_write_is_answered_if_its_token_is_deleted_during_a_lookup(host: GroupAndRoot, cache_age_s: float) -> None:
     assert host.code(PUT, USER) == "Written"
@@ -131,7 +133,6 @@ def test_token_in_use_is_refreshed_periodically(host: GroupAndRoot) -> None:
     assert not host.delegated_acl.is_silent
 
 
-@pytest.mark.slow
 def test_subscription_gets_no_view_before_its_token_is_resolved(host: GroupAndRoot) -> None:
     host.root_responds = False
     number = host.send(Subscribe(1, KvGet("mine/a")), USER)
@@ -160,7 +161,6 @@ def test_unsubscribe_does_not_overtake_its_subscribe(host: GroupAndRoot) -> None
     assert len(host.group.clients.watches) == 0
 
 
-@pytest.mark.slow
 def test_waiter_is_notified_if_permissions_cannot_be_determined(host: GroupAndRoot) -> None:
     assert host.code(PUT, USER) == "Written"
     index = host.group.node.machine.applied

@@ -19,6 +19,8 @@ from tests.support.server.builders import expect, put
 from tests.support.server.harness import MakeNode, NodeHarness, RequestHarness
 from tests.unit.server.follower import TERM, append, following, snapshot_of, value_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def follower(make_node: MakeNode) -> NodeHarness:

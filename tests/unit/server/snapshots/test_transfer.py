@@ -36,6 +36,9 @@ from tests.support.server.builders import expect, put, sid
 from tests.support.server.harness import ManualWorker, member, partial_deps
 from tests.support.storage.raft_log import scribble
 
+pytestmark = pytest.mark.slow
+
+
 LEADER, FOLLOWER, OTHER = sid("s1"), sid("s2"), sid("s3")
 CHUNK = 4096
 IDLE_S, KEEP_S = 30.0, 60.0
@@ -298,7 +301,6 @@ def test_congested_connection_is_retried(pair: TransferPair) -> None:
     check_arrived(pair, pair.run()[1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_transfer_completes_over_a_lossy_link(pair: TransferPair, seed: int) -> None:
     rng = random.Random(seed)
@@ -641,7 +643,6 @@ def test_replacing_the_state_during_verification_does_not_cancel_a_later_build(p
     check_arrived(pair, pair.run()[1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("core_notified", [True, False])
 def test_snapshot_received_during_another_install_is_kept(pair: TransferPair, core_notified: bool) -> None:
     """Otherwise the log would name a missing file: the next snapshot is on disk before the core learns of it."""
@@ -851,7 +852,6 @@ def test_transfer_duration_is_logged(tmp_path: Path) -> None:
     pair.close()
 
 
-@pytest.mark.slow
 def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair) -> None:
     turn = pair.leader.run_once
 
@@ -870,7 +870,6 @@ def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair)
     pair.arrived().close()
 
 
-@pytest.mark.slow
 def test_follower_without_descriptors_receives_a_snapshot_later(pair: TransferPair) -> None:
     expect = pair.follower.snapshots.expect
 
@@ -887,7 +886,6 @@ def test_follower_without_descriptors_receives_a_snapshot_later(pair: TransferPa
     pair.arrived().close()
 
 
-@pytest.mark.slow
 def test_follower_without_descriptors_verifies_a_snapshot_later(
     pair: TransferPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

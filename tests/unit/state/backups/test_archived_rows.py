@@ -11,8 +11,8 @@ from coordd.messages.query import ListTokens, Tokens
 from coordd.messages.timeline import MAX_ROWS, Before
 from coordd.state.backups.archived_rows import READERS, deletes_its_keys, past, require_readable
 from coordd.state.keys.schema import KeyHistoryRow
-from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
+from tests.support.state.empty import open_state
 from tests.support.state.harness import StateHarness
 from tests.unit.state import recording
 
@@ -24,7 +24,7 @@ def written() -> dict[str, set[Row]]:
     """Return every row that the archived tables held while the recorded logs were applied."""
     seen: dict[str, set[Row]] = {name: set() for name in ARCHIVED}
     for level in (levels.FIRST, levels.SUPPORTED):
-        machine = Machine.open(":memory:")
+        machine = open_state()
         tables = [table for table in machine._rows.tables if table.name in ARCHIVED]
         for line in recording.load(recording.file_of(level)):
             before = machine.digests

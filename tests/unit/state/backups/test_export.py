@@ -34,6 +34,9 @@ from coordd.types import Configuration
 from tests.support.state.harness import StateHarness, rows
 from tests.unit.state import raft_groups, recording
 
+pytestmark = pytest.mark.slow
+
+
 EXTRA_COMMANDS: list[c.Command] = [
     c.Register(
         "details",
@@ -153,7 +156,6 @@ def test_unarchived_tables_are_exported_last_and_only_on_request(full: StateHarn
         assert [export.other for _ in iter(export.next, b"")] == [n >= len(archived) for n in range(len(whole))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size", "expected"), [(1_801, 0, [1_800, 1]), (4, 300_000, [2, 2])])
 def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
     state = StateHarness(str(tmp_path / "state.db"))

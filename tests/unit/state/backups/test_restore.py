@@ -21,6 +21,9 @@ from coordd.state.schema import ARCHIVED
 from tests.support.state.exported import archive, clear, path_of, restore, rows
 from tests.support.state.harness import SECOND, SEMAPHORE_FLAGS, StateHarness, hashed
 
+pytestmark = pytest.mark.slow
+
+
 INFO = ArchiveInfo(1, 1, 0, 1, False)
 
 
@@ -119,7 +122,6 @@ def test_rule_93_later_table_is_not_restored_below_its_level(state: StateHarness
     assert "session_details in the backup refers to a missing row of sessions" in state.failed(FinishRestore("r", 1))
 
 
-@pytest.mark.slow
 def test_export_is_a_consistent_snapshot(disk: StateHarness) -> None:
     for number in range(3_000):
         disk.done(c.KvPut(f"k{number}", b"old"))
@@ -265,7 +267,6 @@ def test_no_session_survives_a_restore(disk: StateHarness) -> None:
     assert "is not held" in disk.failed(c.KvPut("a", b"", fence=c.Fence("lock", 6)), "conflict")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "seconds"),
     [
@@ -415,7 +416,6 @@ def test_inconsistent_archive_changes_nothing(state: StateHarness) -> None:
     assert values(state) == {"a": b"1"}
 
 
-@pytest.mark.slow
 def test_restore_commands_must_come_in_order(state: StateHarness) -> None:
     state.done(BeginRestore("r", INFO))
     assert "0 chunks of this restore, not 1" in state.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")

@@ -29,8 +29,11 @@ from coordd.messages.mirror import (
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
+from tests.support.seeds import seeds
 from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.datacenters.mirroring import APP, info, pairs, part, pull
+
+pytestmark = pytest.mark.slow
 
 
 def cluster(name: str) -> StateHarness:
@@ -128,7 +131,6 @@ WRITES: list[c.Command] = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", WRITES, ids=str)
 def test_every_write_to_a_mirror_is_refused(replica: StateHarness, command: c.Command) -> None:
     replica.done(k.SetHistory())
@@ -410,8 +412,7 @@ def test_nothing_is_mirrored_without_a_history() -> None:
         state.ask(ReadCopy(APP, CopiedTo()))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@seeds(20)
 def test_mirror_converges_under_random_writes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The run has small pages, writes of all kinds between them, and lost histories."""
     monkeypatch.setattr(mirror_rules, "KEYS_AT_ONCE", 3)
@@ -465,7 +466,6 @@ def test_source_with_an_older_epoch_is_not_followed(replica: StateHarness) -> No
     assert "dc1 has forgotten a promotion (epoch 4, here 5)" in info(replica).stopped
 
 
-@pytest.mark.slow
 def test_suspect_keys_of_an_earlier_comparison_are_cleared_in_batches(
     local: StateHarness, source: StateHarness
 ) -> None:

@@ -19,6 +19,9 @@ from coordd.state.topics import KV_PREFIX, PrefixIndexes
 from coordd.types import Term
 from tests.support.state.harness import result_of
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = 600
 PREFIX = ((KV_PREFIX, "k"),)
 

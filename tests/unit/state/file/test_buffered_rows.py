@@ -19,10 +19,14 @@ from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
 from coordd.types import Term
 from tests.support.small_disk import fill, small_disk
+from tests.support.state.empty import open_state
 from tests.support.state.harness import entry, result_of, trace
 from tests.support.storage.raft_log import limit_growth
 from tests.unit.state import recording
 from tests.unit.state.example_queries import QUERIES
+
+pytestmark = pytest.mark.slow
+
 
 KEYS = 200
 SETUP = RaiseFeatureLevel(1, SUPPORTED), SetHistory()
@@ -83,14 +87,13 @@ def test_old_values_in_events_count_as_buffered_bytes(machine: Machine) -> None:
 def test_query_sees_buffered_rows(machine: Machine, query: Query) -> None:
     commands = *PUTS[:5], KvDelete("k001"), KvPut("k002", b"new")
     hold(machine, *commands)
-    with closing(Machine.open(":memory:")) as plain:
+    with closing(open_state()) as plain:
         plain.apply(1, entries(*SETUP, *commands))
         assert machine.digest == plain.digest
         assert machine.query(query, ALLOW_ALL) == plain.query(query, ALLOW_ALL)
         assert machine.digest == plain.digest
 
 
-@pytest.mark.slow
 def test_every_query_has_the_same_result_with_buffered_rows() -> None:
     def outcome(machine: Machine, query: Query) -> object:
         try:
@@ -99,7 +102,7 @@ def test_every_query_has_the_same_result_with_buffered_rows() -> None:
             return str(error)
 
     queries = cycle(QUERIES.values())
-    with closing(Machine.open(":memory:")) as plain, closing(Machine.open(":memory:")) as held:
+    with closing(open_state()) as plain, closing(open_state()) as held:
         for index, logged in enumerate(recording.log(), 1):
             plain.apply(index, [logged])
             held.apply(index, [logged], held=True)

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from coordd.messages.command import KvPut
-from coordd.state.machine import Machine
 from coordd.state.machine.commit_size import INITIAL_WORK, MIN_WORK, TARGET_S, next_limit
+from tests.support.state.empty import open_state
 from tests.support.state.harness import entry
 
 MIB = 1 << 20
@@ -37,7 +37,7 @@ def test_small_commit_counts_only_if_it_is_slow_and_then_at_most_halves_the_limi
 @pytest.mark.parametrize(("commit_s", "grows"), [(TARGET_S / 4, True), (TARGET_S * 4, False)])
 def test_transactions_follow_the_time_of_commits(commit_s: float, grows: bool) -> None:
     statements, sizes = list[str](), list[int]()
-    with closing(Machine.open(":memory:")) as machine:
+    with closing(open_state()) as machine:
         machine._connection.set_trace_callback(lambda sql: statements.append(sql) if sql == "COMMIT" else None)
         machine.count_steps(lambda: commit_s * len(statements))
         batch = [(1, entry(KvPut(f"k{number}", b"v"))) for number in range(100)]

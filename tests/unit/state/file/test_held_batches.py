@@ -12,6 +12,7 @@ from coordd.messages.command import KvPut, RegisterClient
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.connections import storage_error
 from coordd.state.machine import Machine, applier
+from tests.support.state.empty import open_state
 from tests.support.state.harness import entry, result_of, rows
 from tests.support.storage.raft_log import limit_growth
 from tests.unit.state import recording
@@ -47,7 +48,7 @@ def committed_index(path: Path) -> int:
 def test_held_batches_give_the_same_state_as_committed_ones(tmp_path: Path) -> None:
     """The log has every kind of command. Some batches first fail on an invalid entry."""
     log = list(recording.log())
-    plain, held = Machine.open(":memory:"), Machine.open(str(tmp_path / "state.db"))
+    plain, held = open_state(), Machine.open(str(tmp_path / "state.db"))
     for index, logged in enumerate(log, 1):
         if index % 11 == 0:
             with pytest.raises(InvariantError):

@@ -29,6 +29,9 @@ from tests.support.state.layouts import ROWID_TABLES, create_old_file, open_unco
 from tests.support.state.ranges import put_all, random_key, random_range, read, with_history
 from tests.unit.state import recording
 
+pytestmark = pytest.mark.slow
+
+
 MIB = 1 << 20
 NAME = f"state-0-{'0' * 32}.db"
 
@@ -241,7 +244,6 @@ def test_keys_with_the_same_bytes_are_ordered_as_by_their_index(
         assert [pair.key for pair in read(state, operation).pairs] == keys[::step]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [5, 7, 13, levels.SUPPORTED])
 def test_recorded_log_has_the_same_digest_in_the_old_layout(tmp_path: Path, level: int) -> None:
     recorded = recording.load(recording.file_of(level))
@@ -251,7 +253,6 @@ def test_recorded_log_has_the_same_digest_in_the_old_layout(tmp_path: Path, leve
         assert f"{machine.digest:032x}" == recorded[-1].digest
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_text", [True, False])
 def test_random_reads_agree_in_both_layouts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_text: bool) -> None:
     """The keys arrive in random order, so a statement that relies on the order of a scan gives other rows."""

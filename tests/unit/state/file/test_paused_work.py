@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from coordd.state.file.meter import CachedAttribute
-from coordd.state.machine import Machine
 from coordd.state.rows import Rows
+from tests.support.state.empty import open_state
 
 READS: dict[str, Callable[[Rows], object]] = {
     "mirrors": lambda rows: rows.copied,
@@ -19,7 +19,7 @@ READS: dict[str, Callable[[Rows], object]] = {
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_cache_can_be_filled_while_a_task_is_paused_filling_its_own(read: Callable[[Rows], object]) -> None:
-    with closing(Machine.open(":memory:")) as paused, closing(Machine.open(":memory:")) as other:
+    with closing(open_state()) as paused, closing(open_state()) as other:
         paused._rows.homes.count = 1  # an empty table is not read at all
         loop = threading.Thread(target=read, args=(other._rows,))
         blocked: list[bool] = []
@@ -37,7 +37,7 @@ def test_cache_can_be_filled_while_a_task_is_paused_filling_its_own(read: Callab
 
 
 def test_cached_attribute_is_computed_once_until_it_is_invalidated() -> None:
-    with closing(Machine.open(":memory:")) as machine:
+    with closing(open_state()) as machine:
         rows = machine._rows
         first = rows.places
         assert rows.places is first

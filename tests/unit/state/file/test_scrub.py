@@ -17,9 +17,13 @@ from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.meter import BYTES_PER_UNIT
 from coordd.state.file.scrub import Inspection, LiveScrub, Scrub
 from coordd.state.machine import Machine
+from tests.support.state.empty import open_state
 from tests.support.state.harness import StateHarness, execute_sql
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.state.file.damage import after, sabotage, scrub_live
+
+pytestmark = pytest.mark.slow
+
 
 KEYS = 300
 
@@ -184,7 +188,7 @@ def test_unreadable_file_is_damaged(tmp_path: Path, damage: Callable[[Path], Non
     Machine.open(str(path)).close()
     damage(path)
     assert "can't be read" in scrubbed(Scrub(path))[0]
-    with closing(Machine.open(":memory:")) as writer:
+    with closing(open_state()) as writer:
         assert "can't be read" in scrub_live(path, writer)
 
 

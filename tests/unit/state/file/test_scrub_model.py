@@ -13,6 +13,7 @@ from coordd.messages import levels
 from coordd.messages.key_bytes import BYTES
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.file.scrub import LiveScrub
+from tests.support.seeds import seeds
 from tests.support.state import exported
 from tests.support.state.harness import StateHarness, entry
 from tests.unit.state.file.damage import Row, Saboteur, after, sabotage, scrub_live, use_layout
@@ -80,7 +81,7 @@ def start(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@seeds(2, in_the_gate=1)
 def test_intact_state_is_never_reported(start: Callable[[int], Workload], seed: int) -> None:
     workload = start(seed)
     for rows in (4, 9):

@@ -22,6 +22,8 @@ from coordd.state.file.tables import MODULUS, Delta, Table
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Term
+from tests.support.seeds import seeds
+from tests.support.state.empty import open_state
 from tests.support.state.harness import entry, rows, trace
 from tests.unit.state import recording
 from tests.unit.state.random_logs import make_log, random_command, random_steps
@@ -35,7 +37,7 @@ class Replica:
     """A state machine, and everything that it has shown to its observers."""
 
     def __init__(self, limits: Limits | None = None) -> None:
-        self.machine = Machine.open(":memory:", limits=limits)
+        self.machine = open_state(limits=limits)
         self.key_log = self.machine._rows.key_log.open(Selector("", True), 0)
         self.deltas = Counter[object]()
         self.replaced = list[str]()
@@ -138,9 +140,7 @@ def random_batches(rng: random.Random, count: int) -> Iterator[Entries]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 40))]
-)
+@seeds(40, in_the_gate=1)
 def test_random_log_aborted_at_every_point_equals_a_clean_one(
     replicas: Callable[..., tuple[Replica, Replica]], monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -205,7 +205,7 @@ def puts(prefix: str, count: int) -> Entries:
 
 @pytest.fixture
 def machine() -> Iterator[Machine]:
-    with closing(Machine.open(":memory:")) as machine:
+    with closing(open_state()) as machine:
         machine.count_steps()
         machine.apply(1, puts("k", 600))
         yield machine

@@ -19,6 +19,7 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Configuration
+from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, entry, hashed
 from tests.unit.state import recording
 
@@ -141,7 +142,7 @@ def populated(
     entries = [(TERM, entry(c.NoteLeader(TERM, "a", i), NOW - size + i)) for i in range(size)]
     first = encode_configuration(Configuration("c1", "dc1", recording.SERVERS)), entry(commands[0])
     entries = [*((TERM, data) for data in first), *entries, *((TERM, entry(command, NOW)) for command in commands[1:])]
-    machine = Machine.open(":memory:", limits=limits)
+    machine = open_state(limits=limits)
     failures = [applied.result for applied in machine.apply(1, entries) if isinstance(applied.result, c.Failure)]
     assert not failures, failures[0]
     return machine

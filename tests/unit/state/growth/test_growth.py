@@ -29,6 +29,7 @@ from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.leader_queries import LeaderQueries
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
+from tests.support.seeds import further
 from tests.support.state.harness import entry, result_of
 from tests.unit.state.growth import thresholds
 from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, TWO_PHASE, Case, Lookup
@@ -47,7 +48,7 @@ class Cost(NamedTuple):
     result: int
 
 
-@pytest.fixture(scope="module", params=["below-ascending", "below-random", "above-descending"])
+@pytest.fixture(scope="module", params=[*further("below-ascending", "below-random"), "above-descending"])
 def machines(request: pytest.FixtureRequest) -> Iterator[Machines]:
     side, order = request.param.split("-")
     with pytest.MonkeyPatch.context() as patch:
@@ -204,6 +205,7 @@ def test_lookup_cost(machines: Machines, name: str | type) -> None:
     check(machines, outgrows_result(machines, partial(lookup_cost, lookup=lookup)), lookup.reason)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in vars(TwoPhaseQueries) if not name.startswith("_")])
 def test_two_phase_lookup_cost(machines: Machines, name: str) -> None:
     assert name in TWO_PHASE, f"add a row for {name} to tests/unit/state/growth/cases.py"

@@ -14,6 +14,7 @@ from coordd.messages.query import KvGet, KvList
 from coordd.state.file.tables import CACHED_VALUE_BYTES
 from coordd.state.keys import kv
 from coordd.state.limits import Limits
+from tests.support.seeds import seeds
 from tests.support.state.harness import StateHarness, entry, trace
 
 ONE, TWO = k.lease_session("1"), k.lease_session("2")
@@ -54,7 +55,7 @@ def assert_counts_match_keys(state: StateHarness) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@seeds(3, in_the_gate=1)
 def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Level 12 deletes keys one by one. The replica applies the log in one batch, without flushes."""
     monkeypatch.setattr(kv, "_FLUSH_KEYS", 3)

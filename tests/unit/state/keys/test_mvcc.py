@@ -16,6 +16,9 @@ from tests.support.seeds import seeded_rng
 from tests.support.state.harness import SECOND, StateHarness
 from tests.unit.state.keys.history_model import HistoryModel, RefusedError
 
+pytestmark = pytest.mark.slow
+
+
 MINUTE = 60 * SECOND
 
 
@@ -172,7 +175,6 @@ def run_in_model(model: HistoryModel, command: c.Command) -> k.OperationResult |
     return None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [5, 7])
 def test_random_operations_match_the_model(mvcc: StateHarness, level: int) -> None:
     if level > 5:
@@ -556,7 +558,6 @@ def test_range_is_deleted_as_one_change_of_bounded_size(mvcc: StateHarness) -> N
     assert change(mvcc, k.DeleteRange("k/1", "")) == k.Deleted(6)
 
 
-@pytest.mark.slow
 def test_large_range_is_paged(mvcc: StateHarness) -> None:
     for number in range(5):
         mvcc.done(c.KvPut(f"k/{number}", bytes(400_000)))

@@ -25,6 +25,9 @@ from coordd.messages.levels import SUPPORTED
 from coordd.state.limits import Limits
 from tests.support.state.harness import SECOND, StateHarness
 
+pytestmark = pytest.mark.slow
+
+
 MIB = 1 << 20
 MINUTE = 60 * SECOND
 LEASE = lease_session("1")
@@ -197,7 +200,6 @@ def test_restore_cancels_every_older_watch() -> None:
         assert (watch(state, start, key), watch(state, restored, key)) == (None, [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_watch_is_complete_or_cancelled(seed: int) -> None:
     rng, state = random.Random(seed), with_history(deleted_ranges=3)

@@ -20,6 +20,8 @@ from coordd.state.keys import commits, intents
 from tests.support.state.harness import SECOND, StateHarness
 from tests.unit.state.raft_groups import SECRET, A, B, clusters, decision, prepare, transacted
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def root() -> StateHarness:
@@ -74,7 +76,6 @@ def test_compare_and_swap_on_an_earlier_step_survives_the_new_index(group: State
     assert values(group) == {A: b"2"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("locked", [put(A, "x"), get(A), if_key(A, exists=False)])
 @pytest.mark.parametrize(
     "command",
@@ -296,7 +297,6 @@ def run_split(root: StateHarness, group: StateHarness, transaction: c.Transactio
     return decided if decided.errors else split.merge(plan, {split.ROOT: decided, **results})
 
 
-@pytest.mark.slow
 def test_split_transactions_agree_with_one_cluster() -> None:
     (root, group), whole, rng = clusters(), StateHarness(), random.Random(56)
     whole.raise_level(12)

@@ -23,6 +23,9 @@ from tests.support.state.exported import archive, restore
 from tests.support.state.harness import SECOND, StateHarness, entry, hashed, with_rules
 from tests.unit.state import raft_groups
 
+pytestmark = pytest.mark.slow
+
+
 DAY_S = 86_400
 LARGE = 500_000
 
@@ -421,7 +424,6 @@ def test_archive_with_wrong_counts_breaks_no_write_or_cleanup() -> None:
     assert values(state, "a/x") == [b"2", None, b"1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [-(2**63), -1, 0, 2, 2**62 - 1, 2**63 - 1])
 def test_any_number_in_an_archive_is_refused_or_harmless(number: int) -> None:
     source = new_state()

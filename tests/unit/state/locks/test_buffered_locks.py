@@ -12,6 +12,7 @@ from coordd.messages.query import KvList, ListLocks, Query
 from coordd.messages.timeline import ListTimeline
 from coordd.state.machine import Machine
 from tests.support.seeds import seeded_rng
+from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, entry, trace
 from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, locks, random_lock_command
 
@@ -37,7 +38,7 @@ def written_tables(statements: list[str]) -> set[str]:
 
 
 def test_lock_that_is_released_soon_writes_only_its_grant_and_topics() -> None:
-    with closing(Machine.open(":memory:")) as machine:
+    with closing(open_state()) as machine:
         machine.apply(1, SETUP)
         statements = trace(machine)
         hold(machine, AcquireLocks("s", (WantedLock("a"),)))
@@ -49,7 +50,7 @@ def test_lock_that_is_released_soon_writes_only_its_grant_and_topics() -> None:
 
 def test_buffered_lock_rows_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.rows._MAX_BUFFERED_ROWS", 30)
-    with closing(Machine.open(":memory:")) as machine:
+    with closing(open_state()) as machine:
         machine.apply(1, SETUP)
         statements = trace(machine)
         for number in range(8):  # three rows each, and three that they share
@@ -63,8 +64,8 @@ def test_buffered_lock_rows_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 def test_random_lock_requests_have_the_same_results_with_buffered_rows() -> None:
     rng, tokens, time = seeded_rng(), dict[str, int](), SECOND
     with (
-        closing(Machine.open(":memory:", limits=LIMITS)) as plain,
-        closing(Machine.open(":memory:", limits=LIMITS)) as held,
+        closing(open_state(limits=LIMITS)) as plain,
+        closing(open_state(limits=LIMITS)) as held,
     ):
         command: Command = RaiseFeatureLevel(1, SUPPORTED)
         for index in range(1, 500):

@@ -14,6 +14,7 @@ from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
 from coordd.state.machine import Machine
 from tests.support.seeds import seeded_rng
+from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, entry, result_of
 from tests.unit.state.locks.random_locks import LIMITS, delayed, locks, random_lock_command
 
@@ -63,7 +64,7 @@ def assert_fifo(held: set[str], before: dict[str, int], after: dict[str, int], h
 @pytest.mark.parametrize("level", [5, 6])
 def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
     rng, time, claims = seeded_rng(), SECOND, 0
-    machine, tokens = Machine.open(":memory:", limits=LIMITS), dict[str, int]()
+    machine, tokens = open_state(limits=LIMITS), dict[str, int]()
     first: list[c.Command] = [c.RaiseFeatureLevel(1, level), SetHistory()]
     restore: list[c.Command] = []
     before = {name: (set[str](), dict[str, int]()) for name in NAMES}

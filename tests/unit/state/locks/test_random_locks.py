@@ -11,6 +11,7 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, LockHolder, Ses
 from coordd.messages.query import ListLocks, LockInfo, Query
 from coordd.state.machine import Machine, QueryAnswer
 from tests.support.seeds import seeded_rng
+from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, covers, entry, rows
 from tests.support.state.model import Model, plain
 from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, delayed, locks, random_lock_command
@@ -67,7 +68,7 @@ def comparable(answer: QueryAnswer) -> object:
 def test_random_lock_requests_keep_the_invariants(tmp_path: Path) -> None:
     rng = seeded_rng()
     path = str(tmp_path / "state.db")
-    machine, restarted = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
+    machine, restarted = open_state(limits=LIMITS), Machine.open(path, limits=LIMITS)
     tokens: dict[str, int] = {}
     before: dict[str, LockInfo] = {}
     answers: dict[Query, QueryAnswer] = {}
@@ -105,7 +106,7 @@ def test_random_lock_requests_keep_the_invariants(tmp_path: Path) -> None:
 def test_random_lock_requests_match_the_model() -> None:
     """The model knows only `AcquireLocks`, so other ways to lock are skipped."""
     rng, time = seeded_rng(), SECOND
-    machine, model, tokens = Machine.open(":memory:"), Model(), dict[str, int]()
+    machine, model, tokens = open_state(), Model(), dict[str, int]()
     machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 6), time))])
     for index in range(2, 2 * STEPS):
         drawn = random_lock_command(rng, tokens)

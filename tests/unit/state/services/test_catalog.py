@@ -14,6 +14,9 @@ from coordd.state.queries import is_common
 from coordd.state.topics import Topic
 from tests.support.state.harness import StateHarness, entry, trace
 
+pytestmark = pytest.mark.slow
+
+
 WEB = c.ServiceDefinition(
     "web1", "web", ("a", "b"), "10.1.1.1", 80, {"v": "2"}, {"wan": ("1.1.1.1", 8080)}, 5, 0, enable_tag_override=True
 )
@@ -210,7 +213,6 @@ def test_node_name_can_be_taken_over_only_from_a_dead_node(state: StateHarness) 
     assert "belongs to" in state.failed(c.Register("n2", "10.0.0.2", "id-2"), "conflict")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

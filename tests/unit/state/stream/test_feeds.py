@@ -15,6 +15,7 @@ from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.changelog import Changelog, Position, Touch
 from coordd.state.stream.feeds import has_feed
+from tests.support.state.empty import open_state
 from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.every_write import describe, every_command, field_changes
 
@@ -53,7 +54,7 @@ def test_assembled_result_equals_the_query_after_every_write(
 ) -> None:
     monkeypatch.setattr(catalog, limit, value)
     for log in (field_changes(), every_command()):
-        machine = Machine.open(":memory:")
+        machine = open_state()
         readers = [Reader(query, authorizer) for query in QUERIES for authorizer in (ALLOW_ALL, NARROW)]
         for batch in log:
             machine.apply(machine.applied + 1, batch)

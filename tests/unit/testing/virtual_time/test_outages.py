@@ -32,6 +32,9 @@ from coordd.messages.lock import ForceLockRelease, ReleaseLocks
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 
+pytestmark = pytest.mark.slow
+
+
 TTL = 30.0
 RESTART_S = 3.0
 

@@ -23,6 +23,12 @@ REQUIRED = (
 
 @pytest.mark.slow
 def test_history_equals_the_model() -> None:
+    outcome = run(SEEDS[0])
+    assert not outcome.violations, outcome.failure
+
+
+@pytest.mark.extended
+def test_runs_reach_every_kind_of_version() -> None:
     counts = Counter[str]()
     for seed in SEEDS:
         outcome = run(seed)

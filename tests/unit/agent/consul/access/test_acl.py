@@ -24,6 +24,9 @@ from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
 
+pytestmark = pytest.mark.slow
+
+
 _UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
 READ = 'key_prefix "app/" { policy = "read" }'
 

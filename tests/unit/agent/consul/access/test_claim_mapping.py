@@ -35,6 +35,7 @@ async def test_recorded_answers_of_consul_are_reproduced(acl_api: AclApi) -> Non
     assert sum(verdict == "logins with equal grants" for verdict, _ in verdicts) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "selector", "claims", "expected"),
     [

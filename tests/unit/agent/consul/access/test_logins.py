@@ -18,6 +18,9 @@ from coordd_agent.consul.caller import Caller
 from tests.unit.agent.consul.served import AclApi, Response
 from tests.unit.agent.support.cases import for_each
 
+pytestmark = pytest.mark.slow
+
+
 jwt = pytest.importorskip("jwt")
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
 OTHER = rsa.generate_private_key(public_exponent=65537, key_size=2048)

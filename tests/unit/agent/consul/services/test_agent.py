@@ -29,6 +29,9 @@ from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import secret_hash
 
+pytestmark = pytest.mark.slow
+
+
 SERVICES, CHECKS = "/v1/agent/services", "/v1/agent/checks"
 
 
@@ -546,7 +549,6 @@ async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_
     assert (await consul.ask("GET", CHECKS, headers=root)).json["service:db:1"] == before["service:db:1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [

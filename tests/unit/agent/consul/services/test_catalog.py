@@ -13,6 +13,9 @@ from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
+pytestmark = pytest.mark.slow
+
+
 ID = "aaaaaaaa-0000-0000-0000-000000000001"
 EXTERNAL = {
     "Node": "ext-1",
