@@ -22,6 +22,7 @@ propose, and is never allowed.
 
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
+from itertools import product
 from typing import Literal, NamedTuple, TypeAlias
 
 from coordd.access import name_table
@@ -43,6 +44,7 @@ __all__ = [
     "Authorizer",
     "Deciding",
     "Default",
+    "Effect",
     "Span",
     "authorizer_of",
 ]
@@ -58,6 +60,7 @@ _MANAGED = frozenset((*RESOURCES, *WHOLES, _ANYTHING, _TOKEN))
 ANONYMOUS_HINT = ". The anonymous token is used implicitly when a request does not specify a token."
 _LIMIT_HINT = ". Its policies exceed a total limit, so it is denied everything: remove or shorten a large policy"
 _GRANTING: dict[Access, tuple[Level, ...]] = {"read": ("read", "list", "write"), "write": ("write",)}
+_POWER: dict[Level | None, int] = {None: 0, "deny": 0, "read": 1, "list": 1, "write": 2}
 _MIN_SHARED_RULES, _MAX_SHARED_TABLES = 256, 8
 """Smaller and further tables of a resource are merged, because a check looks into each table."""
 _AUTHORIZER_BYTES, _MERGED_TABLE_BYTES, _MERGED_RULE_BYTES, _MERGED_RANGE_BYTES = 1024, 768, 64, 512
@@ -70,6 +73,14 @@ class Deciding(NamedTuple):
     part: str
     name: str
     level: Level | None
+
+
+class Effect(NamedTuple):
+    """What another policy would do to a token."""
+
+    grants: bool
+    restricts: bool
+    """Whether it has a rule that denies, or that overrides a stronger one with a shorter prefix."""
 
 
 class Authorizer:
@@ -238,6 +249,29 @@ class Authorizer:
             return Deciding(resource, name, level)
         length, level = longest_prefix(tables, name)
         return Deciding(f"{resource}_prefix", name[:length], level) if level else Deciding("", "", None)
+
+    def effect_of(self, other: "Authorizer") -> Effect:
+        """Return the effect of adding the other's policies. Key ranges are not compared: the other's always
+        count as granting, and this one's never as making a rule needless."""
+        if self.unrestricted or other.unrestricted:
+            return Effect(grants=not self.unrestricted, restricts=False)
+        grants, restricts = bool(other._ranged), False
+        for level, same, current in self._overridden_by(other):
+            change = _POWER[level] - _POWER[current]
+            grants |= change > 0 and same != "deny"
+            restricts |= level == "deny" or (change < 0 and same is None)
+        return Effect(grants, restricts)
+
+    def _overridden_by(self, other: "Authorizer") -> Iterator[tuple[Level, Level | None, Level | None]]:
+        """For each of the other's rules, yield its level, that of this one's rule for the same name, and
+        the level that applies there now."""
+        for part, level in other._whole.items():
+            yield level, self._whole.get(part), self._level(part, "")
+        for resource, tables in self._tables.items():
+            for table, kind in product(other._tables[resource], name_table.KINDS):
+                for name, level in table.of_kind(kind).items():
+                    same = level_of(tables, kind, name)
+                    yield level, same, same or longest_prefix(tables, name)[1] or self._default
 
     def _level(self, resource: str, name: str) -> Level | None:
         if resource in WHOLES:

@@ -4,17 +4,20 @@
     claims      {"org": {"teams": ["web"]}, "groups": "dev"}
     identity    value.team is "web", and list.groups is ["dev"]
 
-A claim that is missing or null is *absent*. A claim of the wrong shape is an error: if it counted as
-empty, it would pass a selector that excludes, such as `value.role != guest`.
+A claim that is missing or null is *absent*. A claim of the wrong shape is *unreadable*, and a rule that
+uses it refuses the login: if it counted as empty, it would pass a selector such as `value.role != guest`.
 """
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import isfinite
-from typing import Any, NamedTuple
+from types import MappingProxyType
+from typing import Any, NamedTuple, TypeVar
 
 from coordd.errors import InvalidError
+
+T = TypeVar("T")
 
 VALUE_MAPPINGS, LIST_MAPPINGS = "ClaimMappings", "ListClaimMappings"
 _INDEX = re.compile(r"0|[1-9][0-9]{0,17}")
@@ -30,6 +33,10 @@ class Identity(NamedTuple):
     absent_values: frozenset[str] = frozenset()
     """The names in `value` whose claims the token lacks. Their values are empty."""
     absent_lists: frozenset[str] = frozenset()
+    unreadable_values: Mapping[str, str] = MappingProxyType({})
+    """Why a claim can't be mapped, by its name in `value`. The name is absent too if it is not even
+    known whether the token has the claim."""
+    unreadable_lists: Mapping[str, str] = MappingProxyType({})
 
 
 def check_targets(setting: str, mappings: Mapping[str, str]) -> None:
@@ -40,20 +47,37 @@ def check_targets(setting: str, mappings: Mapping[str, str]) -> None:
 
 
 def map_claims(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
-    """Return the identity for a validated configuration. Raises: ValueError if a claim can't be mapped."""
-    values, absent_values = {}, set()
-    for source, name in (config.get(VALUE_MAPPINGS) or {}).items():
-        if (claim := _find(claims, source)) is None:
-            absent_values.add(name)
-        values[name] = "" if claim is None else _text(claim, f"claim {source[:64]!a}")
-    lists, absent_lists = {}, set()
-    for source, name in (config.get(LIST_MAPPINGS) or {}).items():
-        if (claim := _find(claims, source)) is None:
-            absent_lists.add(name)
-        items = claim if isinstance(claim, list) else [] if claim is None else [claim]
-        what = f"an item of list claim {source[:64]!a}"
-        lists[name] = tuple(text for item in items if (text := _text(item, what)))
-    return Identity(values, lists, frozenset(absent_values), frozenset(absent_lists))
+    """Return the identity for a validated configuration."""
+    values, absent_values, unreadable_values = _map(config.get(VALUE_MAPPINGS) or {}, claims, _value)
+    lists, absent_lists, unreadable_lists = _map(config.get(LIST_MAPPINGS) or {}, claims, _items)
+    return Identity(values, lists, absent_values, absent_lists, unreadable_values, unreadable_lists)
+
+
+def _map(
+    mappings: Mapping[str, str], claims: Mapping[str, Any], convert: Callable[[object, str], T]
+) -> tuple[dict[str, T], frozenset[str], dict[str, str]]:
+    """Return the converted claims by name, the absent names, and the errors of the unreadable ones."""
+    mapped, absent, errors = {}, set(), {}
+    for source, name in mappings.items():
+        claim = None
+        try:
+            claim = _find(claims, source)
+            mapped[name] = convert(claim, source)
+        except ValueError as error:
+            mapped[name], errors[name] = convert(None, source), str(error)
+        if claim is None:
+            absent.add(name)
+    return mapped, frozenset(absent), errors
+
+
+def _value(claim: object, source: str) -> str:
+    return "" if claim is None else _text(claim, f"claim {source[:64]!a}")
+
+
+def _items(claim: object, source: str) -> tuple[str, ...]:
+    items = claim if isinstance(claim, list) else [] if claim is None else [claim]
+    what = f"an item of list claim {source[:64]!a}"
+    return tuple(text for item in items if (text := _text(item, what)))
 
 
 def _find(claims: Mapping[str, Any], source: str) -> object:

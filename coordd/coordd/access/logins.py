@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT
@@ -58,22 +58,43 @@ _VARIABLE = re.compile(r"\$\{\s*value\.([\w.-]+)\s*\}")
 
 _IDENTITY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]{0,254}[A-Za-z0-9])?")
 _LINK = re.compile(r"[A-Za-z0-9_/-]{1,256}")
+_VALUE, _MAX_NAME = re.compile(r"[A-Za-z0-9_-]+"), 256
+"""What a claim may put into a name."""
 _MAY_DENY = ("policy", "role")
-"""The bind types that can take permissions away. Identities only grant."""
+"""The bind types that can have a rule that denies."""
+
+Link: TypeAlias = tuple[str, str]
+"""A bind type and a name."""
 
 
 class _Claims(dict[str, Any]):
-    """Mapped claims for a selector. An absent claim is not `in` the map, and compares as empty."""
+    """Mapped claims for a selector. An absent claim is not `in` the map, and compares as empty, or
+    with `as_in_consul` as a missing key. Using an unreadable claim raises DeniedError."""
 
-    def __init__(self, values: Mapping[str, Any], absent: frozenset[str]) -> None:
+    def __init__(
+        self,
+        values: Mapping[str, Any],
+        absent: frozenset[str],
+        errors: Mapping[str, str],
+        *,
+        as_in_consul: bool = False,
+    ) -> None:
         super().__init__(values)
-        self._absent = absent
+        self._absent, self._errors, self._as_in_consul = absent, errors, as_in_consul
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        if name in self._errors:
+            raise refusal(self._errors[name])
+        return default if self._as_in_consul and name in self._absent else super().get(name, default)
 
     def __contains__(self, name: object) -> bool:
-        return super().__contains__(name) and name not in self._absent
+        if name not in self._absent:
+            return super().__contains__(name)
+        self.get(str(name))  # raises if the claim may be present after all
+        return False
 
     def __bool__(self) -> bool:
-        return len(self) > len(self._absent)
+        return len(self) > len(self._absent) or bool(self._errors)
 
 
 class UnknownKeyError(DeniedError):
@@ -81,15 +102,18 @@ class UnknownKeyError(DeniedError):
 
 
 class Bound(NamedTuple):
+    """What binding rules give. `withheld` and `uncertain` must grant nothing, but may restrict."""
+
     grants: Grants
     roles: tuple[str, ...]
     skipped: tuple[tuple[str, str], ...] = ()
     """The id and the error of each rule whose selector exceeds a limit."""
-    withheld: tuple[tuple[str, str], ...] = ()
-    """The bind type and name of each policy or role that is not bound, because a variable in its name is
-    empty. If it exists, the login must fail: it might deny something."""
+    withheld: tuple[Link, ...] = ()
+    """The policies and roles whose names have an empty or invalid variable."""
     refusal: str = ""
     """Why the login must fail, or ""."""
+    uncertain: tuple[Link, ...] = ()
+    """What the rules name whose selectors match only if an absent claim counts as empty."""
 
 
 def preload_libraries() -> None:
@@ -196,19 +220,16 @@ def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[Signin
                 reason = str(error) or type(error).__name__
             continue
         if not config.get("BoundAudiences") and claims.get("aud"):
-            raise _refusal("the token is for an audience (aud), and the auth method names none in BoundAudiences")
+            raise refusal("the token is for an audience (aud), and the auth method names none in BoundAudiences")
         if config.get(DISCOVERY_URL) and claims.get("iss") != config[DISCOVERY_URL]:
-            raise _refusal(f"the token's issuer (iss) is not the {DISCOVERY_URL}")
-        try:
-            return map_claims(config, claims)
-        except ValueError as error:
-            raise _refusal(str(error)) from error
+            raise refusal(f"the token's issuer (iss) is not the {DISCOVERY_URL}")
+        return map_claims(config, claims)
     if reason or static:
-        raise _refusal(reason or "no key fits")
-    raise _refusal("no key of the identity provider verifies the signature", UnknownKeyError)
+        raise refusal(reason or "no key fits")
+    raise refusal("no key of the identity provider verifies the signature", UnknownKeyError)
 
 
-def _refusal(reason: str, kind: type[DeniedError] = DeniedError) -> DeniedError:
+def refusal(reason: str, kind: type[DeniedError] = DeniedError) -> DeniedError:
     return kind(f"permission denied: the login is refused: {reason[:200]}")
 
 
@@ -220,10 +241,10 @@ def _candidates(config: Mapping[str, Any], bearer: str, keys: Sequence[SigningKe
     try:
         header = jwt.get_unverified_header(bearer)
     except Exception as error:
-        raise _refusal(str(error)) from error
+        raise refusal(str(error)) from error
     algorithm, key_id = header.get("alg"), header.get("kid")
     if algorithm not in (config.get("JWTSupportedAlgs") or _ASYMMETRIC):
-        raise _refusal("the token's algorithm (alg) is not allowed")
+        raise refusal("the token's algorithm (alg) is not allowed")
     return [key.public_key for key in keys if algorithm in key.algorithms and (not key_id or key.id == key_id)]
 
 
@@ -243,57 +264,62 @@ def _decode(config: Mapping[str, Any], bearer: str, key: Any) -> dict[str, Any]:
 
 
 def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> Bound:
-    """Return what the binding rules give to this identity. A rule that can't be evaluated gives
-    nothing. If it binds a policy or role, which might deny something, the login must fail."""
-    names: dict[str, list[str]] = defaultdict(list)
-    skipped, withheld, refusal = [], [], ""
+    """Return what the binding rules give to this identity. A rule that exceeds a limit gives nothing. If
+    it binds a policy or role, which might deny something, the login must fail.
+
+    Raises: DeniedError if a rule uses an unreadable claim.
+    """
+    certain: list[Link] = []
+    uncertain: list[Link] = []
+    skipped, withheld, reason = [], [], ""
+    claims = _Claims(who.value, who.absent_values, who.unreadable_values)
     for rule in rules:
         try:
             if rule.selector and not _matches(rule.selector, who):
                 continue
+            is_certain = not rule.selector or _matches_in_consul(rule.selector, who)
         except InvalidError as error:
             skipped.append((rule.id, error.text))
             if rule.bind_type in _MAY_DENY:
-                refusal = f"the selector of binding rule {rule.id} can't be evaluated: see the leader's log"
+                reason = f"the selector of binding rule {rule.id} can't be evaluated: see the leader's log"
             continue
-        values = [who.value.get(variable, "") for variable in _VARIABLE.findall(rule.bind_name)]
-        name = _VARIABLE.sub(lambda match: who.value.get(match[1], ""), rule.bind_name)
-        if values and not _is_valid_name(rule.bind_type, name, values):
-            refusal = f"binding rule {rule.id} gives the invalid {rule.bind_type} name {name[:64]!a}"
-        elif name == GLOBAL_MANAGEMENT:
+        name = _VARIABLE.sub(lambda match: claims.get(match[1], ""), rule.bind_name)
+        if name == GLOBAL_MANAGEMENT or len(name) > _MAX_NAME:
             continue
-        elif all(values):
-            names[rule.bind_type].append(name)
-        elif rule.bind_type in _MAY_DENY:
+        if all(_VALUE.fullmatch(claims.get(variable, "")) for variable in _VARIABLE.findall(rule.bind_name)):
+            (certain if is_certain else uncertain).append((rule.bind_type, name))
+        elif is_certain and rule.bind_type in _MAY_DENY and name and name.isprintable():
             withheld.append((rule.bind_type, name))
+    return Bound(*grants_of(certain, datacenter), tuple(skipped), tuple(withheld), reason, tuple(uncertain))
+
+
+def grants_of(links: Iterable[Link], datacenter: str) -> tuple[Grants, tuple[str, ...]]:
+    """Return the policies and identities among the links, and the names of the roles."""
+    names: dict[str, list[str]] = defaultdict(list)
+    for bind_type, name in links:
+        names[bind_type].append(name)
     grants = Grants(
         tuple(dict.fromkeys(names["policy"])),
         tuple(ServiceIdentity(name.lower()) for name in names["service"]),
         tuple(NodeIdentity(name.lower(), datacenter) for name in names["node"]),
     )
-    return Bound(grants, tuple(dict.fromkeys(names["role"])), tuple(skipped), tuple(withheld), refusal)
+    return grants, tuple(dict.fromkeys(names["role"]))
 
 
-def _is_valid_name(bind_type: str, name: str, values: Sequence[str]) -> bool:
-    """Return whether the values of its variables leave a name valid. Consul refuses the login otherwise."""
-    if bind_type not in _MAY_DENY:
-        return _IDENTITY.fullmatch(name) is not None
-    text = "".join(values)
-    return bool(name) and (not text or bool(_LINK.fullmatch(text))) and (bind_type == "policy" or "/" not in text)
+def _matches(selector: str, who: Identity, *, as_in_consul: bool = False) -> bool:
+    """Return whether a selector matches if absent claims are empty, or in Consul. Raises: InvalidError, DeniedError."""
+    document = {
+        "value": _Claims(who.value, who.absent_values, who.unreadable_values, as_in_consul=as_in_consul),
+        "list": _Claims(who.list, who.absent_lists, who.unreadable_lists),
+    }
+    return selects(selector, _CONSUL_SHAPE if as_in_consul else SELECTOR_SHAPE, document)
 
 
-def _matches(selector: str, who: Identity) -> bool:
-    """Return whether a selector matches in Consul, and also if absent claims are empty. Raises: InvalidError.
-
-    In Consul alone, an absent claim would satisfy `value.team != ""` and every `matches`.
-    """
-    document = {"value": _Claims(who.value, who.absent_values), "list": _Claims(who.list, who.absent_lists)}
-    if not selects(selector, SELECTOR_SHAPE, document):
-        return False
-    if not who.absent_values and "matches" not in selector:  # both readings are the same
-        return True
-    present = {name: value for name, value in who.value.items() if name not in who.absent_values}
-    return selects(selector, _CONSUL_SHAPE, document | {"value": present})
+def _matches_in_consul(selector: str, who: Identity) -> bool:
+    """Return whether Consul agrees with a match. Its reading alone would not do: there, an absent claim
+    satisfies `value.team != ""` and every `matches`."""
+    is_same = not who.absent_values and "matches" not in selector
+    return is_same or _matches(selector, who, as_in_consul=True)
 
 
 def is_satisfiable(bind_type: str, template: str, config: str) -> bool:

@@ -4,8 +4,9 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from coordd.access.authorizer import Authorizer
 from coordd.messages import levels
-from coordd.messages.acl import AclExpireTokens, AclRemoveMethod
+from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, Grants
 from coordd.messages.acl_query import BindingRuleInfo
 from coordd.messages.archive import FinishRestore
 from coordd.messages.client import Body
@@ -14,9 +15,9 @@ from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.lock import LostLock
 from coordd.messages.query import Query, TokenRules
 from coordd.state import commands, groups, queries
-from coordd.state.access import invalidation, permission_changes
+from coordd.state.access import invalidation, permission_changes, token_size
 from coordd.state.access.acl import next_expiry
-from coordd.state.access.authorizers import has_expired, rules_of
+from coordd.state.access.authorizers import authorizer_with, has_expired, rules_of
 from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
 from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
@@ -189,6 +190,14 @@ class LeaderQueries:
     def has_policy(self, name: str) -> bool:
         """Return whether a policy is stored, without reading its rules."""
         return self._rows.policies.scalar("count(*)", "WHERE name = ?", (name,)) > 0
+
+    def authorizer_with(self, grants: Grants, role_ids: Sequence[str]) -> Authorizer:
+        """Return the authorizer that a token with these grants and roles would have."""
+        return authorizer_with(self._rows, grants, role_ids)
+
+    def fit_one_token(self, policies: Sequence[str], role_ids: Sequence[str]) -> bool:
+        """Return whether these policies and roles are small enough together to be parsed in one turn."""
+        return token_size.exceeded_limit(self._rows, token_size.policy_names(self._rows, policies, role_ids)) is None
 
     def binding_rules(self, method: str, after: str, maximum: int) -> list[BindingRuleInfo]:
         """Return the next binding rules of an auth method, in the order of their ids."""

@@ -159,11 +159,20 @@ def compare(case: Case, consul: Answers, coordd: Answers) -> Iterator[tuple[str,
     for login, theirs, ours in zip(case["logins"], consul["logins"], coordd["logins"], strict=True):
         if theirs == ours:
             verdict = "logins refused by both" if ours is None else "logins with equal grants"
+        elif theirs is None and _has_invalid_name(case, ours or []):
+            verdict = "accepted: a claim that makes a name invalid does not refuse the login"
         elif theirs is None or not set(ours or ()) <= set(theirs):
-            verdict = UNEXPLAINED  # coordd never grants more
+            verdict = UNEXPLAINED  # otherwise coordd never grants more
         else:
             verdict = _reason_for_less(case, login[0], theirs, ours) or UNEXPLAINED
         yield verdict, f"{about}\n  login {login}\n  Consul {theirs}\n  coordd {ours}"
+
+
+def _has_invalid_name(case: Case, ours: list[str]) -> bool:
+    """Return whether the rule with a variable, which always matches, has bound no name that Consul accepts."""
+    others = ("any", "rule-", "value-", "list-")
+    named = [grant.rpartition(" ")[2] for grant in ours if not grant.startswith(others)]
+    return "$" in case["rules"][-1][2] and all(name[0] in "-_" or name[-1] in "-_" for name in named)
 
 
 def _reason_for_less(case: Case, claims: dict[str, Any], theirs: list[str], ours: list[str] | None) -> str:
@@ -173,16 +182,14 @@ def _reason_for_less(case: Case, claims: dict[str, Any], theirs: list[str], ours
     if ours is None:
         if any(_LOOSE_INDEX.search(source) for mappings in case["config"].values() for source in mappings):
             return "accepted: an array index that RFC 6901 forbids refuses the login"
-        if has_empty_variable and "role team-" in theirs:
-            return "accepted: an empty variable in the name of an existing role refuses the login"
-        if any(role in theirs and claim in json.dumps(claims) for role, claim in _IN_ANOTHER_CASE.items()):
-            return "accepted: a role that exists only in another case refuses the login"
         return ""
     selectors = {name: selector for selector, _, name in case["rules"]}
     reason = ""
     for grant in sorted(set(theirs) - set(ours)):
-        if grant not in selectors and has_empty_variable and grant in ("x", "node x"):
-            reason = "accepted: a name with an empty variable binds nothing"
+        if grant not in selectors and has_empty_variable and grant in ("x", "node x", "role team-"):
+            reason = "accepted: a name with an empty variable grants nothing"
+        elif grant in _IN_ANOTHER_CASE and _IN_ANOTHER_CASE[grant] in json.dumps(claims):
+            reason = "accepted: a role that exists only in another case grants nothing"
         elif any(_tests_for_content(selectors.get(grant, ""), name) for name in empty):
             reason = 'accepted: an absent claim satisfies neither `!= ""` nor a pattern that needs content'
         else:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Access, Authorizer
+from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Access, Authorizer, Default
 from coordd.access.rules import LEVELS, RESOURCES, Level, Rules, parse_rules
 from coordd.errors import DeniedError
 from coordd.messages.key_bytes import text_of
@@ -234,3 +234,24 @@ def test_allows_some_considers_key_ranges() -> None:
     assert in_range.allows_some("key", "read")
     assert not in_range.allows_some("key", "write")
     assert not in_range.allows_some("lock", "read")
+
+
+@given(RULES, RULES, st.sampled_from(["deny", "allow"]))
+def test_effect_of_more_policies_is_what_they_change(own: list[Rules], more: list[Rules], default: Default) -> None:
+    before, after = Authorizer(own, default=default), Authorizer([*own, *more], default=default)
+    names = [
+        "".join(letters) + end for length in range(5) for letters in product("ab", repeat=length) for end in ("", "c")
+    ]
+    checks = list(product(("key", "node", "operator", "acl", "mesh"), names, ("read", "write")))
+    changes = {after.allows(*check) - before.allows(*check) for check in checks}
+    denies = "deny" in repr(more)
+    effect = before.effect_of(Authorizer(more))
+    assert effect.grants == (1 in changes)
+    assert effect.restricts == (denies or -1 in changes)
+
+
+def test_effect_of_management_and_of_key_ranges() -> None:
+    ranged = Authorizer([parse_rules('{"key_range": {"a\\u0000b": "read"}, "key": {"c": "deny"}}')])
+    assert DENY_ALL.effect_of(ranged) == (True, True)
+    assert ranged.effect_of(Authorizer(management=True)) == (True, False)
+    assert Authorizer(management=True).effect_of(ranged) == (False, False)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer, Default
 from coordd.access.builtin import ANONYMOUS, DENY_EVERYTHING, GLOBAL_MANAGEMENT, GROUP, builtin, identity_rules
 from coordd.access.cache import AuthorizerCache
-from coordd.access.policy import LARGE_LENGTH, with_acl_read
+from coordd.access.policy import LARGE_LENGTH, load_policy, with_acl_read
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import Source
 from coordd.messages.results import TokenRules
@@ -49,8 +49,19 @@ def sources_of(rows: Rows, token: TokenRow) -> tuple[Source, ...]:
     If the policies are too large together, they have no rules here, and the only rules deny everything.
     """
     details = rows.token_details.get(token.accessor)
-    granted = [("", grants_of(token.policies, details))]
-    for role_id in from_json(details.roles) if details is not None else ():
+    return _sources(rows, grants_of(token.policies, details), from_json(details.roles) if details is not None else ())
+
+
+def authorizer_with(rows: Rows, grants: Grants, role_ids: Iterable[str]) -> Authorizer:
+    """Return the authorizer that a token with these grants and roles would have."""
+    sources = _sources(rows, grants, role_ids)
+    policies = [load_policy(source.rules) for source in sources if source.rules]
+    return Authorizer(policies, is_management(rows, sources), default=default_policy(rows))
+
+
+def _sources(rows: Rows, own: Grants, role_ids: Iterable[str]) -> tuple[Source, ...]:
+    granted = [("", own)]
+    for role_id in role_ids:
         if (role := rows.roles.get(role_id)) is not None:
             granted.append((f" of role {role.name}", grants_of(role.policies, role)))
     names = dict.fromkeys(name for _, grants in granted for name in grants.policies)

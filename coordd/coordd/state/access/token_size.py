@@ -38,11 +38,15 @@ def exceeded_limit(rows: Rows, policies: Iterable[str]) -> Limit | None:
     return limits.TOKEN_RULES if count > limits.TOKEN_RULES.size else None
 
 
-def check(rows: Rows, policies: Iterable[str], roles: Iterable[str]) -> None:
-    """Raises: Refused if a token can't have these policies and roles."""
-    names = [
+def policy_names(rows: Rows, policies: Iterable[str], roles: Iterable[str]) -> list[str]:
+    return [
         *policies,
         *(name for role in filter(None, map(rows.roles.get, roles)) for name in from_json(role.policies)),
     ]
+
+
+def check(rows: Rows, policies: Iterable[str], roles: Iterable[str]) -> None:
+    """Raises: Refused if a token can't have these policies and roles."""
+    names = policy_names(rows, policies, roles)
     if GLOBAL_MANAGEMENT not in names and (limit := exceeded_limit(rows, names)) is not None:
         raise Refused(Invalid.RELAYED, limit.too_large)

@@ -10,7 +10,7 @@ from coordd.access import logins
 from coordd.access.jwks import parse_keys
 from coordd.expressions.filters import selects
 from coordd.messages import command as c
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetRole, BindType
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetRole, BindType, Grants
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import bindings
 from tests.support.identity_provider import Signer, jwks
@@ -21,6 +21,7 @@ from tests.unit.server.acl_setup import ROOT, hashed, secured
 pytestmark = pytest.mark.slow
 
 
+GRANTS_AND_DENIES = '{"key": {"a": "write", "b": "deny"}}'
 SIGNER = Signer("key")
 METHOD = AclSetMethod(
     "sso", "jwt", config=json.dumps({"JWKSURL": "https://sso.invalid", "ClaimMappings": {"team": "team"}})
@@ -42,7 +43,7 @@ def add_rules(server: RequestHarness, *selectors: str) -> None:
         server.write_all(AclSetBindingRule(f"r{number:03}", "sso", "service", f"s{number}", selector), token=ROOT)
 
 
-def login(team: str) -> Login:
+def login(team: str | None) -> Login:
     return Login("sso", SIGNER.token(team=team).encode(), str(uuid.uuid4()), hashed("secret"))
 
 
@@ -117,8 +118,13 @@ def test_name_in_another_case_is_neither_bound_nor_left_out(
     sso: RequestHarness, bind_type: BindType, stored: str, team: str, code: str
 ) -> None:
     add_rules(sso, "")
-    link = c.AclPutPolicy(stored, "{}") if bind_type == "policy" else AclSetRole("id", stored)
-    sso.write_all(link, AclSetBindingRule("link", "sso", bind_type, "${value.team}"), token=ROOT)
+    role = AclSetRole("id", stored, grants=Grants((stored,)))
+    sso.write_all(
+        c.AclPutPolicy(stored, GRANTS_AND_DENIES),
+        role,
+        AclSetBindingRule("link", "sso", bind_type, "${value.team}"),
+        token=ROOT,
+    )
     assert sso.codes(sso.send(login(team))) == [code]
 
 
@@ -128,13 +134,21 @@ def test_role_named_global_management_is_not_bound(sso: RequestHarness) -> None:
     assert sso.codes(sso.send(login("global-management"))) == ["denied"]
 
 
-@pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a b", "denied"), ("a/b", "Written")])
+@pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a b", "Written"), ("a/b", "Written")])
 def test_policy_that_a_claim_may_not_name_is_not_left_out_silently(sso: RequestHarness, team: str, code: str) -> None:
     add_rules(sso, "")
     sso.write_all(
-        c.AclPutPolicy("no-", "{}"), AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT
+        c.AclPutPolicy("no-", GRANTS_AND_DENIES),
+        AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"),
+        token=ROOT,
     )
     assert sso.codes(sso.send(login(team))) == [code]
+
+
+@pytest.mark.parametrize(("count", "code"), [(64, "Written"), (65, "denied")])
+def test_number_of_doubtful_links_is_bounded(sso: RequestHarness, count: int, code: str) -> None:
+    add_rules(sso, "", *['value.team == ""'] * count)
+    assert sso.codes(sso.send(login(None))) == [code]
 
 
 def test_login_does_not_read_the_rules_of_its_policies(sso: RequestHarness) -> None:

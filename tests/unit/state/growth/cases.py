@@ -17,6 +17,7 @@ from coordd.messages import archive, client, datacenter, groups, key_versions, l
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
+from coordd.messages.acl import Grants
 from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.event import FireEvent, ListEvents
@@ -358,6 +359,8 @@ LEADER: dict[str, Lookup] = {
     "permissions_changed_at": Lookup(lambda machine: machine.permissions_changed_at("token-7")),
     "rules_of": Lookup(lambda machine: machine.rules_of("token-7")),
     "has_policy": Lookup(lambda machine: machine.has_policy("policy-7")),
+    "authorizer_with": Lookup(lambda machine: machine.authorizer_with(Grants(("policy-7",)), ("role-7",)).size),
+    "fit_one_token": Lookup(lambda machine: machine.fit_one_token(("policy-7",), ("role-7",))),
     "binding_rules": Lookup(lambda machine: machine.binding_rules("method-7", "", 65)),
     "datacenters": Lookup(Machine.datacenters),
     "groups": Lookup(Machine.groups),

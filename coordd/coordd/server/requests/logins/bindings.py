@@ -41,4 +41,6 @@ def _joined(parts: list[Bound]) -> Bound:
     roles = tuple(dict.fromkeys(name for part in parts for name in part.roles))
     skipped = tuple(rule for part in parts for rule in part.skipped)
     withheld = tuple(link for part in parts for link in part.withheld)
-    return Bound(grants, roles, skipped, withheld, next((part.refusal for part in parts if part.refusal), ""))
+    uncertain = tuple(link for part in parts for link in part.uncertain)
+    refusal = next((part.refusal for part in parts if part.refusal), "")
+    return Bound(grants, roles, skipped, withheld, refusal, uncertain)

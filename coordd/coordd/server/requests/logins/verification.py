@@ -1,10 +1,9 @@
 """Log in with a JSON Web Token: create an ACL token according to the binding rules."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import TypeAlias
 
 import msgspec
-from msgspec.structs import replace
 
 from coordd import limits
 from coordd.access.authorizer import ALLOW_ALL
@@ -27,18 +26,16 @@ from coordd.messages.acl_query import (
     AuthMethodInfo,
     AuthMethods,
     ListAuthMethods,
-    ListRoles,
     Login,
-    Roles,
 )
 from coordd.messages.client import ReplyBody
-from coordd.messages.query import ListPolicies, Policies
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.barrier import HeldRequest, ReadBarrier
 from coordd.server.requests.logins.bindings import Bindings
 from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S, KeyCache
+from coordd.server.requests.logins.links import resolve_links
 from coordd.server.rpc.replies import Waiter
 from coordd.server.rpc.validation import require_lower_case
 from coordd.state.access.acl import HASH_BYTES
@@ -75,7 +72,7 @@ class Logins:
         if (who := self._identity(method, login, waiter, retry, arrived, now)) is None:
             return None
         if machine.feature_level < features.ABSENT_CLAIMS:
-            who = Identity(who.value, who.list)
+            who = who._replace(absent_values=frozenset(), absent_lists=frozenset())
         _require_new(machine, login)
         if (bound := bindings.step(machine, method, who, login.datacenter)) is None:
             self._barrier.make_runnable(self._barrier.admit(HeldRequest(waiter, retry)))
@@ -155,55 +152,18 @@ class Logins:
 
 
 def _token_command(machine: StateView, method: AuthMethodInfo, bindings: Bound, login: Login, date: int) -> AclSetToken:
-    """Return the command that creates the token for a login. Policies and roles that are bound but
-    don't exist are left out, as in Consul. Raises: DeniedError."""
-    if bindings.refusal:
-        raise DeniedError(f"permission denied: the login is refused: {bindings.refusal}")
-    wanted = (*bindings.roles, *(name for bind_type, name in bindings.withheld if bind_type == "role"))
-    roles = machine.query(ListRoles(matching=wanted), ALLOW_ALL).value if wanted else None
-    ids = {item.name: item.id for item in roles.roles} if isinstance(roles, Roles) else {}
-    for bind_type, name in bindings.withheld:
-        if _stored_name(name, ids) if bind_type == "role" else _stored_policy(machine, name):
-            raise DeniedError(
-                f"permission denied: the login is refused: a missing or empty claim names {bind_type} {name}"
-            )
-    bound_roles = tuple(ids[name] for name in bindings.roles if _exists("role", name, _stored_name(name, ids)))
-    policies = (name for name in bindings.grants.policies if _exists("policy", name, _stored_policy(machine, name)))
-    grants = replace(bindings.grants, policies=tuple(policies))
-    if not (grants.policies or grants.services or grants.nodes or bound_roles):
-        raise DeniedError("permission denied: no binding rule grants this login any permissions")
+    """Return the command that creates the token for a login. Raises: DeniedError."""
+    grants, roles = resolve_links(machine, bindings, login.datacenter)
     return AclSetToken(
         login.accessor,
         login.secret_hash,
         login.description,
         grants=grants,
-        roles=bound_roles,
+        roles=roles,
         local=method.locality != "global",
         expires=date + method.max_ttl_ms * _MILLISECOND if method.max_ttl_ms else 0,
         method=method.name,
     )
-
-
-def _exists(bind_type: str, name: str, stored: str) -> bool:
-    """Return whether a bound name is stored. Raises: DeniedError if it is stored only in another case. Binding it
-    would let the claim `ADMIN` name the role `admin`, and leaving it out might drop a denial."""
-    if stored and stored != name:
-        raise DeniedError(
-            f"permission denied: the login is refused: a binding rule names {bind_type} {name}, which is spelled {stored}"
-        )
-    return bool(stored)
-
-
-def _stored_name(name: str, stored: Collection[str]) -> str:
-    """Return the stored spelling of a name, or "". Case is ignored unless a name matches exactly."""
-    return name if name in stored else min((other for other in stored if other.lower() == name.lower()), default="")
-
-
-def _stored_policy(machine: StateView, name: str) -> str:
-    if machine.has_policy(name):  # the list would read the policy's rules
-        return name
-    listed = machine.query(ListPolicies(matching=(name,), brief=True), ALLOW_ALL).value
-    return _stored_name(name, [policy.name for policy in listed.policies] if isinstance(listed, Policies) else ())
 
 
 def _require_new(machine: StateView, login: Login) -> None:
