@@ -80,7 +80,9 @@ class Effect(NamedTuple):
 
     grants: bool
     restricts: bool
-    """Whether it has a rule that denies, or that overrides a stronger one with a shorter prefix."""
+    """Whether it would take a permission away, by a denial or by a weaker rule for a longer prefix."""
+    denies: bool = False
+    """Whether it has a rule that denies, even if the token lacks that permission anyway."""
 
 
 class Authorizer:
@@ -252,15 +254,16 @@ class Authorizer:
 
     def effect_of(self, other: "Authorizer") -> Effect:
         """Return the effect of adding the other's policies. Key ranges are not compared: the other's always
-        count as granting, and this one's never as making a rule needless."""
+        count as granting, and this one's as restricted by any denial."""
         if self.unrestricted or other.unrestricted:
             return Effect(grants=not self.unrestricted, restricts=False)
-        grants, restricts = bool(other._ranged), False
+        grants, restricts, denies = bool(other._ranged), False, False
         for level, same, current in self._overridden_by(other):
             change = _POWER[level] - _POWER[current]
             grants |= change > 0 and same != "deny"
-            restricts |= level == "deny" or (change < 0 and same is None)
-        return Effect(grants, restricts)
+            restricts |= change < 0 and (same is None or level == "deny")
+            denies |= level == "deny"
+        return Effect(grants, restricts or (denies and bool(self._ranged)), denies)
 
     def _overridden_by(self, other: "Authorizer") -> Iterator[tuple[Level, Level | None, Level | None]]:
         """For each of the other's rules, yield its level, that of this one's rule for the same name, and

@@ -21,6 +21,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum
 from importlib import import_module
 from typing import Any, NamedTuple, TypeAlias
 
@@ -67,25 +68,27 @@ Link: TypeAlias = tuple[str, str]
 """A bind type and a name."""
 
 
+class _Reading(Enum):
+    """How a selector sees a claim that the JWT lacks. Such a claim is never `in` its map."""
+
+    CONSUL = 'as a missing key, which satisfies `!= ""` and every `matches`'
+    EMPTY = "as an empty value"
+    ENTRY = "as an empty value that also keeps its map from being empty, as in version 0.3"
+
+
 class _Claims(dict[str, Any]):
-    """Mapped claims for a selector. An absent claim is not `in` the map, and compares as empty, or
-    with `as_in_consul` as a missing key. Using an unreadable claim raises DeniedError."""
+    """Mapped claims for a selector. Using an unreadable claim raises DeniedError."""
 
     def __init__(
-        self,
-        values: Mapping[str, Any],
-        absent: frozenset[str],
-        errors: Mapping[str, str],
-        *,
-        as_in_consul: bool = False,
+        self, values: Mapping[str, Any], absent: frozenset[str], errors: Mapping[str, str], reading: _Reading
     ) -> None:
         super().__init__(values)
-        self._absent, self._errors, self._as_in_consul = absent, errors, as_in_consul
+        self._absent, self._errors, self._reading = absent, errors, reading
 
     def get(self, name: str, default: Any = None, /) -> Any:
         if name in self._errors:
             raise refusal(self._errors[name])
-        return default if self._as_in_consul and name in self._absent else super().get(name, default)
+        return default if self._reading is _Reading.CONSUL and name in self._absent else super().get(name, default)
 
     def __contains__(self, name: object) -> bool:
         if name not in self._absent:
@@ -94,7 +97,7 @@ class _Claims(dict[str, Any]):
         return False
 
     def __bool__(self) -> bool:
-        return len(self) > len(self._absent) or bool(self._errors)
+        return len(self) > (0 if self._reading is _Reading.ENTRY or self._errors else len(self._absent))
 
 
 class UnknownKeyError(DeniedError):
@@ -102,14 +105,14 @@ class UnknownKeyError(DeniedError):
 
 
 class Bound(NamedTuple):
-    """What binding rules give. `withheld` and `uncertain` must grant nothing, but may restrict."""
+    """What binding rules give. `withheld` and `uncertain` must grant nothing, and lose no restriction."""
 
     grants: Grants
     roles: tuple[str, ...]
     skipped: tuple[tuple[str, str], ...] = ()
     """The id and the error of each rule whose selector exceeds a limit."""
     withheld: tuple[Link, ...] = ()
-    """The policies and roles whose names have an empty or invalid variable."""
+    """The policies and roles whose names have an empty or invalid variable, and the identities of skipped rules."""
     refusal: str = ""
     """Why the login must fail, or ""."""
     uncertain: tuple[Link, ...] = ()
@@ -264,31 +267,33 @@ def _decode(config: Mapping[str, Any], bearer: str, key: Any) -> dict[str, Any]:
 
 
 def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> Bound:
-    """Return what the binding rules give to this identity. A rule that exceeds a limit gives nothing. If
-    it binds a policy or role, which might deny something, the login must fail.
+    """Return what the binding rules give to this identity. If a rule exceeds a limit and binds a policy or
+    role, which might deny something, the login must fail.
 
     Raises: DeniedError if a rule uses an unreadable claim.
     """
     certain: list[Link] = []
     uncertain: list[Link] = []
-    skipped, withheld, reason = [], [], ""
-    claims = _Claims(who.value, who.absent_values, who.unreadable_values)
+    withheld: list[Link] = []
+    skipped, reason = [], ""
+    claims = _Claims(who.value, who.absent_values, who.unreadable_values, _Reading.EMPTY)
     for rule in rules:
         try:
-            if rule.selector and not _matches(rule.selector, who):
-                continue
-            is_certain = not rule.selector or _matches_in_consul(rule.selector, who)
+            is_certain, is_possible = _evaluate(rule.selector, who)
+            links = certain if is_certain else uncertain if is_possible else None
         except InvalidError as error:
             skipped.append((rule.id, error.text))
+            links = withheld
             if rule.bind_type in _MAY_DENY:
                 reason = f"the selector of binding rule {rule.id} can't be evaluated: see the leader's log"
+        if links is None:
             continue
         name = _VARIABLE.sub(lambda match: claims.get(match[1], ""), rule.bind_name)
         if name == GLOBAL_MANAGEMENT or len(name) > _MAX_NAME:
             continue
         if all(_VALUE.fullmatch(claims.get(variable, "")) for variable in _VARIABLE.findall(rule.bind_name)):
-            (certain if is_certain else uncertain).append((rule.bind_type, name))
-        elif is_certain and rule.bind_type in _MAY_DENY and name and name.isprintable():
+            links.append((rule.bind_type, name))
+        elif links is certain and rule.bind_type in _MAY_DENY and name and name.isprintable():
             withheld.append((rule.bind_type, name))
     return Bound(*grants_of(certain, datacenter), tuple(skipped), tuple(withheld), reason, tuple(uncertain))
 
@@ -306,20 +311,24 @@ def grants_of(links: Iterable[Link], datacenter: str) -> tuple[Grants, tuple[str
     return grants, tuple(dict.fromkeys(names["role"]))
 
 
-def _matches(selector: str, who: Identity, *, as_in_consul: bool = False) -> bool:
-    """Return whether a selector matches if absent claims are empty, or in Consul. Raises: InvalidError, DeniedError."""
-    document = {
-        "value": _Claims(who.value, who.absent_values, who.unreadable_values, as_in_consul=as_in_consul),
-        "list": _Claims(who.list, who.absent_lists, who.unreadable_lists),
-    }
-    return selects(selector, _CONSUL_SHAPE if as_in_consul else SELECTOR_SHAPE, document)
+def _evaluate(selector: str, who: Identity) -> tuple[bool, bool]:
+    """Return whether a selector matches both in Consul and if absent claims are empty, and whether it matched in
+    version 0.3. Raises: InvalidError, DeniedError."""
 
+    def matches(reading: _Reading) -> bool:
+        of_lists = _Reading.EMPTY if reading is _Reading.CONSUL else reading
+        document = {
+            "value": _Claims(who.value, who.absent_values, who.unreadable_values, reading),
+            "list": _Claims(who.list, who.absent_lists, who.unreadable_lists, of_lists),
+        }
+        return selects(selector, _CONSUL_SHAPE if reading is _Reading.CONSUL else SELECTOR_SHAPE, document)
 
-def _matches_in_consul(selector: str, who: Identity) -> bool:
-    """Return whether Consul agrees with a match. Its reading alone would not do: there, an absent claim
-    satisfies `value.team != ""` and every `matches`."""
-    is_same = not who.absent_values and "matches" not in selector
-    return is_same or _matches(selector, who, as_in_consul=True)
+    if_empty = not selector or matches(_Reading.EMPTY)
+    consul_may_differ = bool(selector) and (bool(who.absent_values) or "matches" in selector)
+    if if_empty and (not consul_may_differ or matches(_Reading.CONSUL)):
+        return True, True
+    entry_may_differ = "empty" in selector and bool(who.absent_values or who.absent_lists)
+    return False, matches(_Reading.ENTRY) if entry_may_differ else if_empty
 
 
 def is_satisfiable(bind_type: str, template: str, config: str) -> bool:

@@ -1,6 +1,6 @@
 """Internal state lookups for the leader and its background tasks."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -195,9 +195,10 @@ class LeaderQueries:
         """Return the authorizer that a token with these grants and roles would have."""
         return authorizer_with(self._rows, grants, role_ids)
 
-    def fit_one_token(self, policies: Sequence[str], role_ids: Sequence[str]) -> bool:
-        """Return whether these policies and roles are small enough together to be parsed in one turn."""
-        return token_size.exceeded_limit(self._rows, token_size.policy_names(self._rows, policies, role_ids)) is None
+    def policy_lengths(self, policies: Sequence[str], role_ids: Sequence[str]) -> Iterator[int]:
+        """Yield the length of the rules of each of these policies, and of those of these roles."""
+        names = token_size.policy_names(self._rows, policies, role_ids)
+        return (len(policy.rules) for policy in filter(None, map(self._rows.policies.get, names)))
 
     def binding_rules(self, method: str, after: str, maximum: int) -> list[BindingRuleInfo]:
         """Return the next binding rules of an auth method, in the order of their ids."""

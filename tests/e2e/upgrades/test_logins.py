@@ -1,6 +1,6 @@
 """No login gains a permission by an upgrade: random claims, rules and policies, on real servers of each release.
 
-The claims avoid what 0.3.0 read wrongly, as the changelog says: pointers into arrays, and tests of a whole map.
+The claims avoid what 0.3.0 read wrongly, as the changelog says: pointers into arrays, and `value is empty`.
 """
 
 import json

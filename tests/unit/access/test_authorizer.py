@@ -244,14 +244,13 @@ def test_effect_of_more_policies_is_what_they_change(own: list[Rules], more: lis
     ]
     checks = list(product(("key", "node", "operator", "acl", "mesh"), names, ("read", "write")))
     changes = {after.allows(*check) - before.allows(*check) for check in checks}
-    denies = "deny" in repr(more)
     effect = before.effect_of(Authorizer(more))
-    assert effect.grants == (1 in changes)
-    assert effect.restricts == (denies or -1 in changes)
+    assert effect == (1 in changes, -1 in changes, "deny" in repr(more))
 
 
 def test_effect_of_management_and_of_key_ranges() -> None:
     ranged = Authorizer([parse_rules('{"key_range": {"a\\u0000b": "read"}, "key": {"c": "deny"}}')])
-    assert DENY_ALL.effect_of(ranged) == (True, True)
-    assert ranged.effect_of(Authorizer(management=True)) == (True, False)
-    assert Authorizer(management=True).effect_of(ranged) == (False, False)
+    assert DENY_ALL.effect_of(ranged) == (True, False, True)
+    assert ranged.effect_of(Authorizer([parse_rules('{"key": {"a": "deny"}}')])) == (False, True, True)
+    assert ranged.effect_of(Authorizer(management=True)) == (True, False, False)
+    assert Authorizer(management=True).effect_of(ranged) == (False, False, False)

@@ -10,7 +10,7 @@ from coordd.access import logins
 from coordd.access.jwks import parse_keys
 from coordd.expressions.filters import selects
 from coordd.messages import command as c
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetRole, BindType, Grants
+from coordd.messages.acl import AclConfigure, AclSetBindingRule, AclSetMethod, AclSetRole, BindType, Grants
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import bindings
 from tests.support.identity_provider import Signer, jwks
@@ -21,7 +21,8 @@ from tests.unit.server.acl_setup import ROOT, hashed, secured
 pytestmark = pytest.mark.slow
 
 
-GRANTS_AND_DENIES = '{"key": {"a": "write", "b": "deny"}}'
+DENIES = '{"node_prefix": {"": "deny"}}'
+"""It restricts a service identity."""
 SIGNER = Signer("key")
 METHOD = AclSetMethod(
     "sso", "jwt", config=json.dumps({"JWKSURL": "https://sso.invalid", "ClaimMappings": {"team": "team"}})
@@ -120,7 +121,7 @@ def test_name_in_another_case_is_neither_bound_nor_left_out(
     add_rules(sso, "")
     role = AclSetRole("id", stored, grants=Grants((stored,)))
     sso.write_all(
-        c.AclPutPolicy(stored, GRANTS_AND_DENIES),
+        c.AclPutPolicy(stored, DENIES),
         role,
         AclSetBindingRule("link", "sso", bind_type, "${value.team}"),
         token=ROOT,
@@ -138,7 +139,7 @@ def test_role_named_global_management_is_not_bound(sso: RequestHarness) -> None:
 def test_policy_that_a_claim_may_not_name_is_not_left_out_silently(sso: RequestHarness, team: str, code: str) -> None:
     add_rules(sso, "")
     sso.write_all(
-        c.AclPutPolicy("no-", GRANTS_AND_DENIES),
+        c.AclPutPolicy("no-", DENIES),
         AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"),
         token=ROOT,
     )
@@ -149,6 +150,24 @@ def test_policy_that_a_claim_may_not_name_is_not_left_out_silently(sso: RequestH
 def test_number_of_doubtful_links_is_bounded(sso: RequestHarness, count: int, code: str) -> None:
     add_rules(sso, "", *['value.team == ""'] * count)
     assert sso.codes(sso.send(login(None))) == [code]
+
+
+@pytest.mark.parametrize(("roles", "code"), [(4, "Written"), (5, "denied")])
+def test_rules_of_doubtful_links_are_bounded_with_their_repetitions(sso: RequestHarness, roles: int, code: str) -> None:
+    add_rules(sso, "")
+    sso.write_all(c.AclPutPolicy("shared", DENIES.ljust(60_000)), token=ROOT)
+    for name in map(str, range(roles)):
+        rule = AclSetBindingRule(name, "sso", "role", name, 'value.team == ""')
+        sso.write_all(AclSetRole(f"id{name}", name, grants=Grants(("shared",))), rule, token=ROOT)
+    assert sso.codes(sso.send(login(None))) == [code]
+
+
+def test_skipped_identity_refuses_the_login_if_it_would_restrict(sso: RequestHarness) -> None:
+    """If the default is to allow, an identity lets a token only read other services."""
+    add_rules(sso, "value.team matches `^(a|aa)+$`")
+    rule = AclSetBindingRule("link", "sso", "policy", "empty")
+    sso.write_all(AclConfigure("allow"), c.AclPutPolicy("empty", "{}"), rule, token=ROOT)
+    assert sso.codes(sso.send(login("a" * 100 + "b"))) == ["denied"]
 
 
 def test_login_does_not_read_the_rules_of_its_policies(sso: RequestHarness) -> None:

@@ -186,7 +186,7 @@ def test_only_a_management_token_may_exceed_the_total_size(monkeypatch: pytest.M
     state = secured()
     state.done(c.AclPutPolicy("p", short_rules(20).ljust(70_000)))
     assert "exceeds 100 bytes" in state.failed(c.AclPutToken("t", hashed("t"), ("p",)))
-    assert [state.machine.fit_one_token([name], ()) for name in "pq"] == [False, True]
+    assert [*state.machine.policy_lengths("pqp", ())] == [70_000, 70_000]
     state.done(c.AclPutToken("t", hashed("t"), ("p",), management=True))
     assert state.authorizer("t").unrestricted
 

@@ -360,7 +360,7 @@ LEADER: dict[str, Lookup] = {
     "rules_of": Lookup(lambda machine: machine.rules_of("token-7")),
     "has_policy": Lookup(lambda machine: machine.has_policy("policy-7")),
     "authorizer_with": Lookup(lambda machine: machine.authorizer_with(Grants(("policy-7",)), ("role-7",)).size),
-    "fit_one_token": Lookup(lambda machine: machine.fit_one_token(("policy-7",), ("role-7",))),
+    "policy_lengths": Lookup(lambda machine: [*machine.policy_lengths(("policy-7",), ("role-7",))]),
     "binding_rules": Lookup(lambda machine: machine.binding_rules("method-7", "", 65)),
     "datacenters": Lookup(Machine.datacenters),
     "groups": Lookup(Machine.groups),

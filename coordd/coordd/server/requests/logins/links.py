@@ -1,19 +1,22 @@
 """Decides which stored policies and roles, and which identities, the token of a login gets.
 
-Some links are *doubtful*: the rule's selector matches only if a missing claim counts as empty, or its
-name has an empty variable or is stored in another case. Binding such a link could let a claim such as
-`ADMIN` grant the role `admin`, and leaving it out could drop a denial. So its effect on the other links decides:
+Binding a *doubtful* link could grant too much, and leaving it out could lose a restriction. So its effect
+on the other links decides:
 
-    it restricts nothing     left out
-    it only restricts        bound
-    it restricts and grants  no login
+                            uncertain    inexact
+    it restricts nothing    left out     left out
+    it only restricts       bound        no login
+    it does both            no login     no login
 
-The token then allows no more than it would with the link, and no more than without it.
+A link is *uncertain* if its selector matches only with an empty value for a missing claim. It is *inexact*
+if its name has an empty variable or is stored in another case, or if its selector was skipped. Those are
+never bound, so that a claim such as `ADMIN` can't link the role `admin`.
 """
 
 from collections.abc import Collection, Iterable, Sequence
+from itertools import accumulate
 
-from coordd.access.authorizer import ALLOW_ALL
+from coordd.access.authorizer import ALLOW_ALL, Effect
 from coordd.access.logins import Bound, Link, grants_of, refusal
 from coordd.errors import DeniedError
 from coordd.messages.acl import Grants
@@ -21,8 +24,8 @@ from coordd.messages.acl_query import ListRoles, Roles
 from coordd.messages.query import ListPolicies, Policies
 from coordd.state.machine import StateView
 
-_MAX_DOUBTFUL = 64
-"""As many as the policies of one token. Their rules are compared in one turn of the loop."""
+_MAX_LINKS, _MAX_RULES_LENGTH = 64, 256 * 1024
+"""Limits on the doubtful links of one kind, whose rules are parsed and compared in one turn of the loop."""
 
 
 class _Stored:
@@ -65,23 +68,29 @@ def resolve_links(machine: StateView, bound: Bound, datacenter: str) -> tuple[Gr
     certain = [link for link in named if link in spellings[link]]
     uncertain = [link for link in bound.uncertain if link in spellings[link]]
     inexact = [spelling for link in (*named, *bound.withheld) for spelling in spellings[link]]
-    restricting = _restricting(machine, stored, certain, [*uncertain, *inexact])
-    if not certain and {*uncertain}.isdisjoint(restricting):
-        raise DeniedError("permission denied: no binding rule grants this login any permissions")
-    return stored.grants([*certain, *restricting])
-
-
-def _restricting(machine: StateView, stored: _Stored, certain: Sequence[Link], others: Sequence[Link]) -> list[Link]:
-    """Return the doubtful links that only restrict. Raises: DeniedError if one restricts and grants."""
-    known = {*certain}
-    if not (doubtful := [link for link in dict.fromkeys(others) if link not in known]):
-        return []
-    grants, role_ids = stored.grants([*certain, *doubtful])
-    if len(doubtful) > _MAX_DOUBTFUL or not machine.fit_one_token(grants.policies, role_ids):
-        raise refusal("missing or inexact claims name too many policies and roles, or too large ones")
-    authorizer = machine.authorizer_with(*stored.grants(certain))
-    effects = {link: authorizer.effect_of(machine.authorizer_with(*stored.grants([link]))) for link in doubtful}
-    for (bind_type, name), effect in effects.items():
+    for link, effect in _effects(machine, stored, certain, uncertain).items():
         if effect.restricts and effect.grants:
-            raise refusal(f"a missing or inexact claim names {bind_type} {name}, which both grants and restricts")
-    return [link for link, effect in effects.items() if effect.restricts]
+            raise refusal("a missing claim names {} {}, which both grants and restricts".format(*link))
+        if (effect.restricts or effect.denies) and not effect.grants:
+            certain.append(link)
+    if not certain:
+        raise DeniedError("permission denied: no binding rule grants this login any permissions")
+    for link, effect in _effects(machine, stored, certain, inexact).items():
+        if effect.restricts:
+            raise refusal("an inexact claim or a skipped rule names {} {}, which restricts".format(*link))
+    return stored.grants(certain)
+
+
+def _effects(machine: StateView, stored: _Stored, own: Sequence[Link], others: Sequence[Link]) -> dict[Link, Effect]:
+    """Return the effect of each other link on a token with its own. Raises: DeniedError beyond the limits."""
+    known = {*own}
+    if not (doubtful := {link: stored.grants([link]) for link in others if link not in known}):
+        return {}
+    grants, role_ids = stored.grants(own)
+    lengths = (length for each in doubtful.values() for length in machine.policy_lengths(each[0].policies, each[1]))
+    if max(len(doubtful), len(grants.policies), len(role_ids)) > _MAX_LINKS or any(
+        total > _MAX_RULES_LENGTH for total in accumulate(lengths)
+    ):
+        raise refusal("missing or inexact claims name too many policies and roles, or too large ones")
+    authorizer = machine.authorizer_with(grants, role_ids)
+    return {link: authorizer.effect_of(machine.authorizer_with(*each)) for link, each in doubtful.items()}

@@ -19,6 +19,7 @@ POLICIES = {
     "operator": 'operator = "read"',
     "mixed": 'key_prefix "prod/" { policy = "deny" }\noperator = "read"',
     "read-mixed": 'key_prefix "prod/" { policy = "read" }\noperator = "read"',
+    "elsewhere": 'agent_prefix "" { policy = "read" }\nagent "a" { policy = "deny" }',
     "team-": 'operator = "read"',
 }
 PLAIN, REFUSED = "dev prod", "refused"
@@ -60,7 +61,7 @@ async def permissions(api: AclApi, rule: tuple[str, str, str], claims: dict[str,
     return " ".join(allowed + [identity["ServiceName"] for identity in login.json.get("ServiceIdentities") or ()])
 
 
-@pytest.mark.parametrize("selector", ['value.env == ""', 'not (value.env matches "^prod")'])
+@pytest.mark.parametrize("selector", ['value.env == ""', 'not (value.env matches "^prod")', "value is not empty"])
 @pytest.mark.parametrize(
     ("bind_type", "name", "expected"),
     [
@@ -71,6 +72,7 @@ async def permissions(api: AclApi, rule: tuple[str, str, str], claims: dict[str,
         ("role", "read-mixed", REFUSED),
         ("policy", "operator", PLAIN),
         ("policy", "read-all", PLAIN),
+        ("policy", "elsewhere", PLAIN),
         ("policy", "NO-PROD", PLAIN),
         ("role", "root", PLAIN),
         ("service", "web", PLAIN),
@@ -113,12 +115,12 @@ async def test_unreadable_claim_refuses_the_login_only_if_a_rule_uses_it(
         ("policy", "${value.env}", "Operator", PLAIN),
         ("role", "${value.env}", "ROOT", PLAIN),
         ("policy", "${value.env}", "builtin/global-read-only", PLAIN),
-        ("policy", "no-${value.env}", "Prod", "dev"),
-        ("role", "no-prod${value.env}", None, "dev"),
+        ("policy", "no-${value.env}", "Prod", REFUSED),
+        ("role", "no-prod${value.env}", None, REFUSED),
         ("policy", "${value.env}", "Mixed", REFUSED),
     ],
 )
-async def test_inexact_name_binds_only_what_restricts(
+async def test_inexact_name_binds_nothing_and_refuses_the_login_only_if_it_restricts(
     acl_api: AclApi, bind_type: str, name: str, claim: str | None, expected: str
 ) -> None:
     assert await permissions(acl_api, ("", bind_type, name), {"env": claim}) == expected
