@@ -2,6 +2,7 @@
 output."""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from coordd import limits
@@ -16,17 +17,21 @@ _NAMED = re.compile(
 )
 """Matches the secret in the output of `acl token create`, as a table or JSON, from coordd or
 Consul, and in a file of environment variables."""
-_AROUND = "\"',;"
+AROUND = "\"',;"
 
 
 def read_secret(path: Path, named: str) -> str:
     """Return the secret in a file. `named` is what errors call the file. Raises: ConfigError."""
+    return secret_of(read_token_file(path, named), named)
+
+
+def read_token_file(path: Path, named: str) -> str:
+    """Return the file's text. `named` is what errors call the file. Raises: ConfigError."""
     try:
-        text = decode_text(read_file(path, limits.CREDENTIAL_FILE))
+        return decode_text(read_file(path, limits.CREDENTIAL_FILE))
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a text file"
         raise ConfigError(f"{named} can't be read: {reason}") from error
-    return secret_of(text, named)
 
 
 def secret_of(text: str, named: str) -> str:
@@ -43,12 +48,21 @@ def secret_in(text: str) -> str:
 
     Raises: ValueError, with a message that the caller must prefix with the file name.
     """
-    lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
-    words = _NAMED.findall("\n".join(lines)) or " ".join(lines).split()
-    secrets = {word.strip(_AROUND) for word in words} - {""}
+    text = without_comments(text)
+    words = _NAMED.findall(text) or text.split()
+    secrets = {word.strip(AROUND) for word in words} - {""}
     if len(secrets) > 1:
         raise ValueError("holds more than one token")
     secret = secrets.pop() if secrets else ""
     if not secret.isascii() or not secret.isprintable():
         raise ValueError("can't be read: not a token")
     return secret
+
+
+def without_comments(text: str) -> str:
+    return "\n".join(line for line in text.splitlines() if not line.lstrip().startswith("#"))
+
+
+def named_secrets(text: str) -> Iterator[re.Match[str]]:
+    """Yield each secret that follows a known name. Group 1 is the secret, with any quotes."""
+    return _NAMED.finditer(text)

@@ -26,7 +26,7 @@ from coordd.server.bootstrap.participant import BootstrapParticipant, Outgoing
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
 from coordd.server.members.bootstrap_advice import CONTACTED_BY_PEERS
-from coordd.server.members.initial_acl import read_initial_acl
+from coordd.server.members.initial_acl import InitialAcl, read_initial_acl
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
 from coordd.server.peers.foreign_clusters import new_cluster_id
 from coordd.settings.formats import split_seed
@@ -95,6 +95,7 @@ class BootstrapDriver:
         self._log = deps.log
         self._now = 0.0
         self._resend_at = 0.0
+        self._logged_warnings: tuple[str, ...] = ()
         self._participant = self._new_participant(deps, recovered)
         # A Raft group's parent knows whether the group exists.
         is_root = not deps.is_group
@@ -138,11 +139,20 @@ class BootstrapDriver:
             cluster_id=self._cluster_id,
             draw_id=lambda: new_cluster_id(deps.wall()),
             level=levels.FIRST if deps.is_group else levels.SUPPORTED,  # a group follows its root cluster's level
-            read_acl=lambda: read_initial_acl(settings.initial_acl),
+            read_acl=self._read_acl,
             needs_operator=not settings.auto_bootstrap,
         )
         participant.wanted = settings.bootstraps_by_itself
         return participant
+
+    def _read_acl(self) -> InitialAcl | None:
+        """Read `[initial_acl]`, and log new warnings: every retry reads it. Raises: ConfigError."""
+        if acl := read_initial_acl(self._settings.initial_acl):
+            for warning in acl.warnings:
+                if warning not in self._logged_warnings:
+                    self._log.warning(warning)
+            self._logged_warnings = acl.warnings
+        return acl
 
     def run_once(self, now: float) -> None:
         """Send due messages, and bootstrap the node once the servers have agreed. Raises:

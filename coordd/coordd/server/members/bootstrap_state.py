@@ -10,7 +10,7 @@ from coordd.raft.output import LogEvent
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.bootstrap_advice import has_heard_of, next_step
-from coordd.server.members.initial_acl import is_management_token
+from coordd.server.members.initial_acl import check_management_token, is_management_token
 from coordd.server.rpc.replies import Waiter, error_body
 
 _ANSWER_S = 5.0
@@ -43,6 +43,7 @@ class BootstrapState:
         """Why the leader does not admit this server, "" if it has not answered in time, or None."""
         self._admission_requested_at = math.inf
         """When this server discovered the cluster and requested admission."""
+        self._logged_file_error = ""
 
     @property
     def waiting(self) -> int:
@@ -84,12 +85,21 @@ class BootstrapState:
         self._waiters.append((waiter, request.force))
 
     def _require_management_token(self, token: str) -> None:
-        acl = self._deps.settings.initial_acl
+        if (acl := self._deps.settings.initial_acl) is None:
+            return
         try:
-            if acl is not None and not is_management_token(acl, token):
+            # The caller is not authenticated yet, and must not learn that an existing cluster's
+            # token can be guessed. A forced bootstrap still validates all files later.
+            if not (self.heard_of or self.knows_cluster or self.refusal):
+                check_management_token(acl)
+            if not is_management_token(acl, token):
                 raise DeniedError("the bootstrap needs the token in initial_acl.management_token_file")
         except ConfigError as error:
-            raise ConflictError(f"server {self._deps.settings.name}: {error}") from error
+            reason = f"server {self._deps.settings.name}: {error}"
+            if reason != self._logged_file_error:
+                self._logged_file_error = reason
+                self._deps.log.error("bootstrap refused", reason=reason)
+            raise ConflictError(reason) from error
 
     @property
     def knows_cluster(self) -> bool:
