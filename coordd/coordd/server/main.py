@@ -177,12 +177,32 @@ def _check(settings: ServerSettings, warnings: list[str], *, with_files: bool) -
     from coordd.processes.file_access import exposure
 
     exposed = exposure(settings.secret_file) if with_files and settings.secret_file else ""
-    for warning in filter(None, [*warnings, exposed]):
+    initial = _initial_acl_warnings(settings) if with_files else []
+    for warning in filter(None, [*warnings, exposed, *initial]):
         sys.stderr.write(f"note: {warning}\n")
     problems = [*_problems(settings, with_files)]
     for problem in problems:
         sys.stderr.write(f"coordd: {problem}\n")
     return 2 if problems else 0
+
+
+def _initial_acl_warnings(settings: ServerSettings) -> list[str]:
+    """Check the files of `[initial_acl]`, unless the server belongs to a cluster: it starts without
+    them, and they may have been deleted."""
+    if settings.initial_acl is None:
+        return []
+    from coordd.server.members.initial_acl import check_initial_acl
+    from coordd.storage.examine import has_entries
+
+    try:
+        return [] if has_entries(settings.data_dir) else check_initial_acl(settings.initial_acl)
+    except StorageError:
+        caveat = (
+            f"data_dir {settings.data_dir} can't be read; ignore the warnings about initial_acl if this server"
+            " already belongs to a cluster"
+        )
+        warnings = check_initial_acl(settings.initial_acl)
+        return [*warnings, caveat] if warnings else []
 
 
 def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:

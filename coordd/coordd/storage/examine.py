@@ -78,6 +78,13 @@ def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict
     return mark, verdict
 
 
+def has_entries(directory: Path) -> bool:
+    """Return whether the log in `directory` has ever had an entry. This opens no database, so it is
+    safe while the server runs. Raises: DamagedError, StorageError."""
+    mark = read_mark(directory / HIGH_WATER) or Mark()
+    return mark.last > 0 or any(record.last > 0 for record in read_journal(directory / JOURNAL, mark).intact)
+
+
 def _examine_database(directory: Path, mark: Mark, tail_bytes: int) -> tuple[Mark, Verdict]:
     database = directory / DATABASE
     page_size = _check_header(database)

@@ -100,6 +100,46 @@ def test_cluster_waits_for_the_command_and_is_closed_after_all_disks_are_lost(tm
             put(client, "a", b"1")
 
 
+def test_placeholder_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> None:
+    """The server has the settings of docs/install.md."""
+    with ServerCluster(tmp_path, 1) as cluster:
+        [name], secret = share_secret(cluster, 1, auto_bootstrap=False, initial_acl=initial_acl(tmp_path))
+        [server], file = cluster.servers, tmp_path / "management.token"
+        file.write_text("COORD_TOKEN=\n")
+        reason = f"initial_acl.management_token_file {file} holds a name without a value"
+        server.start()
+        for token in ("COORD_TOKEN=", TOKEN):
+            assert reason in bootstrap(cluster, name, secret, token=token).stderr
+        assert reason in server.run("--check").stderr
+
+        file.write_text("r00t\n")
+        assert bootstrap(cluster, name, secret, token="r00t").returncode == 0
+        wait_for_log(server, "event=bootstrapped")
+        assert [server.log.count(text) for text in (reason, "fewer than 16", "r00t")] == [1, 1, 0]
+
+        file.write_text("null\n")
+        assert "initial_acl" not in server.run("--check").stderr
+        server.kill()
+        server.start()
+        with cluster.client(token="r00t") as client:
+            put(client, "a", b"1")
+        assert "holds a placeholder" not in server.log
+
+
+def test_automatic_bootstrap_logs_its_refusal_and_resumes_after_the_fix(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 2) as cluster:
+        share_secret(cluster, 2, initial_acl=initial_acl(tmp_path))
+        (tmp_path / "management.token").write_text("${TOKEN}\n")
+        cluster.start()
+        for server in cluster.servers:
+            wait_for_log(server, "holds a placeholder")
+        assert not bootstrapped_ids(cluster)
+        (tmp_path / "management.token").write_text("r00t\n")
+        for server in cluster.servers:
+            wait_for_log(server, "event=bootstrapped")
+            assert server.log.count("fewer than 16") == 1
+
+
 @pytest.mark.parametrize("follows_plan", [True, False])
 def test_initial_servers_join_the_survivor_of_a_grown_cluster(tmp_path: Path, follows_plan: bool) -> None:
     """All have the same file, which does not name s4. The announcements suffice if the plan's settings are skipped."""

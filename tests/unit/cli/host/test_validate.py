@@ -121,3 +121,28 @@ def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: E
         assert line.startswith(f"warning: {start}")
     (report,) = json.loads(coordctl("validate", str(file), "-o", "json", environment=environment).stdout)
     assert (report["faults"], len(report["warnings"])) == ([], 3)  # without agent.toml, scripts may be on
+
+
+def test_initial_files_only_cause_warnings(tmp_path: Path, environment: Environment) -> None:
+    (config := tmp_path / "server.toml").write_text(
+        f'name = "s1"\ncluster_name = "prod"\ndata_dir = "data"\nsecret = "{"0" * 64}"\njoin = ["s1"]\nexpect = 1\n'
+        'initial_acl.management_token_file = "missing"\n'
+        'initial_acl.tokens = [{name = "a", token_file = "null", rules_file = "typo"},'
+        ' {name = "b", token_file = "short", rules_file = "unclosed"}]\n'
+    )
+    files = {"null": "null", "typo": 'key-prefix "" { policy = "deny" }', "short": "r00t", "unclosed": 'key "x {'}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+
+    def warnings(*options: str) -> list[str]:
+        done = coordctl("validate", str(config), *options, environment=environment)
+        assert (done.returncode, done.stdout) == (0, f"{config}: valid\n"), done
+        return done.stderr.splitlines()
+
+    for name, warning in zip(["missing", *files], warnings(), strict=True):
+        assert "warning: initial_acl." in warning
+        assert str(tmp_path / name) in warning
+    assert not (tmp_path / "data").exists()
+    assert not warnings("--no-files")
+    (tmp_path / "data" / "high_water").mkdir(parents=True)  # unreadable even for root
+    assert "if this server already belongs to a cluster" in warnings()[-1]
