@@ -347,6 +347,19 @@ JOBS = (
         paths=("package_version.py", *CONSENSUS, *PROTOCOL, *tests("e2e/upgrades/rolling.py")),
     ),
     extended(
+        "last-release",
+        "the last release's tests of the library and the CLI, and its manual's examples, on the new code",
+        "python -m tests.compat.last_release --jobs 3",
+        minutes=6,
+        paths=(
+            "package_version.py",
+            "cli",
+            *core("aliases.py client errors.py messages services settings state/schema.py testing"),
+            *agent("consul httpserver keys requests services"),
+            *tests("compat/last_release support/fork_server.py"),
+        ),
+    ),
+    extended(
         "transfers",
         "transactions across Raft groups, under faults",
         "python -m tests.e2e.groups.bank",

@@ -1,0 +1,61 @@
+"""Selects the tests of the last release. A pattern matches the start of a test id, and `*` matches anything."""
+
+from typing import NamedTuple
+
+
+class Part(NamedTuple):
+    tests: tuple[str, ...]
+    """Each pattern begins with a path, and must match a test."""
+    left_out: tuple[str, ...]
+    imports_old_source: bool = False
+
+
+def _below(directory: str, *patterns: str) -> tuple[str, ...]:
+    return tuple(f"tests/{directory}/{pattern}" for pattern in patterns)
+
+
+PARTS = {
+    "library": Part(
+        tests=(
+            "tests/unit/testing",
+            "tests/e2e/clients/test_manual_examples.py",
+            "tests/e2e/clients/test_contract.py::test_case[no_fault-",
+            "tests/e2e/services/test_web_app.py::test_program_of_the_readme",
+        ),
+        left_out=(
+            "tests/e2e/clients/test_contract.py::*released_agent",  # It needs the release before the last.
+            *_below(
+                "unit/testing",
+                # These test internals.
+                "virtual_time",
+                "test_links.py",
+                # These mostly wait for TTLs and elections.
+                "test_cluster.py::test_groups_can_be_added",
+                "test_cluster.py::test_partition",
+                "test_ephemeral.py::test_service_lives_as_long_as_its_process",
+                "test_lock_commands.py::test_election_fails_over",
+                "test_recipes.py::test_shards_are_rebalanced",
+                "test_recipes.py::test_training_job",
+            ),
+        ),
+    ),
+    "cli": Part(
+        tests=("tests/unit/cli",),
+        left_out=_below(
+            "unit/cli",
+            "dev/test_demo.py",  # No program depends on the demo.
+            # These test internals.
+            "locks/test_guard.py",
+            "watching/test_handler.py",
+            # These mostly wait for TTLs and a terminal's job control.
+            "locks/test_like_flock.py",
+            "locks/test_lock.py::test_command_is_terminated_before_the_ttl_expires",
+            "locks/test_lock.py::test_command_that_ignores_sigterm_is_killed",
+            "locks/test_lock.py::test_destroyed_session_terminates_the_command",
+            "locks/test_lock.py::test_lock_is_held_until_all_descendants_have_exited",
+            "locks/test_lock.py::test_suspended_holder_kills_its_command_when_resumed",
+            "locks/test_lock.py::test_unkillable_command_keeps_the_lock_until_its_ttl",
+        ),
+        imports_old_source=True,
+    ),
+}
