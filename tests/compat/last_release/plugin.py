@@ -65,13 +65,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     items[:] = filter(_is_selected, items)
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _check_versions() -> None:
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart() -> None:
     """Stop the run unless this process, a new interpreter and a forked program each import the intended source."""
 
     def require(condition: bool, problem: str) -> None:
         if not condition:
-            pytest.exit(f"the wrong version runs: {problem}", pytest.ExitCode.INTERNAL_ERROR)
+            raise pytest.UsageError(f"the wrong version runs: {problem}")
 
     for package, new in PACKAGES.items():
         file = importlib.import_module(package).__file__
@@ -81,6 +81,7 @@ def _check_versions() -> None:
     started = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     for done in (started, fork_server.run("coordctl", [], first=code)):
         require(done.stdout.splitlines() == [*PACKAGES.values()], f"a program imports {done.stdout}{done.stderr}")
+    fork_server._server.cache_clear()  # the tests' fork server must start after conftest.py has reset the signals
 
 
 class Recorder:
