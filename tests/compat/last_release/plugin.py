@@ -26,7 +26,7 @@ PACKAGES: dict[str, str] = SETTINGS["packages"]
 def _run_coordctl(
     *arguments: str, environment: Mapping[str, str], stdin: bytes = b""
 ) -> "subprocess.CompletedProcess[str]":
-    return fork_server.run("coordctl", arguments, environment, stdin)
+    return fork_server.run("coordctl", arguments, {"COORD_TIMEOUT_S": "60", **environment}, stdin)
 
 
 def pytest_configure(config: pytest.Config) -> None:
