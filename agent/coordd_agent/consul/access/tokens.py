@@ -47,7 +47,6 @@ _MAX_LONG_LIVED = 100 * 365 * DAY
 """Keeps an expiry in nanoseconds within 64 bits."""
 _RESERVED = "00000000-0000-0000-0000-0000000000"
 """The id prefix of built-in tokens and policies."""
-_FILTERS = ("policy", "role", "authmethod", "servicename")
 _BY_ACCESSOR = "Failed acl token lookup by accessor: "
 
 
@@ -94,8 +93,6 @@ async def _tokens(request: Request) -> Read[list[AclToken]]:
         )
 
     def show(result: Tokens) -> Json:
-        if sum(bool(request.first(name)) for name in _FILTERS) > 1:  # here, the servers have authorized the caller
-            raise HttpError(400, "can only filter by one of policy, role, serviceName, or methodName at a time")
         return (token_document(token, vault.secret_of(token)) for token in _with_anonymous(result) if wanted(token))
 
     return Read(ListTokens(), show)

@@ -478,13 +478,16 @@ async def test_policy_list_has_consuls_builtin_policies(acl_api: AclApi) -> None
     assert [policy["Name"] for policy in listed] == ["global-management", "builtin/global-read-only"]
 
 
-async def test_token_list_takes_one_filter(acl_api: AclApi) -> None:
-    target = "/v1/acl/tokens?servicename=s&authmethod="
-    assert (await acl_api.as_root("GET", target)).json == []
-    refused = await acl_api.as_root("GET", target + "a")
-    assert refused.status == 400
-    assert refused.text.startswith("can only filter by one of")
-    assert (await acl_api.get(target + "a")).status == 403
+async def test_token_list_with_several_filters_is_their_intersection(acl_api: AclApi) -> None:
+    policy = (await acl_api.as_root("PUT", "/v1/acl/policy", {"Name": "p"})).json["ID"]
+    with_policy, with_service = {"Policies": [{"ID": policy}]}, {"ServiceIdentities": [{"ServiceName": "s"}]}
+    for name, grants in {"policy": with_policy, "service": with_service, "both": with_policy | with_service}.items():
+        await acl_api.as_root("PUT", "/v1/acl/token", {"Description": name, **grants})
+    target = f"/v1/acl/tokens?policy={policy}&servicename=s"
+    listed = await acl_api.as_root("GET", target)
+    assert listed.status == 200
+    assert [token["Description"] for token in listed.json] == ["both"]
+    assert (await acl_api.get(target)).status == 403
 
 
 @pytest.mark.parametrize("path", ["/v1/acl/tokens", "/v1/acl/token/self", "/v1/kv/a", "/v1/agent/self"])
