@@ -251,7 +251,10 @@ TEMPLATE_OUTPUT = Limit("a template's output", 128 * MIB)
 TEMPLATE_VALUE = Limit("a value in a template", 64 * MIB, depth=100, note="An item of a list counts as 16 bytes.")
 TEMPLATE_MEMORY = Limit("the memory for a Go template's values", 512 * MIB)
 TEMPLATE_ITERATIONS = Limit(
-    "looping in a template", 1_000_000, "iterations", note="All loops of a Go template, or one `range()` in Jinja."
+    "looping in a template",
+    1_000_000,
+    "iterations",
+    note="All loops of a Go template, or one loop or filter over a `range()` in Jinja.",
 )
 TEMPLATE_CALLS = Limit("a Go template", 1_000_000, "calls of templates")
 TEMPLATE_WIDTH = Limit("a width or precision in `printf`", 1_000_000, "characters")

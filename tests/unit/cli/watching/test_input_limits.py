@@ -100,6 +100,15 @@ CASES = (
     ),
     Case(limits.TEMPLATE_ITERATIONS, LARGE, "{{ range sprig_until 9999999999 }}{{ end }}", size=1000),
     Case(limits.TEMPLATE_ITERATIONS, LARGE, "{{ range(10**30) | list }}", JINJA),
+    *(
+        Case(limits.TEMPLATE_ITERATIONS, LARGE, text, JINJA, size=1000)
+        for text in (
+            "{{ range(2**40) | list }}",
+            "{{ range(2**40)[5:] | sum }}",
+            "{{ range(2**40) | reverse | max }}",
+            "{% for a in range(2**40) %}{{ loop.length }}{% endfor %}",
+        )
+    ),
     Case(
         limits.TEMPLATE_CALLS,
         LARGE,
@@ -169,8 +178,16 @@ def test_nesting_beyond_the_interpreter_is_one_line(tmp_path: Path, name: str, t
             "{{ '-' * 2 }}{{ 2 * 3 ** 2 }}{{ -2 ** 2 }}{{ 2 ** -1 }}{{ [1] * 2 }}{{ range(3)[-1] }}",
             "--1840.5[1, 1]2",
         ),
+        (JINJA, "{{ 0 < range(1, 2**31) | random < 2**31 }} {{ [7] | random }} {{ 'ab' | length }}", "True 7 2"),
+        (
+            JINJA,
+            "{% set r = range(1, 2**40) %}{{ r | length == r | count == r | last == r[-1] == r.stop - 1 }} "
+            "{{ r | first }} {{ r[2:4] | list }} {{ r[5:][0] }} {{ r | reject('in', [1, 2]) | first }} {{ r.index(9) }} "
+            "{{ 2**39 in r }} {{ 2.0**39 in r }} {{ 0 in r }} {{ 'a' in r }} {{ 0.5 in r }} {{ r.count('a') }} {{ r }}",
+            "True 1 [3, 4] 6 3 8 True True False False False 0 range(1, 1099511627776)",
+        ),
     ],
-    ids=range(9),
+    ids=range(11),
 )
 def test_template_within_the_limits_is_rendered(tmp_path: Path, name: str, text: str, output: str) -> None:
     assert render(tmp_path, name, text) == output
