@@ -1,6 +1,7 @@
 # docs/kubernetes.md explains how to install, upgrade, back up and recover.
 
-# Required: the image that you have built and pushed, with its tag (docs/containers.md).
+# The image that you have built and pushed, with its tag (docs/containers.md). Without it the chart renders the
+# placeholder `coordd`.
 image: ""
 imagePullPolicy: ""
 imagePullSecrets: []

@@ -219,7 +219,18 @@ def test_target_labels_hide_no_label_of_a_metric() -> None:
     assert "service" in used
     for endpoint in objects(*EVERYTHING)["ServiceMonitor/coordd"]["spec"]["endpoints"]:
         (dropped,) = (step["regex"] for step in endpoint["relabelings"] if step["action"] == "labeldrop")
-        assert used <= set(dropped.split("|"))
+        # Only the metrics of services have a label `service`. Queries of the others may select by the Operator's.
+        assert used & set(dropped.split("|")) == (
+            used if endpoint["path"] == "/metrics/services" else used - {"service"}
+        )
+
+
+def test_chart_without_an_image_renders_with_a_note() -> None:
+    note = "# Set the value `image`"
+    with_note = "".join(render(*EVERYTHING, "image="))
+    images = re.findall(r"^ *image: (.*)", with_note, re.MULTILINE)
+    assert (set(images), with_note.count(note)) == ({"coordd"}, len(images))
+    assert note not in "".join(render(*EVERYTHING))
 
 
 @pytest.mark.parametrize("replicas", [1, 5])
@@ -293,7 +304,6 @@ def test_prometheus_objects_have_all_alerts_and_their_jobs() -> None:
         ((), "coordd.blue", "invalid release name"),
         (("fullnameOverride=Blue",), "coordd", "invalid release name or name override"),
         ((), "on", "does not read it as a string"),
-        (("image=",), "coordd", "image is required"),
         (("clusterKey=short",), "coordd", "clusterKey"),
         (("backup.enabled=true",), "coordd", "requires backup.existingClaim"),
         (("tls.verifyClients=true",), "coordd", "requires tls.secretName"),

@@ -20,8 +20,6 @@ Fill in the defaults of missing values, and validate all values. Every template 
   {{- fail (printf "invalid release name or name override %q: expected at most 52 letters, digits and hyphens, starting with a letter" $name) -}}
 {{- else if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" $name -}}
   {{- fail (printf "invalid release name or name override %q: YAML does not read it as a string" $name) -}}
-{{- else if not $values.image -}}
-  {{- fail "image is required: set it to the image that you have built and pushed, with its tag" -}}
 {{- else if and $values.acl.enabled (not $values.agents.useToken) -}}
   {{- fail "acl.enabled requires agents.useToken" -}}
 {{- else if and $values.backup.enabled (not $values.backup.existingClaim) -}}
@@ -84,7 +82,10 @@ spec:
 {{- end -}}
 
 {{- define "coordd.image" -}}
-image: {{ .Values.image }}
+{{- if not .Values.image -}}
+# Set the value `image`, or replace this placeholder with the image that you have built.
+{{ end -}}
+image: {{ .Values.image | default "coordd" }}
 {{- with .Values.imagePullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}

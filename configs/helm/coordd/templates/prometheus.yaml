@@ -26,8 +26,12 @@ spec:
         # The alerts select jobs by name, and need targets that differ only in `instance`.
         - {action: replace, targetLabel: job, replacement: coordd-{{ $job }}}
         - {action: replace, targetLabel: cluster, replacement: {{ $.Release.Namespace }}/{{ $name }}}
+        {{- if eq $job "services" }}
         # The Operator's label `service` would rename that of coordd's metrics to `exported_service`.
         - {action: labeldrop, regex: pod|container|service}
+        {{- else }}
+        - {action: labeldrop, regex: pod|container}
+        {{- end }}
         {{- if eq $job "agent" }}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_{{ if eq $.Values.agents.kind "DaemonSet" }}node_{{ end }}name]}
         {{- else }}
