@@ -93,6 +93,11 @@ class LeaderQueries:
     def node_names(self) -> list[str]:
         return [str(node) for node in self._rows.nodes.column("node", "ORDER BY node")]
 
+    def servers_that_left(self) -> set[str]:
+        """Return the names of the servers whose removal is in the timeline. Some may have returned."""
+        where = "WHERE kind = 'server' AND what = 'left' AND entry > 0"  # entry 0 is another cluster's
+        return set(map(str, self._rows.timeline.column("name", where)))
+
     def nodes_alive(self, among: Sequence[str] | None = None) -> dict[str, bool | None]:
         """Return whether `serfHealth` passes, or None if the node has no agent: for all nodes, or
         for those whose lower-case names are in `among`."""

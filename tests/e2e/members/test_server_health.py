@@ -45,6 +45,11 @@ def test_dead_server_without_an_agent(tmp_path: Path) -> None:
             assert [member["Name"] for member in call(agent, "agent/members") if member["Status"] == 4] == [dead.name]
             call(agent, f"agent/force-leave/{dead.name}?prune", "PUT")
             wait_for(lambda: sorted(cluster.members()) == alive, "the removal")
+            run_coordctl(cluster, "operator", "raft", "transfer-leader")
+            run_coordctl(cluster, "operator", "raft", "remove-peer", dead.name)
+            call(agent, f"operator/raft/peer?id={dead.name}", "DELETE")
+            call(agent, f"operator/raft/peer?address={dead.raft_address}", "DELETE")
+            assert coordctl(cluster, "operator", "raft", "remove-peer", "s9").returncode == 3
             assert coordctl(cluster, *CAN_STOP, alive[0], "--wait", "1h").returncode == 10
 
 

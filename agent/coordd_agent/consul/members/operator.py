@@ -81,9 +81,10 @@ async def _remove(request: Request) -> Answer[bytes]:
     targets = [server.id for server in servers if name in (server.id, server_name(server.id), server.raft_address)]
     if len(targets) > 1:
         raise HttpError(400, f'Bad request: {kind} "{name}" is ambiguous: use the id {" or ".join(targets)}')
-    if not targets:
-        raise HttpError(500, f'{kind} "{name}" was not found in the Raft configuration')
-    await request.cluster.request(RemoveServersRequest((targets[0],)))
+    try:  # only the leader knows whether the name is that of a former member
+        await request.cluster.request(RemoveServersRequest((targets[0] if targets else name,)))
+    except NotFoundError as error:
+        raise HttpError(500, f'{kind} "{name}" was not found in the Raft configuration') from error
     return Answer(content_type="")
 
 

@@ -27,7 +27,7 @@ from coordd.server.leader.autopilot import Server
 from coordd.server.leader.autopilot_runner import AutopilotRunner
 from coordd.server.leader.removal import Removal, plan_removal
 from coordd.server.members.feature_levels import Levels
-from coordd.server.members.lookup import find_member, occupants, shared_address, unique_name
+from coordd.server.members.lookup import aliases, find_member, occupants, shared_address, unique_name
 from coordd.server.peers import key_rotation
 from coordd.server.peers.roster import Contact
 from coordd.server.rpc.pending_replies import PendingReplies, PendingReply
@@ -166,7 +166,12 @@ class MembershipRequests:
         if self._has_followed_removal(request.servers):
             self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
-        servers = tuple(map(self._find, request.servers))
+        former = self._former_members(request.servers)
+        notes = tuple(f"{name} had already been removed" for name in sorted(former))
+        servers = tuple(self._find(name) for name in request.servers if name not in former)
+        if former and not servers:
+            self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}", warnings=notes))
+            return
         plan = self._plan_removal(request, servers, now)
         accepted = self._changes.request(RemoveServers(servers, plan.successors), now, force=request.force)
         if accepted is Refusal.NO_STANDBY:
@@ -188,8 +193,24 @@ class MembershipRequests:
             return next(self._changes.advice(self._deps.clock()), "")
 
         promoted = f"; promoted: {', '.join(map(server_name, plan.successors))}" if plan.successors else ""
-        answer = wire.Ok(0, f"removed: {', '.join(servers)}{promoted}", warnings=plan.warnings)
+        answer = wire.Ok(0, f"removed: {', '.join(servers)}{promoted}", warnings=(*notes, *plan.warnings))
         self._pending.add(PendingReply(waiter, lambda: not remaining(), lambda: answer, is_unknown, progress))
+
+    def _former_members(self, names: Iterable[str]) -> set[str]:
+        """Return those of the names, ids or addresses whose servers have left, as after `force-leave`.
+
+        Every leader knows them: from the log until it is compacted, and then by name from the timeline.
+        Raises: BusyError while such a removal is not committed.
+        """
+        current = aliases(self._node.members)
+        absent = {name for name in names if server_name(ServerId(name)) not in current}
+        if not absent:
+            return absent
+        if (committed := self._committed()) and (leaving := absent & aliases(committed.members)):
+            raise BusyError(f"the removal of {min(leaving)} is not committed yet: try again")
+        logged = aliases(member for _, old in self._node.raft.replica.configurations for member in old.members)
+        known = logged | self._node.machine.servers_that_left()
+        return {name for name in absent if server_name(ServerId(name)) in known}
 
     def _plan_removal(self, request: wire.RemoveServersRequest, removed: Collection[ServerId], now: float) -> Removal:
         """Choose the standbys that succeed the removed voters. Raises: BusyError while a needed

@@ -21,6 +21,11 @@ def find_member(configuration: Configuration | None, name: str) -> Member:
     return matches[0]
 
 
+def aliases(members: Iterable[Member]) -> set[str]:
+    """Return the ids, names and Raft addresses of these members."""
+    return {alias for member in members for alias in (member.id, member.name, member.raft_address)}
+
+
 def unique_name(member: Member, members: Iterable[Member]) -> str:
     """Return the member's name for a command, or its id if the name is ambiguous."""
     return member.id if any(other.name == member.name and other.id != member.id for other in members) else member.name

@@ -19,6 +19,7 @@ from coordd.messages.client import (
     LogRequest,
     LogTail,
     MoveServerRequest,
+    Ok,
     RemoveServersRequest,
     Servers,
     ServersRequest,
@@ -43,6 +44,7 @@ from tests.support.server.harness import (
     text,
     upgrade,
 )
+from tests.unit.server.leader.membership_harness import enter
 
 pytestmark = pytest.mark.slow
 
@@ -260,6 +262,40 @@ def test_unfinished_removal_reports_that_it_continues(server: RequestHarness) ->
     number = server.send(RemoveServersRequest(("s3",)), budget_ms=200)
     server.advance(0.25)
     assert server.codes(number) == ["outcome-unknown"]
+
+
+@pytest.mark.parametrize("name", ["s3", sid("s3"), member(sid("s3")).raft_address])
+def test_server_that_has_left_is_removed_again_with_a_warning(server: RequestHarness, name: str) -> None:
+    """Scripts run `force-leave`, which removes a dead server, and then `remove-peer`."""
+    request_and_wait(server, RemoveServersRequest(("s3",)))
+    before = server.last_index
+    reply = expect(Ok, request_and_wait(server, RemoveServersRequest((name,))))
+    assert (reply.warnings, server.last_index) == ((f"{name} had already been removed",), before)
+    assert code(server.request(RemoveServersRequest((name, "s9")))) == "not-found"
+    assert code(request_and_wait(server, RemoveServersRequest((name, "s2")))) == "Ok"
+    assert names(server) == ["s1"]
+
+
+def test_server_that_has_left_is_known_after_the_log_was_compacted(server: RequestHarness) -> None:
+    upgrade(server)
+    request_and_wait(server, RemoveServersRequest(("s3",)))
+    del server.node.raft.replica.configurations[:-1]
+    assert code(request_and_wait(server, RemoveServersRequest(("s3",)))) == "Ok"
+
+
+def test_repeated_removal_does_not_succeed_before_the_first_is_committed(server: RequestHarness) -> None:
+    enter(server, member(sid("s4"), voter=False), standby=True)
+    server.peers_respond = False
+    numbers = [server.send(RemoveServersRequest(("s4",)), budget_ms=200) for _ in range(2)]
+    server.advance(0.25)
+    assert [server.codes(number) for number in numbers] == [["outcome-unknown"], ["busy"]]
+
+
+@pytest.mark.parametrize("name", [sid("s3", 7), member(sid("s3")).raft_address])
+def test_member_is_not_taken_for_one_that_has_left(server: RequestHarness, name: str) -> None:
+    request_and_wait(server, RemoveServersRequest(("s3",)))
+    enter(server, member(sid("s3", 8), voter=False), standby=True)
+    assert code(server.request(RemoveServersRequest((name,)))) == "not-found"
 
 
 def test_unknown_server_is_not_removed(server: RequestHarness) -> None:
