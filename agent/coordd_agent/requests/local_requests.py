@@ -33,6 +33,7 @@ from coordd.messages.query import (
     Registered,
     RegisteredService,
 )
+from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import ABOUT_HOST
 from coordd_agent.access.local_permissions import PermissionCheck, authorized, require, visible
 from coordd_agent.catalog.anti_entropy import STALL_S, AntiEntropy, Pushed
@@ -143,7 +144,8 @@ class LocalRequests:
                 change = partial(set_maintenance, service_id=target_id, reason=reason)
         await self.registrar.change(authorized(authorize, change))
         pushed = await self.anti_entropy.push(budget_s * _PUSH_FRACTION, target_id)
-        return Ok(pushed.index, pushed.problem)
+        is_drained = isinstance(body, RegisterService) and target_id in self.registered.maintenance
+        return Ok(pushed.index, pushed.problem, warnings=(_maintenance_warning(target_id),) if is_drained else ())
 
     def require_for_http(self, checks: Iterable[CheckSpec]) -> None:
         """Raise DeniedError if any of these checks may not be registered over HTTP."""
@@ -205,3 +207,8 @@ def _truncated(output: str) -> str:
     if cut == output:
         return output
     return f"{cut} ... (captured {MAX_OUTPUT_BYTES} of {len(output.encode(errors='replace'))} bytes)"
+
+
+def _maintenance_warning(service_id: str) -> str:
+    command = shell_command("coordctl services maintenance off {}", service_id)
+    return f"service {service_id!r} is still in maintenance, so DNS omits it; to end that, run `{command}` on its host"

@@ -337,7 +337,8 @@ class Ok(Wire, frozen=True, tag="ok"):
     text: str = ""
     progress: Progress | None = None
     warnings: tuple[str, ...] = ()
-    """What a reload ignored or could not apply, or what a membership change puts at risk."""
+    """What a reload ignored or could not apply, what a membership change puts at risk, or that a
+    registered service is in maintenance."""
 
 
 class Forwarding(Wire, frozen=True, tag="fo"):

@@ -13,7 +13,18 @@ from typing import Any
 
 import pytest
 
-from coordd.client import AsyncClient, AsyncHttpClient, Client, KvGet, KvPairs, connect, connect_async, request_types
+from coordd.client import (
+    AsyncClient,
+    AsyncHttpClient,
+    AsyncService,
+    Client,
+    KvGet,
+    KvPairs,
+    Service,
+    connect,
+    connect_async,
+    request_types,
+)
 from coordd.client.connections.http_base import ANSWER_S
 from coordd.client.http_client import HttpClient
 from coordd.client.request_types import ClientRequest
@@ -29,6 +40,7 @@ from coordd.errors import (
     TransportError,
 )
 from coordd.messages.command import KvPut
+from coordd.messages.local import SetMaintenance
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually
 
@@ -133,6 +145,26 @@ def test_call_on_the_socket_waits_for_the_agent_to_start(agent: LocalAgent) -> N
         agent.start()
         assert pending.result() is None
     agent.wait_ready()
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient, HttpClient, AsyncHttpClient])
+async def test_service_that_starts_in_kept_maintenance_warns(
+    agent: LocalAgent, kind: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    name, path = kind.__name__, str(agent.socket)
+    drain: Any = SetMaintenance(f"{name};1", "drained")
+    with Client(agent=path, timeout=TIMEOUT_S) as operator, Service(operator, name, id=drain.service_id):
+        operator.request(drain)
+    assert "maintenance" not in caplog.text
+    address = {"address": agent.http} if "Http" in name else {"agent": path}
+    with closing(kind(**address, timeout=TIMEOUT_S)) as client:
+        if name.startswith("Async"):
+            async with AsyncService(client, name, id=drain.service_id):
+                pass
+        else:
+            with Service(client, name, id=drain.service_id):
+                pass
+    assert caplog.text.count(f"`coordctl services maintenance off '{name};1'`") == 1
 
 
 async def test_async_http_subscription_survives_a_restart_and_ends_on_close(agent: LocalAgent) -> None:

@@ -6,6 +6,7 @@
 A background worker renews them during the block.
 """
 
+import logging
 import os
 import socket
 import time
@@ -29,10 +30,12 @@ from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
 from coordd.errors import ConfigError, ConflictError, CoorddError, InvalidError, NotFoundError
 from coordd.messages.check import CheckSpec
-from coordd.messages.client import ReplyBody
+from coordd.messages.client import Ok, ReplyBody
 from coordd.messages.command import KvPut, ServiceDefinition, Step
 from coordd.messages.local import DeregisterService, LocalBody, RegisterService, UpdateTtlCheck
 from coordd.messages.query import Transacted
+
+_log = logging.getLogger("coordd.client")
 
 _MIN_DEREGISTER_MS = 60_000
 _TRIES = 10
@@ -270,12 +273,14 @@ class AsyncService(_AsyncEphemeral):
     async def _register(self, block: _Block, seconds: float | None) -> None:
         request = RegisterService(self._definition, (self._check,), holder=block.id, since_ms=block.since_ms)
         try:
-            await self._send(request, seconds)
+            reply = await self._send(request, seconds)
         except CoorddError as error:
             block.may_exist |= error.may_have_taken_effect
             raise
         block.may_exist = block.is_registered = True
+        for warning in reply.warnings if isinstance(reply, Ok) else ():
+            _log.warning("%s", warning)
 
-    async def _send(self, body: LocalBody, seconds: float | None) -> None:
+    async def _send(self, body: LocalBody, seconds: float | None) -> ReplyBody:
         wanted: ClientRequest[ReplyBody] = request_types.request(body, seconds)  # type: ignore[arg-type]
-        await self._client.ask(wanted)
+        return await self._client.ask(wanted)

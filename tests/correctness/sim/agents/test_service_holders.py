@@ -147,7 +147,9 @@ async def test_renewals_write_neither_the_log_nor_the_registrations(app: Applica
 
 
 @pytest.mark.parametrize("end", ["overlap", "leave", "leave and restart the agent", "kill"])
-async def test_maintenance_survives_a_restart_of_the_application(app: Application, end: str) -> None:
+async def test_maintenance_survives_a_restart_of_the_application(
+    app: Application, end: str, caplog: pytest.LogCaptureFixture
+) -> None:
     old = await app.start()
     await app.send(SetMaintenance(ID, "drained"))
     if end == "kill":
@@ -159,7 +161,9 @@ async def test_maintenance_survives_a_restart_of_the_application(app: Applicatio
         await app.host.kill()
         await app.host.start()
     assert await app.status() == ("critical" if end == "overlap" else "gone")
+    assert "maintenance off" not in caplog.text
     await app.start(tags=["v2"])
+    assert caplog.text.count(f"`coordctl services maintenance off {ID}`") == 1
     await old.leave()
     assert await app.status() == "critical"
     await app.send(SetMaintenance(ID))
