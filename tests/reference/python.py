@@ -40,8 +40,10 @@ _ONLY_RETURNED = frozenset(("Changes", "Election", "Job", "LocalAgent", "Lock", 
 """Classes whose constructors are internal, because the library creates their instances."""
 
 _INTRODUCTION = """\
-The names on this page are the public API. Every other module and name is internal: those of a release keep
-working, but are not documented. [python.md](../python.md) is the tutorial.
+The names on this page are the public API, and keep working in later releases. Every other module and name is
+internal, and may change in any release. The internal names that releases up to 0.4.0 had in `coordd.client`,
+`coordd.errors`, `coordd.messages` and `coordd.testing` are kept too.
+[python.md](../python.md) is the tutorial.
 
 Each class with the prefix `Async` has the methods of the class without it, as coroutines, and is used with
 `async with` and `async for`."""

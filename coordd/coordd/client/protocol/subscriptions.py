@@ -89,11 +89,11 @@ class Subscription:
     """Whether this server has sent a complete view."""
     is_reset: bool = False
     """Whether the next view that is delivered belongs to another history."""
-    refusal: RequestError | None = None
-    """The last transient error, which counts while `refusals` is not 0."""
     behind_since: float = math.inf
     restarts: int = 0
     """This and `behind_since` are the watchdog's (`progress.py`)."""
+    refusal: RequestError | None = None
+    """The last transient error, which counts while `refusals` is not 0."""
     rotation: TokenRotation | None = None
     """Supplies another token after a denial. None if the token must not be replaced."""
     denied: tuple[str, ...] = ()
