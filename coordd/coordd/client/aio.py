@@ -20,6 +20,7 @@ from typing import Self, TypeVar
 from coordd.client import request_types, settings
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
+from coordd.client.arguments import as_label
 from coordd.client.connections import forks
 from coordd.client.connections.links import AllLinks, Connector
 from coordd.client.freshness import Freshness
@@ -73,14 +74,14 @@ class AsyncClient(AsyncRequests):
         connector: Connector = Connection,
     ) -> None:
         self.timeout = settings.seconds(timeout, "timeout")
-        settings.require_strings(agent=agent, name=name, datacenter=datacenter)
+        settings.require_strings(agent=agent, datacenter=datacenter)
         servers = settings.server_list(servers)
         core = ClientCore(
             settings.seeds(servers, agent),
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
-            name=name or "",
+            name=as_label(name),
             other_keys={**settings.shadowed_keys(servers), **other_keys},
             datacenter=datacenter,
             rotation=settings.token_rotation(token, token_file),

@@ -13,11 +13,13 @@ from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from numbers import Real
-from typing import Any, SupportsFloat, SupportsIndex, TypeVar, cast
+from pathlib import PurePath
+from typing import Any, SupportsIndex, TypeVar, cast
 from uuid import UUID
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import InvalidError
 from coordd.messages.command import Fence
 from coordd.messages.entry import UNREADABLE
@@ -27,6 +29,7 @@ T = TypeVar("T")
 _BINARY = (bytes, bytearray, memoryview)
 _NUMBERS = (int, float, Real, Decimal)
 _MAX_S = 1e10
+_FALSE = frozenset(("0", "f", "false", "n", "no", "none", "off"))
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -55,6 +58,20 @@ def as_name(name: str, value: object) -> str:
     return value if isinstance(value, str) and isinstance(value, Enum) else as_str(name, value)
 
 
+def as_formatted_name(name: str, value: object) -> str:
+    """Accept a name that is only formatted into keys. It may also be a number or a path."""
+    return f"{value}" if type(value) is int or isinstance(value, PurePath) else as_name(name, value)
+
+
+def as_label(value: object) -> str:
+    """Return the text of any value that only describes or distinguishes a caller. A false value is ""."""
+    try:
+        return as_str("label", value or "")
+    except ArgumentTypeError:
+        text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
+        return text[: limits.LOCK_PURPOSE.size]
+
+
 def as_bytes(name: str, value: object) -> bytes:
     """Accept bytes, or a string, which is encoded as UTF-8."""
     if type(value) is bytes:
@@ -76,6 +93,11 @@ def as_int(name: str, value: Any) -> int:
     if isinstance(number, SupportsIndex) and not isinstance(number, bool):
         return operator.index(number)
     raise wrong_type(name, "an int", value)
+
+
+def as_count(name: str, value: object) -> int:
+    """Accept a whole number of any numeric type, even a bool."""
+    return as_int(name, float(value) if isinstance(value, _NUMBERS) and type(value) is not int else value)
 
 
 def as_number(name: str, value: object) -> float:
@@ -109,15 +131,16 @@ def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
 
 
 def as_bool(name: str, value: object) -> bool:
-    """Accept a bool, a number or an empty value. Another string is refused, since "false" would be true."""
-    if not value or isinstance(value, (int, SupportsFloat)):
-        return bool(value)
-    raise wrong_type(name, "a bool", value)
+    """Accept any value by its truth, except a string such as "false", which would be true."""
+    if isinstance(value, str) and value.strip().lower() in _FALSE:
+        raise wrong_type(name, "a bool", value)
+    return bool(value)
 
 
 def as_tuple(name: str, value: object, convert: Callable[[str, Any], T]) -> tuple[T, ...]:
-    """Accept any iterable but a string, and convert its items: `as_tuple("tags", tags, as_str)`."""
-    if isinstance(value, (str, *_BINARY)) or not isinstance(value, Iterable):
+    """Accept any iterable but a string that would be split, and convert its items:
+    `as_tuple("tags", tags, as_str)`."""
+    if (isinstance(value, (str, *_BINARY)) and len(value) > 1) or not isinstance(value, Iterable):
         raise wrong_type(name, "a list or tuple", value)
     return tuple(convert(f"{name}[{position}]", item) for position, item in enumerate(value))
 

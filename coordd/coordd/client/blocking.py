@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from coordd.client import request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
-from coordd.client.arguments import as_function
+from coordd.client.arguments import as_function, as_label
 from coordd.client.background import subscription_log
 from coordd.client.connections import forks
 from coordd.client.connections.links import AllLinks
@@ -124,14 +124,14 @@ class Client(AnyClient):
     ) -> None:
         _require_threads()
         self.timeout = settings.seconds(timeout, "timeout")
-        settings.require_strings(agent=agent, name=name, datacenter=datacenter)
+        settings.require_strings(agent=agent, datacenter=datacenter)
         servers = settings.server_list(servers)
         core = ClientCore(
             settings.seeds(servers, agent),
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
-            name=name or "",
+            name=as_label(name),
             other_keys=settings.shadowed_keys(servers),
             datacenter=datacenter,
             rotation=settings.token_rotation(token, token_file),

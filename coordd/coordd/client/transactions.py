@@ -9,7 +9,7 @@ names every such condition.
 
 import msgspec
 
-from coordd.client.arguments import as_bool, as_bytes, as_fence, as_int, as_str, optional
+from coordd.client.arguments import as_bool, as_bytes, as_count, as_fence, as_str, optional
 from coordd.messages.command import Deregister, Expect, Fence, KvDelete, KvPut, Look, Step
 from coordd.types import Index
 
@@ -38,7 +38,7 @@ def if_check(node: str, check: str, *, exists: bool | None = None, index: Index 
 def _condition(expect: Expect, exists: bool | None, index: Index | None) -> Step:
     """Return the condition as a step. `index=0` is translated into `exists=False`, because the
     servers know no index 0."""
-    exists, index = optional(as_bool, "exists", exists), optional(as_int, "index", index)
+    exists, index = optional(as_bool, "exists", exists), optional(as_count, "index", index)
     if index == 0 and not exists:
         exists, index = False, None
     return Step(expect=msgspec.structs.replace(expect, exists=exists, index=index))

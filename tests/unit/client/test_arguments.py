@@ -48,7 +48,7 @@ WRONG: dict[str, tuple[object, ...]] = {
     "bytes | str": (5, None, ["a"]),
     "int": ("80", 1.5, None, b"1"),
     "float": ("15", None, [1]),
-    "bool": ("false",),
+    "bool": ("false", "No", "0"),
     "Consistency": (True, None, b"stale"),
     "SessionBehavior": (True, None),
     "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),
@@ -79,10 +79,14 @@ RIGHT: dict[str, object] = {
     "Query": KvGet("a"),
     "Callable": print,
 }
-NONE_IS_DEFAULT = {"purpose", "party", "server", "id", "election.value"}
+LABELS = {"purpose", "party"}
+"""Arguments that take any value."""
+FORMATTED = {"leader.election", "observe.election"}
+"""Arguments that take a number too."""
+NONE_IS_DEFAULT = {"server", "id", "election.value"}
 """Arguments for which None has always meant the default."""
-UNCHECKED_SETTINGS = {"on_servers", "on_members", "other_keys", "connector", "verify"}
-"""The hooks of agents and simulations, and a flag for which a wrong value means the safe default."""
+UNCHECKED_SETTINGS = {"on_servers", "on_members", "other_keys", "connector", "name", "verify"}
+"""The hooks of agents and simulations, a label, and a flag for which a wrong value means the safe default."""
 
 
 class SentError(Exception):
@@ -151,9 +155,11 @@ def assert_wrong_types_are_named(function: Callable[..., Any], client: Any) -> i
     """Return the number of wrong values that were tried."""
     call, count = with_right_arguments(function, client), 0
     for name, annotation in annotations(function).items():
-        takes_none = annotation.endswith(" | None") or {name, f"{function.__name__}.{name}"} & NONE_IS_DEFAULT
+        names = {name, f"{function.__name__}.{name}"}
+        takes_none = annotation.endswith(" | None") or names & NONE_IS_DEFAULT
         for value in WRONG[annotation.removesuffix(" | None")]:
-            if value is None and takes_none:
+            is_number = isinstance(value, int | float) and (names & FORMATTED or name == "tries")
+            if (value is None and takes_none) or is_number or names & LABELS:
                 continue
             count += 1
             error = outcome(partial(call, **{name: value}))
@@ -235,6 +241,39 @@ def test_lenient_arguments_of_released_programs_are_accepted(client: Any) -> Non
         client.create_session("n", checks=["a"])
     with pytest.raises(SentError):
         client.transact([transactions.get("a")])
+
+
+@pytest.mark.parametrize("kind", [Offline, AsyncOffline])
+@pytest.mark.parametrize(
+    "call",
+    [
+        "Barrier(client, 'a', 1, party=3).party == '3'",
+        "Barrier(client, 'a', True, party=Path('p')).party == 'p'",
+        "client.lock('a', purpose=17)._settings.purpose == '17'",
+        "client.locks('a', purpose=b'17')._settings.purpose == '17'",
+        "len(client.election('a', purpose=[*range(999)])._settings.purpose) == 512",
+        "client.lock('a', limit=2, fenced='yes', detect_deadlock=[1]).is_fenced",
+        "client.lock('a', limit=True, on_lost=False).name",
+        "Service(client, 'a', tags='')._definition.tags == ()",
+        "Service(client, 'a', tags='b')._definition.tags == ('b',)",
+        "Shards(client, 'a', Decimal(2)).count == 2",
+        "WorkQueue(client, 'a', tries=2.5)._tries == 3",
+        "transactions.if_key('a', index=False) == transactions.if_key('a', exists=False)",
+        "'17/.lock' in str(outcome(lambda: client.leader(17)))",
+        "'a/b/.lock' in str(outcome(lambda: client.observe(Path('a/b'))))",
+    ],
+)
+def test_argument_that_worked_in_0_3_is_accepted(kind: Any, call: str) -> None:
+    prefix = "Async" if kind is AsyncOffline else ""
+    recipes = {name: getattr(library, prefix + name) for name in RECIPES}
+    with closing(kind("http://127.0.0.1:1")) as client:
+        assert eval(call, globals() | recipes | {"client": client})
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_name_of_a_client_may_be_a_number(kind: Any, tmp_path: Path) -> None:
+    with closing(kind(agent=str(tmp_path / "none"), name=17)) as client:
+        assert client._core.root._name == "17"
 
 
 @pytest.mark.parametrize("failed", [Done(5, ok=False), Transacted(5, (StepError(0, "conflict", "no"),))])

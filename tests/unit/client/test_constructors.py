@@ -14,7 +14,7 @@ from tests.unit.client.core_harness import CoreHarness
 
 URL, SOCKET = "http://127.0.0.1:1", "/nonexistent/agent.sock"
 SHARED: dict[str, object] = {"token": b"secret", "token_file": 3, "timeout": "10", "datacenter": 1}
-SOCKET_CASES = [(kind, {"agent": SOCKET}, {"servers": 5, "agent": 5, "name": 5}) for kind in (Client, AsyncClient)]
+SOCKET_CASES = [(kind, {"agent": SOCKET}, {"servers": 5, "agent": 5}) for kind in (Client, AsyncClient)]
 HTTP_CASES = [
     (kind, {"address": URL}, {"address": 8500, "tls": True, "auth": ("ann", "secret")})
     for kind in (HttpClient, AsyncHttpClient)

@@ -17,7 +17,7 @@ from coordd.client import request_types
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_seconds, for_timeout, for_wait, retry
 from coordd.client._async.shell import run_to_completion
-from coordd.client.arguments import as_int, as_number, as_str, optional
+from coordd.client.arguments import as_count, as_label, as_number, as_str, optional
 from coordd.client.background import TaskStatus
 from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, InvalidError, TimedOutError
@@ -50,11 +50,11 @@ class AsyncBarrier:
     """
 
     def __init__(self, client: AsyncRequests, name: str, parties: int, *, party: str = "") -> None:
-        client, name, parties = as_client(client), as_str("name", name), as_int("parties", parties)
+        client, name, parties = as_client(client), as_str("name", name), as_count("parties", parties)
         if parties < 1:
             raise InvalidError(f"barrier {name!r}: parties must be at least 1, not {parties}")
         self.name = name
-        self.party = as_str("party", party or "") or f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
+        self.party = as_label(party) or f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
         self._client = client
         self._parties = parties
         self._status = TaskStatus(f"reading or updating barrier {name!r}")

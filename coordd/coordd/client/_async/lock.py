@@ -78,7 +78,7 @@ class AsyncLock(LockState):
         """Set when the lock is lost, but not when it is released. It is a `threading.Event`, or for
         asyncio an `asyncio.Event`."""
         self._client = client
-        self._on_lost = on_lost if on_lost is None else as_function("on_lost", on_lost)
+        self._on_lost = as_function("on_lost", on_lost) if on_lost or callable(on_lost) else None
         self._watcher: Worker | None = None
         self._watching = TaskStatus(f"watching the keys of lock {self.name!r}")
         self._step = TaskStatus(f"acquiring lock {self.name!r}")

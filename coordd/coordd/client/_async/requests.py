@@ -17,8 +17,11 @@ from coordd.client._async.shell import IS_ASYNC
 from coordd.client.arguments import (
     as_bool,
     as_bytes,
+    as_count,
+    as_formatted_name,
     as_instance,
     as_int,
+    as_label,
     as_name,
     as_number,
     as_str,
@@ -345,9 +348,9 @@ class AsyncRequests(ABC):
             *_lock_times(ttl, wait),
             as_number("lock_delay", lock_delay),
             as_str("node", node),
-            as_int("limit", limit),
+            as_count("limit", limit),
             as_bool("shared", shared),
-            as_str("purpose", purpose or ""),
+            as_label(purpose),
             as_bool("fenced", fenced),
             as_bool("detect_deadlock", detect_deadlock),
             session="" if other is None else other.session_for(self),
@@ -373,7 +376,7 @@ class AsyncRequests(ABC):
             *_lock_times(ttl, wait),
             as_number("lock_delay", lock_delay),
             as_str("node", node),
-            purpose=as_str("purpose", purpose or ""),
+            purpose=as_label(purpose),
             several=several,
         )
         return AsyncLock(self, settings, on_lost)
@@ -395,9 +398,7 @@ class AsyncRequests(ABC):
         down. None waits forever once the candidate is queued. If the cluster is unavailable before
         that, the campaign fails with a retryable error, such as NoLeaderError: campaign again.
         """
-        settings = LockSettings(
-            as_name("name", name), *_lock_times(ttl, wait), purpose=as_str("purpose", purpose or "")
-        )
+        settings = LockSettings(as_name("name", name), *_lock_times(ttl, wait), purpose=as_label(purpose))
         election = AsyncElection(self, settings, on_lost)
         as_bytes("value", value or "")
         election.value = value
@@ -406,14 +407,14 @@ class AsyncRequests(ABC):
     async def leader(self, election: str) -> Leader | None:
         """Return the election's leader, or None. This requires only read permission on the key
         NAME/.lock."""
-        query = elections.leader_query(as_name("election", election))
+        query = elections.leader_query(as_formatted_name("election", election))
         return elections.leader_in(await self.ask(request_types.read(query)))
 
     async def observe(self, election: str) -> AsyncGenerator[Leader | None]:
         """Yield the leader of an election, and again after each change of the leader or of what it
         proclaims. None: there is no leader."""
         last: tuple[Leader | None, ...] = ()
-        async for result in results(self.ask, elections.leader_query(as_name("election", election))):
+        async for result in results(self.ask, elections.leader_query(as_formatted_name("election", election))):
             leader = elections.leader_in(result)
             if last != (leader,):
                 last = (leader,)

@@ -19,7 +19,7 @@ from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, step_policy
 from coordd.client._async.shell import sleep
-from coordd.client.arguments import as_int, as_name
+from coordd.client.arguments import as_count, as_name
 from coordd.errors import ConflictError, CoorddError
 from coordd.types import Index
 
@@ -47,7 +47,7 @@ class AsyncShards:
 
     def __init__(self, client: AsyncRequests, name: str, count: int, *, ttl: float = 15.0) -> None:
         self.name = as_name("name", name)
-        self.count = as_int("count", count)
+        self.count = as_count("count", count)
         self._client = as_client(client)
         self._ttl = ttl
         self._group = AsyncMembers(client, self.name, ttl, self.count, "shards")
@@ -73,7 +73,7 @@ class AsyncShards:
     def lock(self, shard: int) -> AsyncLock:
         """Return the lock of a shard that this process owns. Call its `check` before each step of
         work, and use its `fence` for writes."""
-        return self._held[as_int("shard", shard)]
+        return self._held[as_count("shard", shard)]
 
     async def changes(self) -> AsyncGenerator[ShardChange]:
         """Yield the shards to start with, and then each change. It continues through any outage that

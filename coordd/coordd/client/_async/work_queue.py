@@ -21,7 +21,7 @@ from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, for_wait, record, retry
 from coordd.client._async.shell import run_to_completion
-from coordd.client.arguments import as_instance, as_int, as_number, as_str, optional
+from coordd.client.arguments import as_instance, as_number, as_str
 from coordd.client.background import TaskStatus
 from coordd.client.recipes import jobs
 from coordd.client.settings import clock
@@ -97,7 +97,7 @@ class AsyncWorkQueue:
     ) -> None:
         client, name, ttl = as_client(client), as_str("name", name), as_number("ttl", ttl)
         backoff = as_number("backoff", backoff)
-        tries = None if tries == math.inf else optional(as_int, "tries", tries)
+        tries = None if tries is None or tries == math.inf else math.ceil(as_number("tries", tries))
         if len(name) > _MAX_NAME_LENGTH:
             raise InvalidError(f"a queue name must have at most {_MAX_NAME_LENGTH} characters, not {len(name)}")
         if tries is not None and tries < 1:
