@@ -15,7 +15,7 @@ MIN_LENGTH = 16
 """A shorter secret gets a warning."""
 ADVICE = "write only a random secret into it, such as a UUID"
 _MAX_LINES = 20
-"""How many lines of a refused file are searched for a more precise reason."""
+"""How many lines of a file are examined."""
 
 _NAME = r"""(?:
       [A-Z_][A-Z\d]*+ (?:[_.-][A-Z\d]*+)+ | [A-Z][A-Z\d]{0,13}        # ROOT_KEY, KEY
@@ -29,26 +29,32 @@ _ASSIGNMENT = re.compile(rf"(?:export\s+)? {_NAME} \s* [=:] (?!=) \s*", re.VERBO
 _PLACEHOLDERS = (
     r"[\W_]+",  # {}, ***
     r"(?i: [(\[]? (?: null | none | nil | undefined | nan | true | false | unset | empty | n/a | redacted ) [)\]]? )",
-    r"(?i: (?:change|replace|fix) [_-]? (?:me|this|it) | todo | tbd | placeholder | x{3}[x-]* )",
-    r"(?i: (?: your | replace[_-](?:by|with) ) [_-] [a-z_-]+ | [a-z_-]+ [_-] here )",
+    r"(?i: (?:change|replace|fix) [_-]? (?:me|this|it) (?:[_-][a-z]+)* | todo | tbd | placeholder )",
+    r"(?i: x{3}[x-]* ) | 0{8}-[0-]*",
+    r"(?i: (?: your | replace[_-](?:by|with) ) [_-] [a-z_-]+ | (?:[a-z]+ [_-]){1,3} here )",
     rf"\$ (?:env:)? (?: {_NAME} | \d ) | [\w.-]+ \$ [A-Z][A-Z_]{{3,}}",  # $TOKEN, prod-$TOKEN
-    r"[\w.-]* (?: [$\#]\{ .* \} | \$\( .* \) | \{\{ .* \}\} ) [\w.-]*",  # ${TOKEN}, $(cmd), {{ token }}
+    r"[\w.-]* [\\$]? (?: [$\#]\{ .* \} | \$\( .* \) | \{\{ .* \}\} ) [\w.-]*",  # ${TOKEN}, $(cmd), {{ token }}
     r"` .* ` | \{% .* %\} | <% .* %> | (?: < | \\u003c ) [\w\ .:/-]* (?: > | \\u003e )",
     rf"% {_NAME} % | @ {_NAME} @ | __ [A-Za-z_]+ __ | \{{ [A-Za-z_.]+ \}} | \(\( {_NAME} \)\) | %s",
 )
 _EMPTY_VARIABLE = "holds a name without a value"
 _REFUSALS = (
     (re.compile(rf"{_ASSIGNMENT.pattern} (?: ''|\"\" )? ;? (?: \s+\#.* )?", re.VERBOSE), _EMPTY_VARIABLE),
+    (re.compile(r"(?i).*(?:coord|consul_http)_token="), _EMPTY_VARIABLE),
     # An unusual name, with a length that base64 can't have.
     (re.compile(r"(?! (?:.{4})+ $ ) (?: [A-Za-z]\w{0,13} | [A-Za-z\d]*_\w* ) =", re.VERBOSE), _EMPTY_VARIABLE),
     (
         re.compile(rf"(?:{_ASSIGNMENT.pattern})? [\"']? (?: {' | '.join(_PLACEHOLDERS)} ) [\"']?", re.VERBOSE),
         "holds a placeholder",
     ),
-    (re.compile(r"""\[? \{ \s* ["'] .* : .* \} \]?""", re.VERBOSE), "holds JSON without a secret"),
-    (re.compile(r"(?:COORD|CONSUL)_[A-Z_]+(?<!TOKEN)(?<!SECRET)=.+"), "holds settings without a secret"),
 )
-"""The values that are not secrets, each with the reason. The first match counts."""
+"""The values that are not secrets unless they have a random part, each with the reason. The first match counts."""
+_WITHOUT_SECRET = (
+    (re.compile(r"""\[? \{ \s* ["'] .* : .* \} \]?""", re.VERBOSE), "holds JSON without a secret"),
+    (re.compile(r"(?:COORD|CONSUL)_(?!(?!\w*FILE)\w*(?:TOKEN|SECRET))[A-Z_]+=.+"), "holds settings without a secret"),
+)
+"""The same for values whose random part is something else, such as an accessor or a public key."""
+_RANDOM = re.compile(r"(?i)(?!0{8})[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}|(?=[a-z]*\d)(?=\d*[a-z])[a-z\d]{20}")
 
 _UNSET = re.compile(r"\w=[ \t]+(?:#|[A-Z][A-Z_]+=[^\s=])|\s=$")
 """Matches an empty variable whose value would be a comment, the next variable, or its own `=`."""
@@ -63,8 +69,7 @@ def new_secret_in(text: str) -> str:
     Raises: ValueError, with a message that the caller must prefix with the file name.
     """
     text = without_comments(text).strip()
-    # One match for each spelling bounds the work for a file that repeats the secret.
-    named = {match[0]: match for match in named_secrets(text) if match[1].strip(AROUND)}.values()
+    named = [match for match in named_secrets(text) if match[1].strip(AROUND)][:_MAX_LINES]
     try:
         secret = secret_in(text)
     except ValueError as error:  # `<no value>` and `export COORD_TOKEN=` are several words
@@ -97,7 +102,13 @@ def doubt_about(secret: str) -> str:
 def _refusal(values: list[str]) -> str:
     """Return why one of these values or lines is not a secret, or ""."""
     short = [value.strip() for value in values if len(value) <= limits.INITIAL_SECRET.size]  # bounds backtracking
-    return next((reason for value in short for pattern, reason in _REFUSALS if pattern.fullmatch(value)), "")
+    reasons = (
+        reason
+        for value in short
+        for pattern, reason in (*(() if _RANDOM.search(value) else _REFUSALS), *_WITHOUT_SECRET)
+        if pattern.fullmatch(value)
+    )
+    return next(reasons, "")
 
 
 def _split_line(text: str, position: int) -> tuple[str, str]:
@@ -112,7 +123,7 @@ def _unquoted(value: str) -> str:
 def _is_cut_short(secret: str, before: str, value: str) -> bool:
     """Return whether `secret` is only a part of the value. `value` is the rest of its line."""
     if quoted := _QUOTED.match(value):
-        return quoted[2] != secret
+        return quoted[2].strip() != secret
     if not value.startswith(secret):
         return True
     rest = value.removeprefix(secret)
@@ -122,4 +133,4 @@ def _is_cut_short(secret: str, before: str, value: str) -> bool:
         return False
     if rest[:1] in ("'", '"'):
         return rest[0] not in before
-    return bool(rest) and not re.match(r"[,;](?:\s|$)", rest)
+    return bool(rest) and not (rest[0] in ",;" and _NEXT_ITEM.match(rest, 1))

@@ -108,8 +108,7 @@ def test_placeholder_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> 
         file.write_text("COORD_TOKEN=\n")
         reason = f"initial_acl.management_token_file {file} holds a name without a value"
         server.start()
-        for token in ("COORD_TOKEN=", TOKEN):
-            assert reason in bootstrap(cluster, name, secret, token=token).stderr
+        assert reason in bootstrap(cluster, name, secret, token="COORD_TOKEN=").stderr
         assert reason in server.run("--check").stderr
 
         file.write_text("r00t\n")

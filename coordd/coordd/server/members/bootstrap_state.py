@@ -88,12 +88,9 @@ class BootstrapState:
         if (acl := self._deps.settings.initial_acl) is None:
             return
         try:
-            # The caller is not authenticated yet, and must not learn that an existing cluster's
-            # token can be guessed. A forced bootstrap still validates all files later.
-            if not (self.heard_of or self.knows_cluster or self.refusal):
-                check_management_token(acl)
             if not is_management_token(acl, token):
                 raise DeniedError("the bootstrap needs the token in initial_acl.management_token_file")
+            check_management_token(acl)  # second: others must not learn that a cluster's token can be guessed
         except ConfigError as error:
             reason = f"server {self._deps.settings.name}: {error}"
             if reason != self._logged_file_error:

@@ -75,6 +75,7 @@ def test_unusable_file_is_an_error(tmp_path: Path, changes: dict[str, str | None
 
 UUID = "b7e1c3a2-5d4f-4e8a-9c6b-0f2d7a91e354"
 EMPTY_VARIABLES = [
+    *("$env:COORD_TOKEN=", "Environment=COORD_TOKEN=", f"COORD_TOKEN_FILE=/run/{UUID}", f'{{"AccessorID":"{UUID}"}}'),
     *("COORD_SERVERS=s1", "MyVAR=", "MyApp_ROOT_Key2X=", '{\n  "AccessorID": "986193b5"\n}'),
     *("COORD_TOKEN=", "export COORD_TOKEN=", "COORD_TOKEN = ", "COORD_TOKEN= #unset", "COORD_TOKEN= COORD_SERVERS=s1"),
     *("TOKEN=", 'TOKEN=""', "COORDD_MANAGEMENT_TOKEN=", "K8S_ROOT_KEY=", "managementToken=", "rootPass=", "SecretID:"),
@@ -94,9 +95,11 @@ PLACEHOLDERS = [
         "[REDACTED]",
         "***",
     ),
-    *("{}", "[]", "true"),
+    *("{}", "[]", "true", "\\${MANAGEMENT_TOKEN}", "$${MANAGEMENT_TOKEN}", "CHANGE_ME_PLEASE_NOW"),
+    "00000000-0000-0000-0000-000000000000",
 ]
 CUT_SHORT = [
+    "COORD_TOKEN=ab, cdefgh",
     *("COORD_TOKEN=ab,cdefgh", 'COORD_TOKEN="ab cd"', "COORD_TOKEN=ab cd", "COORD_TOKEN=ab}cd", '{"SecretID":"ab,cd"}'),
     *(f"COORD_TOKEN={UUID},more", f"COORD_TOKEN='{UUID} more'", f'COORD_TOKEN="{UUID};"', f";{UUID}", f"{UUID}'"),
 ]
@@ -134,6 +137,7 @@ def test_guessable_or_misread_secret_is_refused(
         ),
         *("export COORD_TOKEN='@' # root", "COORD_SERVERS=\nCOORD_TOKEN=@\nCONSUL_HTTP_TOKEN=''", '"COORD_TOKEN=@"'),
         *("COORD_TOKEN=@ COORD_SERVERS=s1", "export COORD_TOKEN=@; export A=b", "COORD_TOKEN = @ // root"),
+        *("COORD_TOKEN=@,COORD_SERVERS=s1", 'COORD_TOKEN="@ "'),
     ],
 )
 def test_real_secret_is_read_without_a_warning(tmp_path: Path, form: str) -> None:
@@ -153,6 +157,9 @@ def test_generated_secrets_are_not_mistaken_for_placeholders() -> None:
         "$2b$12$Kx9fLq0Zr7TnVw3p",
         "$kQ9x<Lm2>Zr7{Tn,Vw3p=",
         "C6LFB3U6BZQK2===",
+        "secret_QmFzZTY0c2VjcmV0cw8QmFzZTY0c2Vjc=",
+        f"<{UUID}>",
+        "correct-horse-battery-staple-here",
     ]:
         assert (new_secret_in(secret), doubt_about(secret)) == (secret, "")
 
@@ -170,13 +177,11 @@ def test_short_secret_and_ignored_rule_are_warnings(tmp_path: Path) -> None:
     assert not any(secret in warning for secret in ("r00t", UUID) for warning in acl.warnings)
 
 
-def test_placeholder_is_not_revealed_once_a_cluster_is_known(make_server: MakeServer, tmp_path: Path) -> None:
-    """That cluster may have been bootstrapped with the same file, by a version that accepted it."""
+def test_placeholder_is_revealed_only_to_a_caller_that_has_it(make_server: MakeServer, tmp_path: Path) -> None:
+    """An existing cluster may have been bootstrapped with the same file, by a version that accepted it."""
     server = make_server(bootstrapped=False)
     server.reconfigure(join=("s1",), expect=1, initial_acl=write_files(tmp_path, management="null"))
-    for token in ("null", UUID):
-        assert "holds a placeholder" in expect(wire.Error, server.request(wire.BootstrapRequest(), token=token)).text
-    server.parts.bootstrap.heard_of = "c1"
+    assert "holds a placeholder" in expect(wire.Error, server.request(wire.BootstrapRequest(), token="null")).text
     assert expect(wire.Error, server.request(wire.BootstrapRequest(), token=UUID)).code == "denied"
     expect(wire.Info, server.request(wire.InfoRequest(), token="null"))
 
