@@ -220,8 +220,8 @@ def test_removed_server_logs_it_and_does_not_disrupt_the_cluster(cluster: Server
         wait_for(lambda: leaving.name not in cluster.members(), "the member list without it")
         for number in range(20):
             put(client, f"k{number}", b"2")
-        with pytest.raises(NotFoundError):
-            retried(client, request_types.request(RemoveServersRequest((leaving.name,))))
+        again = cluster.operate(RemoveServersRequest((leaving.name,)))
+        assert again.warnings == (f"{leaving.name} had already been removed",)
     assert leaving.running
     assert "event=candidate" not in leaving.log[len(log_at_removal) :]
     assert "event=leader" not in leaving.log[len(log_at_removal) :]

@@ -167,7 +167,8 @@ class MembershipRequests:
             self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
         former = self._former_members(request.servers)
-        notes = tuple(f"{name} had already been removed" for name in sorted(former))
+        caveat = ", so --shrink has no effect on it: a standby may have taken its place" if request.shrink else ""
+        notes = tuple(f"{name} had already been removed{caveat}" for name in sorted(former))
         servers = tuple(self._find(name) for name in request.servers if name not in former)
         if former and not servers:
             self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}", warnings=notes))
@@ -203,14 +204,15 @@ class MembershipRequests:
         Raises: BusyError while such a removal is not committed.
         """
         current = aliases(self._node.members)
-        absent = {name for name in names if server_name(ServerId(name)) not in current}
+        absent = {name: bare for name in names if (bare := server_name(ServerId(name))) not in current}
         if not absent:
-            return absent
-        if (committed := self._committed()) and (leaving := absent & aliases(committed.members)):
+            return set()
+        if (committed := self._committed()) and (leaving := {*absent.values()} & aliases(committed.members)):
             raise BusyError(f"the removal of {min(leaving)} is not committed yet: try again")
-        logged = aliases(member for _, old in self._node.raft.replica.configurations for member in old.members)
-        known = logged | self._node.machine.servers_that_left()
-        return {name for name in absent if server_name(ServerId(name)) in known}
+        logged = (member for _, old in self._node.raft.replica.configurations for member in old.members)
+        known = aliases(member for member in logged if member.name not in current)  # the others have only moved
+        known |= self._node.machine.servers_that_left()
+        return {name for name, bare in absent.items() if bare in known}
 
     def _plan_removal(self, request: wire.RemoveServersRequest, removed: Collection[ServerId], now: float) -> Removal:
         """Choose the standbys that succeed the removed voters. Raises: BusyError while a needed

@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from coordd.errors import ConfigError
 from coordd.messages.acl import AclEnrol
@@ -272,6 +273,7 @@ def test_server_that_has_left_is_removed_again_with_a_warning(server: RequestHar
     reply = expect(Ok, request_and_wait(server, RemoveServersRequest((name,))))
     assert (reply.warnings, server.last_index) == ((f"{name} had already been removed",), before)
     assert code(server.request(RemoveServersRequest((name, "s9")))) == "not-found"
+    assert "--shrink" in expect(Ok, request_and_wait(server, RemoveServersRequest((name,), shrink=True))).warnings[0]
     assert code(request_and_wait(server, RemoveServersRequest((name, "s2")))) == "Ok"
     assert names(server) == ["s1"]
 
@@ -286,9 +288,9 @@ def test_server_that_has_left_is_known_after_the_log_was_compacted(server: Reque
 def test_repeated_removal_does_not_succeed_before_the_first_is_committed(server: RequestHarness) -> None:
     enter(server, member(sid("s4"), voter=False), standby=True)
     server.peers_respond = False
-    numbers = [server.send(RemoveServersRequest(("s4",)), budget_ms=200) for _ in range(2)]
+    numbers = [server.send(RemoveServersRequest((name,)), budget_ms=200) for name in ("s4", "s4", "s4#typo")]
     server.advance(0.25)
-    assert [server.codes(number) for number in numbers] == [["outcome-unknown"], ["busy"]]
+    assert [server.codes(number) for number in numbers] == [["outcome-unknown"], ["busy"], ["busy"]]
 
 
 @pytest.mark.parametrize("name", [sid("s3", 7), member(sid("s3")).raft_address])
@@ -296,6 +298,16 @@ def test_member_is_not_taken_for_one_that_has_left(server: RequestHarness, name:
     request_and_wait(server, RemoveServersRequest(("s3",)))
     enter(server, member(sid("s3", 8), voter=False), standby=True)
     assert code(server.request(RemoveServersRequest((name,)))) == "not-found"
+
+
+def test_former_address_of_a_member_is_not_taken_for_a_server_that_has_left(server: RequestHarness) -> None:
+    moved = member(sid("s4"), voter=False)
+    enter(server, moved, standby=True)
+    configurations = server.node.raft.replica.configurations
+    index, latest = configurations[-1]
+    members = (*latest.members[:-1], replace(moved, raft_address="10.9.9.9:8310"))
+    configurations.insert(-1, (index - 1, replace(latest, members=members)))
+    assert code(server.request(RemoveServersRequest(("10.9.9.9:8310",)))) == "not-found"
 
 
 def test_unknown_server_is_not_removed(server: RequestHarness) -> None:
