@@ -132,7 +132,8 @@ def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
 
 def as_bool(name: str, value: object) -> bool:
     """Accept any value by its truth, except a string such as "false", which would be true."""
-    if isinstance(value, str) and value.strip().lower() in _FALSE:
+    text = value.decode("latin-1") if isinstance(value, bytes) else value
+    if isinstance(text, str) and text.strip().lower() in _FALSE:
         raise wrong_type(name, "a bool", value)
     return bool(value)
 

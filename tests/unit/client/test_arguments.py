@@ -48,7 +48,7 @@ WRONG: dict[str, tuple[object, ...]] = {
     "bytes | str": (5, None, ["a"]),
     "int": ("80", 1.5, None, b"1"),
     "float": ("15", None, [1]),
-    "bool": ("false", "No", "0"),
+    "bool": ("false", "No", "0", b"false"),
     "Consistency": (True, None, b"stale"),
     "SessionBehavior": (True, None),
     "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),
@@ -268,6 +268,12 @@ def test_argument_that_worked_in_0_3_is_accepted(kind: Any, call: str) -> None:
     recipes = {name: getattr(library, prefix + name) for name in RECIPES}
     with closing(kind("http://127.0.0.1:1")) as client:
         assert eval(call, globals() | recipes | {"client": client})
+
+
+@pytest.mark.parametrize("tries", [0.5, float("nan"), float("-inf")])
+def test_fewer_tries_than_one_are_refused(tries: float) -> None:
+    with closing(Offline("http://127.0.0.1:1")) as client, pytest.raises(InvalidError, match="at least 1"):
+        library.WorkQueue(client, "a", tries=tries)
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])

@@ -97,11 +97,12 @@ class AsyncWorkQueue:
     ) -> None:
         client, name, ttl = as_client(client), as_str("name", name), as_number("ttl", ttl)
         backoff = as_number("backoff", backoff)
-        tries = None if tries is None or tries == math.inf else math.ceil(as_number("tries", tries))
+        maximum = math.inf if tries is None else as_number("tries", tries)
         if len(name) > _MAX_NAME_LENGTH:
             raise InvalidError(f"a queue name must have at most {_MAX_NAME_LENGTH} characters, not {len(name)}")
-        if tries is not None and tries < 1:
+        if not maximum >= 1:  # NaN too
             raise InvalidError(f"queue {name!r}: tries must be at least 1, not {tries}")
+        tries = None if maximum == math.inf else math.ceil(maximum)
         if not 0 <= backoff <= jobs.MAX_PAUSE_S:
             raise InvalidError(f"queue {name!r}: backoff must be 0 to {jobs.MAX_PAUSE_S:g} s, not {backoff} s")
         self.name = name
