@@ -32,11 +32,12 @@ _PLACEHOLDERS = (
     r"(?i: (?:change|replace|fix) [_-]? (?:me|this|it) (?:[_-][a-z]+)* | todo | tbd | placeholder )",
     r"(?i: x{3}[x-]* ) | 0{8}-[0-]*",
     r"(?i: (?: your | replace[_-](?:by|with) ) [_-] [a-z_-]+ | (?:[a-z]+ [_-]){1,3} here )",
+    r"(?i: [a-z_-]* (?:your|token|secret|key|password) [a-z_-]* here )",
     rf"\$ (?:env:)? (?: {_NAME} | \d ) | [\w.-]+ \$ [A-Z][A-Z_]{{3,}}",  # $TOKEN, prod-$TOKEN
-    r"[\w.-]* [\\$]? (?: [$\#]\{ .* \} | \$\( .* \) | \{\{ .* \}\} ) [\w.-]*",  # ${TOKEN}, $(cmd), {{ token }}
     r"` .* ` | \{% .* %\} | <% .* %> | (?: < | \\u003c ) [\w\ .:/-]* (?: > | \\u003e )",
     rf"% {_NAME} % | @ {_NAME} @ | __ [A-Za-z_]+ __ | \{{ [A-Za-z_.]+ \}} | \(\( {_NAME} \)\) | %s",
 )
+_EXPRESSION = r"[\w.-]* [\\$]? (?: [$\#]\{ .* \} | \$\( .* \) | \{\{ .* \}\} ) [\w.-]*"  # ${TOKEN}, $(cmd), {{ token }}
 _EMPTY_VARIABLE = "holds a name without a value"
 _REFUSALS = (
     (re.compile(rf"{_ASSIGNMENT.pattern} (?: ''|\"\" )? ;? (?: \s+\#.* )?", re.VERBOSE), _EMPTY_VARIABLE),
@@ -50,11 +51,15 @@ _REFUSALS = (
 )
 """The values that are not secrets unless they have a random part, each with the reason. The first match counts."""
 _WITHOUT_SECRET = (
+    (re.compile(rf"(?:{_ASSIGNMENT.pattern})? [\"']? {_EXPRESSION} [\"']?", re.VERBOSE), "holds a placeholder"),
     (re.compile(r"""\[? \{ \s* ["'] .* : .* \} \]?""", re.VERBOSE), "holds JSON without a secret"),
-    (re.compile(r"(?:COORD|CONSUL)_(?!(?!\w*FILE)\w*(?:TOKEN|SECRET))[A-Z_]+=.+"), "holds settings without a secret"),
+    (
+        re.compile(r"(?:COORD|CONSUL)_(?!(?!\w*(?:FILE|PATH|NAME|DIR))\w*(?:TOKEN|SECRET))[A-Z_]+=.+"),
+        "holds settings without a secret",
+    ),
 )
-"""The same for values whose random part is something else, such as an accessor or a public key."""
-_RANDOM = re.compile(r"(?i)(?!0{8})[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}|(?=[a-z]*\d)(?=\d*[a-z])[a-z\d]{20}")
+"""The same for values whose random part is something else, such as a path, an accessor or a public key."""
+_RANDOM = re.compile(r"(?i)(?!0{8})[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}|(?=(?:[a-z]*\d){2})(?=\d*[a-z])[a-z\d]{20}")
 
 _UNSET = re.compile(r"\w=[ \t]+(?:#|[A-Z][A-Z_]+=[^\s=])|\s=$")
 """Matches an empty variable whose value would be a comment, the next variable, or its own `=`."""
@@ -133,4 +138,6 @@ def _is_cut_short(secret: str, before: str, value: str) -> bool:
         return False
     if rest[:1] in ("'", '"'):
         return rest[0] not in before
-    return bool(rest) and not (rest[0] in ",;" and _NEXT_ITEM.match(rest, 1))
+    if rest in ("", ",", ";") or rest.startswith("; "):
+        return False
+    return not (rest[0] in ",;" and len(secret) >= MIN_LENGTH and _NEXT_ITEM.match(rest, 1))

@@ -87,16 +87,22 @@ class BootstrapState:
     def _require_management_token(self, token: str) -> None:
         if (acl := self._deps.settings.initial_acl) is None:
             return
+        reason = ""
         try:
-            if not is_management_token(acl, token):
-                raise DeniedError("the bootstrap needs the token in initial_acl.management_token_file")
-            check_management_token(acl)  # second: others must not learn that a cluster's token can be guessed
+            check_management_token(acl)
         except ConfigError as error:
             reason = f"server {self._deps.settings.name}: {error}"
             if reason != self._logged_file_error:
                 self._logged_file_error = reason
                 self._deps.log.error("bootstrap refused", reason=reason)
-            raise ConflictError(reason) from error
+        try:
+            # Only the token's holder learns the reason: an existing cluster may have that guessable token.
+            if not is_management_token(acl, token):
+                raise DeniedError("the bootstrap needs the token in initial_acl.management_token_file")
+        except ConfigError as error:
+            reason = reason or f"server {self._deps.settings.name}: {error}"
+        if reason:
+            raise ConflictError(reason)
 
     @property
     def knows_cluster(self) -> bool:

@@ -75,6 +75,7 @@ def test_unusable_file_is_an_error(tmp_path: Path, changes: dict[str, str | None
 
 UUID = "b7e1c3a2-5d4f-4e8a-9c6b-0f2d7a91e354"
 EMPTY_VARIABLES = [
+    *("k8sManagementTokenSecret=", "CONSUL_TOKEN_PATH=/run/x"),
     *("$env:COORD_TOKEN=", "Environment=COORD_TOKEN=", f"COORD_TOKEN_FILE=/run/{UUID}", f'{{"AccessorID":"{UUID}"}}'),
     *("COORD_SERVERS=s1", "MyVAR=", "MyApp_ROOT_Key2X=", '{\n  "AccessorID": "986193b5"\n}'),
     *("COORD_TOKEN=", "export COORD_TOKEN=", "COORD_TOKEN = ", "COORD_TOKEN= #unset", "COORD_TOKEN= COORD_SERVERS=s1"),
@@ -96,10 +97,11 @@ PLACEHOLDERS = [
         "***",
     ),
     *("{}", "[]", "true", "\\${MANAGEMENT_TOKEN}", "$${MANAGEMENT_TOKEN}", "CHANGE_ME_PLEASE_NOW"),
-    "00000000-0000-0000-0000-000000000000",
+    *("00000000-0000-0000-0000-000000000000", "PASTE_YOUR_MANAGEMENT_TOKEN_HERE", "${k8sManagementTokenSecret}"),
+    *("$k8sManagementTokenSecret", f"{{{{op://vault/{UUID}/password}}}}"),
 ]
 CUT_SHORT = [
-    "COORD_TOKEN=ab, cdefgh",
+    *("COORD_TOKEN=ab, cdefgh", "COORD_TOKEN=ab,cd=", "COORD_TOKEN=ab,#cdefgh"),
     *("COORD_TOKEN=ab,cdefgh", 'COORD_TOKEN="ab cd"', "COORD_TOKEN=ab cd", "COORD_TOKEN=ab}cd", '{"SecretID":"ab,cd"}'),
     *(f"COORD_TOKEN={UUID},more", f"COORD_TOKEN='{UUID} more'", f'COORD_TOKEN="{UUID};"', f";{UUID}", f"{UUID}'"),
 ]
@@ -137,7 +139,7 @@ def test_guessable_or_misread_secret_is_refused(
         ),
         *("export COORD_TOKEN='@' # root", "COORD_SERVERS=\nCOORD_TOKEN=@\nCONSUL_HTTP_TOKEN=''", '"COORD_TOKEN=@"'),
         *("COORD_TOKEN=@ COORD_SERVERS=s1", "export COORD_TOKEN=@; export A=b", "COORD_TOKEN = @ // root"),
-        *("COORD_TOKEN=@,COORD_SERVERS=s1", 'COORD_TOKEN="@ "'),
+        *("COORD_TOKEN=@,COORD_SERVERS=s1", 'COORD_TOKEN="@ "', "COORD_TOKEN=@; echo hi"),
     ],
 )
 def test_real_secret_is_read_without_a_warning(tmp_path: Path, form: str) -> None:
@@ -181,8 +183,9 @@ def test_placeholder_is_revealed_only_to_a_caller_that_has_it(make_server: MakeS
     """An existing cluster may have been bootstrapped with the same file, by a version that accepted it."""
     server = make_server(bootstrapped=False)
     server.reconfigure(join=("s1",), expect=1, initial_acl=write_files(tmp_path, management="null"))
-    assert "holds a placeholder" in expect(wire.Error, server.request(wire.BootstrapRequest(), token="null")).text
     assert expect(wire.Error, server.request(wire.BootstrapRequest(), token=UUID)).code == "denied"
+    assert ("error", "bootstrap refused") in server.log.lines
+    assert "holds a placeholder" in expect(wire.Error, server.request(wire.BootstrapRequest(), token="null")).text
     expect(wire.Info, server.request(wire.InfoRequest(), token="null"))
 
 
