@@ -81,6 +81,7 @@ def test_timeline_records_membership_and_leader_changes(level_7: StateHarness) -
         ("server", "c", "joined"),
         ("server", "b", "left"),
     ]
+    assert level_7.machine.servers_that_left() == {"b"}
 
 
 def test_timeline_records_lost_locks_and_all_holders_of_one_lock(level_7: StateHarness) -> None:

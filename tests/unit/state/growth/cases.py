@@ -358,6 +358,9 @@ LEADER: dict[str, Lookup] = {
     "expiring_tokens": Lookup(lambda machine: machine.expiring_tokens(0, 10**18 + 7)),
     "permissions_changed_at": Lookup(lambda machine: machine.permissions_changed_at("token-7")),
     "rules_of": Lookup(lambda machine: machine.rules_of("token-7")),
+    "servers_that_left": Lookup(
+        Machine.servers_that_left, "it scans the bounded timeline, only to remove a non-member"
+    ),
     "has_policy": Lookup(lambda machine: machine.has_policy("policy-7")),
     "authorizer_with": Lookup(lambda machine: machine.authorizer_with(Grants(("policy-7",)), ("role-7",)).size),
     "policy_lengths": Lookup(lambda machine: [*machine.policy_lengths(("policy-7",), ("role-7",))]),
