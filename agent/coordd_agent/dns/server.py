@@ -118,6 +118,9 @@ class DnsServer:
         load = load or DnsLoad()
         self._resolver = resolver
         self._udp, self._tcp = sockets
+        host, port = self._udp.getsockname()[:2]
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        """Stored, because a stopping agent reports it after the sockets are closed."""
         self._datagrams = Datagrams(self._udp)
         self._start_task = start_task
         self._fetching, self._forwarding = load.fetching, load.forwarding
@@ -127,11 +130,6 @@ class DnsServer:
         self._server: asyncio.Server | None = None
         self._is_closed = False
         self._max_connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_CONNECTION
-
-    @property
-    def address(self) -> str:
-        host, port = self._udp.getsockname()[:2]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     @property
     def tcp_connections(self) -> int:

@@ -199,6 +199,13 @@ async def test_connection_after_shutdown_is_closed() -> None:
     writer.close.assert_called_once()
 
 
+async def test_address_is_known_after_shutdown() -> None:
+    """A stopping agent still answers `info`, which waiting locks send."""
+    async with serving(large(5), DnsSettings()) as (server, port):
+        pass
+    assert server.address == f"{HOST}:{port}"
+
+
 async def test_udp_flood_does_not_starve_tcp() -> None:
     async with serving(large(5), DnsSettings()) as (_, port):
         wire = question().to_wire()
