@@ -212,7 +212,7 @@ JOBS = (
         DETERMINISTIC,
         "the other tests without real processes, with the model checks",
         (pytest(2, "(slow or needs) and not (processes or extended or promised)", ignore=tests("e2e lint")),),
-        minutes=11,
+        minutes=12,
     ),
     Job(
         "real-processes",
@@ -236,7 +236,7 @@ JOBS = (
         "coverage",
         "every branch of raft/ and state/",
         "COORDD_EXAMPLES=100 make coverage ARGS='-n 2 --dist loadgroup'",
-        minutes=12,
+        minutes=8,
         paths=core("raft state") + tests("unit/raft unit/state correctness/scenarios"),
     ),
     extended(
