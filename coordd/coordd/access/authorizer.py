@@ -266,8 +266,8 @@ class Authorizer:
         return Effect(grants, restricts or (denies and bool(self._ranged)), denies)
 
     def _overridden_by(self, other: "Authorizer") -> Iterator[tuple[Level, Level | None, Level | None]]:
-        """For each of the other's rules, yield its level, that of this one's rule for the same name, and
-        the level that applies there now."""
+        """Yield three levels for each rule of `other`: the rule's own, the level of this authorizer's rule
+        for the same name, and the level that applies to that name now."""
         for part, level in other._whole.items():
             yield level, self._whole.get(part), self._level(part, "")
         for resource, tables in self._tables.items():

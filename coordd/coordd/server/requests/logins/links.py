@@ -63,8 +63,9 @@ def resolve_links(machine: StateView, bound: Bound, datacenter: str) -> tuple[Gr
         *(("service", identity.service) for identity in bound.grants.services),
         *(("node", identity.node) for identity in bound.grants.nodes),
     ]
-    stored = _Stored(machine, [*named, *bound.withheld, *bound.uncertain], datacenter)
-    spellings = {link: stored.spellings(link) for link in dict.fromkeys([*named, *bound.withheld, *bound.uncertain])}
+    links = dict.fromkeys([*named, *bound.withheld, *bound.uncertain])
+    stored = _Stored(machine, links, datacenter)
+    spellings = {link: stored.spellings(link) for link in links}
     certain = [link for link in named if link in spellings[link]]
     uncertain = [link for link in bound.uncertain if link in spellings[link]]
     inexact = [spelling for link in (*named, *bound.withheld) for spelling in spellings[link]]
