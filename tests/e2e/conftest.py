@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.systemd import installed
 from tests.support.cluster import ServerCluster
 
@@ -22,3 +23,11 @@ def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
     with ServerCluster(tmp_path / "cluster") as servers:
         servers.bootstrap()
         yield servers
+
+
+@pytest.fixture
+def manual(tmp_path: Path) -> Iterator[ManualCluster]:
+    """Yield the cluster of docs/install.md."""
+    with ManualCluster(tmp_path) as cluster:
+        cluster.install()
+        yield cluster

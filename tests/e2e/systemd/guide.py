@@ -1,12 +1,11 @@
 """Runs the commands of docs/install.md on its four hosts."""
 
 import re
-from pathlib import Path
 
+from tests.e2e.manual.pages import DOCS, public_key_in, secret_in, snippet
 from tests.e2e.systemd import anonymous
 from tests.e2e.systemd.hosts import Container
 
-DOCS = Path(__file__).parents[3] / "docs"
 NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
 SERVERS = ("alpha", "beta", "gamma")
 
@@ -48,15 +47,6 @@ def set_up_cluster(hosts: dict[str, Container]) -> None:
     for name in SERVERS:
         hosts[name].shell("rm /etc/coordd/management.token")  # the guide allows it, so later tests run without it
         if name != first:  # as docs/upgrade.md requires
-            token = replaced["MANAGEMENT TOKEN"]
-            hosts[name].shell(f"export COORD_SERVERS='{addresses[0]}@{replaced['PUBLIC KEY OF THE SECRET']}'")
-            hosts[name].shell(f"(umask 077; echo {token} > ~/root.token); export COORD_TOKEN_FILE=~/root.token")
-
-
-def secret_in(printed: str) -> str:
-    """Return the secret from the output of a command that creates one."""
-    return str(re.findall(r"secret\S*\s+(\S+)", printed)[-1])
-
-
-def public_key_in(printed: str) -> str:
-    return str(re.findall(r"cluster_key\s+(\S+)", printed)[0])
+            exports = snippet("install.md", "4. Bootstrap the cluster").partition("coordctl")[0]
+            hosts[name].shell(exports.replace("PUBLIC KEY OF THE SECRET", replaced["PUBLIC KEY OF THE SECRET"]))
+            hosts[name].shell(f"(umask 077; echo {replaced['MANAGEMENT TOKEN']} > ~/root.token)")
