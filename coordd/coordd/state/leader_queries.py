@@ -17,8 +17,8 @@ from coordd.messages.query import Query, TokenRules
 from coordd.state import commands, groups, queries
 from coordd.state.access import invalidation, permission_changes, token_size
 from coordd.state.access.acl import next_expiry
-from coordd.state.access.authorizers import authorizer_with, has_expired, rules_of
-from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission
+from coordd.state.access.authorizers import authorizer_with, rules_of
+from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission, at_date, has_expired
 from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
@@ -49,9 +49,10 @@ class LeaderQueries:
     _rows: Rows
     state_time: int
 
-    def required(self, item: Command | Query | Step | Body) -> tuple[Permission, ...]:
-        """Return what a token needs for this command, step of a transaction, query or request."""
-        return _NEEDS[type(item)](self._rows, item)
+    def required(self, item: Command | Query | Step | Body, date: int = 0) -> tuple[Permission, ...]:
+        """Return what a token needs for this command, step of a transaction, query or request. Tokens
+        that have expired at `date` no longer own their sessions."""
+        return at_date(self._rows, _NEEDS[type(item)](self._rows, item), date)
 
     def known_ids(self, command: Command) -> Command:
         """Return the command with the stored ids of services and checks (`case_folding.py`)."""

@@ -6,6 +6,7 @@ The required permissions are declared in `state.commands`, `state.queries` and
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, DeniedError, MovedError, NoLeaderError
@@ -166,7 +167,7 @@ class Authority:
         if not (authorizer.unrestricted and type(item) in _FREQUENT):
             if (first := _first_of_many(item)) is not None:
                 self.require(token, first)
-            for permission in self._node.machine.required(item):
+            for permission in self._node.machine.required(item, self.date()):
                 permission.require(authorizer)
         return accessor, authorizer
 
@@ -174,7 +175,7 @@ class Authority:
         """Return an error for each step of a transaction that this token may not do. Raises:
         DeniedError if there is no such token."""
         _, authorizer = self.of(token)
-        return refused_steps(transaction.steps, authorizer, self._node.machine.required)
+        return refused_steps(transaction.steps, authorizer, partial(self._node.machine.required, date=self.date()))
 
 
 def _first_of_many(item: Command | Query | Body) -> KvRead | None:

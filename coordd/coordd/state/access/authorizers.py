@@ -15,6 +15,7 @@ from coordd.messages.acl_query import Source
 from coordd.messages.results import TokenRules
 from coordd.state.access import token_size
 from coordd.state.access.acl import default_policy, password_salt
+from coordd.state.access.permissions import has_expired
 from coordd.state.access.schema import RoleRow, TokenDetailsRow, TokenRow
 from coordd.state.groups import is_secret
 from coordd.state.rows import Rows, from_json
@@ -109,12 +110,6 @@ def _policy_rules(rows: Rows, name: str) -> str:
     if here is None:
         return with_acl_read(row.rules)
     return row.rules if here else ""
-
-
-def has_expired(rows: Rows, accessor: str, date: int) -> bool:
-    """Return whether a token's expiry is not after `date`, in Unix nanoseconds."""
-    details = rows.token_details.get(accessor)
-    return details is not None and 0 < details.expires <= date
 
 
 def rules_of(rows: Rows, accessor: str, *, with_names: bool = False) -> TokenRules:

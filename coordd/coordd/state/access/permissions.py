@@ -123,6 +123,10 @@ class _Holdings(Permission):
         return keyspace.prefix_end(key[:length]) if length in lengths else key + "\x01"  # no key has a NUL
 
 
+class _Ownership(Permission):
+    """Stands for the permissions to use the session `name`, which `at_date` puts in its place."""
+
+
 class Moving(Permission):
     """A permission required to move keys, which Raft groups on the same servers also have."""
 
@@ -340,17 +344,49 @@ def session_destroy(rows: Rows, item: command.DestroySession) -> Permissions:
 
 def _owned(rows: Rows, session: str) -> Permissions:
     """Return the permissions to use a session that has no node. A session created while ACLs were
-    disabled requires write access to everything it holds, like an etcd lease. Once its token is
-    deleted, a session requires that and the permission to create it, so that it survives a rotation."""
-    owner = rows.session_owners.get(session)
-    if owner is not None and (owner.accessor == ANONYMOUS or rows.tokens.get(owner.accessor) is not None):
-        return (Permission("token", owner.accessor, "write"),)
+    disabled requires write access to everything it holds, like an etcd lease."""
+    if rows.session_owners.get(session) is not None:
+        return (_Ownership("session ownership", session, "write"),)
+    return _holdings(rows, session)
+
+
+def at_date(rows: Rows, needed: Permissions, date: int) -> Permissions:
+    """Resolve the permissions that depend on whether a token is valid at `date`, in Unix nanoseconds.
+
+    A session belongs to its token until that is deleted or expires. It then requires the permission to
+    create it and access to everything it holds, so that it survives a rotation. An expired token may
+    be deleted only after a lock's TTL, so its row proves nothing."""
+    if _Ownership not in map(type, needed):
+        return needed
+    resolved: list[Permission] = []
+    for permission in needed:
+        owner = rows.session_owners.get(permission.name) if type(permission) is _Ownership else None
+        if owner is None:
+            resolved.append(permission)
+        elif _is_valid(rows, owner.accessor, date):
+            resolved.append(Permission("token", owner.accessor, "write"))
+        elif held := _holdings(rows, permission.name):
+            resolved += Permission("session", "", "write"), *held
+    return tuple(resolved)
+
+
+def has_expired(rows: Rows, accessor: str, date: int) -> bool:
+    """Return whether a token's expiry is not after `date`, in Unix nanoseconds."""
+    details = rows.token_details.get(accessor)
+    return details is not None and 0 < details.expires <= date
+
+
+def _is_valid(rows: Rows, accessor: str, date: int) -> bool:
+    return accessor == ANONYMOUS or (rows.tokens.get(accessor) is not None and not has_expired(rows, accessor, date))
+
+
+def _holdings(rows: Rows, session: str) -> Permissions:
     row = rows.sessions.get(session) if session and rows.acl_enabled else None
     if row is None or row.node:
         return ()
     held = _Holdings("session holdings", session, "write")  # sorts after the cheaper permissions
     held.rows = rows
-    return (held,) if owner is None else (Permission("session", "", "write"), held)
+    return (held,)
 
 
 def lock_in_session(rows: Rows, item: command.LockAcquire | command.LockCancel) -> Permissions:

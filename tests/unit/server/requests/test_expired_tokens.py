@@ -6,8 +6,10 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages.acl import AclSetToken, Grants
-from coordd.messages.client import Read, ReadResult, Subscribe, Written
+from coordd.messages.client import Body, Read, ReadResult, RenewSession, Subscribe, Written
 from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter, ServerElsewhere
+from coordd.messages.keyspace import Choice, KvChange, Put, SetHistory, lease_session
+from coordd.messages.lock import ReleaseLocks
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, KvGet, ListTokens, ServiceHealth, Tokens
 from tests.support.server.builders import expect, write
@@ -16,6 +18,7 @@ from tests.unit.server.acl_setup import ROOT, hashed, secured
 
 TOKEN = "expiring-secret"
 PUT = write(c.KvPut("a", b"1"))
+JOB, OTHER = lease_session("1"), lease_session("2")
 
 
 @pytest.fixture
@@ -50,6 +53,35 @@ def test_subscription_ends_when_its_token_expires(server: RequestHarness) -> Non
     server.wall += 30
     server.advance(0.2)
     assert server.codes(request) == ["View", "denied"]
+
+
+@pytest.mark.parametrize(
+    ("use", "reply"),
+    [
+        (RenewSession(JOB), "Renewed"),
+        (write(c.DestroySession(JOB)), "Written"),
+        (write(c.LockAcquire("job", JOB, 0)), "Written"),
+        (write(ReleaseLocks(session=JOB, names=("job",))), "Written"),
+        (write(KvChange(Put("job/a", b"", JOB))), "Written"),
+        (RenewSession(OTHER), "denied"),
+        (write(KvChange(Choice((), (Put("job/a", b"", JOB), Put("job/b", b"", OTHER))))), "denied"),
+    ],
+)
+def test_next_token_may_use_a_session_once_its_owner_is_refused(server: RequestHarness, use: Body, reply: str) -> None:
+    rules = '{"session": {"": "write"}, "lock": {"job": "write"}, "key_prefix": {"job/": "write"}}'
+    for command in (
+        SetHistory(True),
+        c.AclPutPolicy("job", rules),
+        c.AclPutToken("next", hashed("next"), ("job",)),
+        *(c.CreateSession(session, "", ttl_ms=60_000, behavior="delete", node_checks=()) for session in (JOB, OTHER)),
+        c.LockAcquire("job", JOB, 0),
+        c.LockAcquire("other", OTHER, 0),
+    ):
+        assert type(expect(Written, server.request(write(command), token=TOKEN)).result) is not c.Failure
+    assert code(server.request(use, token="next")) == "denied"
+    server.wall += 30
+    assert code(server.request(use, token=TOKEN)) == "denied"
+    assert code(server.request(use, token="next")) == reply
 
 
 def test_prepared_query_stops_lending_an_expired_token(server: RequestHarness) -> None:
