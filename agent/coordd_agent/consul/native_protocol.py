@@ -3,6 +3,8 @@ agent's socket."""
 
 from typing import cast
 
+from msgspec.structs import replace
+
 from coordd.client.protocol.calls import is_unnumbered_write
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import (
@@ -14,6 +16,8 @@ from coordd.messages.client import (
     ReadResult,
     Reply,
     ReplyBody,
+    Servers,
+    ServersRequest,
     Subscribe,
     Unsubscribe,
     Write,
@@ -74,6 +78,8 @@ async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
         return Info(cast(dict[str, str | int | float | bool], dict(request.agent.metrics())))
     if isinstance(call.body, Write | Elsewhere) and _may_deduplicate(call.body):
         return await request.cluster.send_encoded(call.body)
+    if isinstance(call.body, ServersRequest):
+        return replace(await request.cluster.ask(call.body, Servers), datacenter=request.agent.datacenter)
     return await request.cluster.request(call.body)
 
 

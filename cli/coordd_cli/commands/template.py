@@ -75,7 +75,8 @@ def _agent_metrics(call: Call, metric: str) -> "Mapping[str, object]":
     except DeniedError:
         if metric != "datacenter":
             raise
-        metrics = {"cluster_name": call.link.request(ServersRequest(), Servers).cluster_name}  # needs no permission
+        servers = call.link.request(ServersRequest(), Servers)  # needs no permission
+        return {"datacenter": servers.datacenter or servers.cluster_name}
     # A server's cluster has the datacenter's name.
     return {"datacenter": metrics["cluster_name"]} | metrics if "cluster_name" in metrics else metrics
 

@@ -339,6 +339,8 @@ class Ok(Wire, frozen=True, tag="ok"):
     warnings: tuple[str, ...] = ()
     """What a reload ignored or could not apply, what a membership change puts at risk, or that a
     registered service is in maintenance."""
+    refusal: Error | None = None
+    """Why the catalog refuses the service that an agent has registered or renewed."""
 
 
 class Forwarding(Wire, frozen=True, tag="fo"):
@@ -470,6 +472,8 @@ class Servers(Wire, frozen=True, tag="sl"):
     """The term of the server that is marked as leader; 0 if none is, and from older servers."""
     status_index: Index = 0
     """The index of the last change of a server's status."""
+    datacenter: str = ""
+    """The agent's name for the datacenter, in a reply over HTTP. It may differ from `cluster_name`."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these

@@ -46,7 +46,7 @@ def content(path: Path) -> str:
 
 def test_reloads_get_whole_transactions_and_empty_lists(site: Site, tmp_path: Path) -> None:
     source, made, reloads = tmp_path / "in", tmp_path / "made", tmp_path / "reloads"
-    source.write_text('{{key "app/user"}} {{key "app/password"}} {{range nodes}}{{.Datacenter}}{{end}}\n')
+    source.write_text('{{key "app/user"}} {{key "app/password@dc1"}} {{range nodes}}{{.Datacenter}}{{end}}\n')
     site.root.write(c.Register("h1", "127.0.0.1"))
     with running(
         site.http, tmp_path, "template", "--consul", f"{source}:{made}", "--", "sh", "-c", f"cat {made} >> {reloads}"
@@ -54,8 +54,8 @@ def test_reloads_get_whole_transactions_and_empty_lists(site: Site, tmp_path: Pa
         for number in range(20):
             puts = (c.KvPut(key, b"%d" % number) for key in ("app/user", "app/password"))
             site.root.write(c.Transaction(tuple(c.Step(change=put) for put in puts)))
-            wait_for(lambda: content(reloads).endswith(f"{number} {number} test\n"), "the reload")  # noqa: B023
-    assert content(reloads) == "".join(f"{number} {number} test\n" for number in range(20))
+            wait_for(lambda: content(reloads).endswith(f"{number} {number} dc1\n"), "the reload")  # noqa: B023
+    assert content(reloads) == "".join(f"{number} {number} dc1\n" for number in range(20))
 
     source.write_text('{{range tree "app"}}{{.Key}} {{end}}.')
     with running(site.http, tmp_path, "template", "--consul", f"{source}:{made}"):
