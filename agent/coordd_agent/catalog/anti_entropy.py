@@ -173,10 +173,14 @@ class AntiEntropy:
 
     def refusal_of(self, service_id: str) -> str:
         """Return why the catalog rejects the service or one of its checks, or ""."""
+        return str(self.error_of(service_id) or "")
+
+    def error_of(self, service_id: str) -> CoorddError | None:
+        """Return the error with which the catalog rejects the service, one of its checks or its node."""
         checks = self._registry.catalog_checks()
         items: list[Item] = [self._node_item, ("service", service_id)]
         items += [("check", key) for key, check in checks.items() if check.service_id == service_id]
-        return next((str(error) for item in items if (error := self._refusals.error_of(item)) is not None), "")
+        return next(filter(None, map(self._refusals.error_of, items)), None)
 
     def refused_files(self) -> dict[str, str]:
         """Return the files with a service or check that the catalog refuses, each with one reason."""

@@ -150,7 +150,7 @@ class Requests:
             if isinstance(body, LocalBody):
                 if self._local is None:
                     raise InvalidError(LOCAL_ONLY_MESSAGE)
-                return await self._local.answer(body, await self._authorizers.of(token), budget_s)
+                return await self._local.answer(body, await self._authorizers.of(token), budget_s, token)
             reply = await self._cluster.ask(request_types.relay(body, token, budget_s, server))
             self._accept(token, reply)
             return reply

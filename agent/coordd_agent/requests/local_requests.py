@@ -39,6 +39,7 @@ from coordd_agent.access.local_permissions import PermissionCheck, authorized, r
 from coordd_agent.catalog.anti_entropy import STALL_S, AntiEntropy, Pushed
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
+from coordd_agent.cluster.relay import error_reply
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS
 from coordd_agent.requests.control import Control
@@ -98,16 +99,17 @@ class LocalRequests:
             raise InvalidError("\n".join(f"{file}: {reason}" for file, reason in sorted(refused.items())))
         return pushed
 
-    async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float) -> ReplyBody:
-        """Authorize and handle a request. Raises: RequestError."""
+    async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float, token: str = "") -> ReplyBody:
+        """Authorize and handle a request. A registered service keeps `token`, in case the agent's own
+        may not write it to the catalog. Raises: RequestError."""
 
         def authorize(known: Registrations) -> None:
             require(authorizer, known, self.anti_entropy.node.name, body)
 
         authorize(self.registered)
-        return visible(authorizer, await self._answer(body, authorize, budget_s))
+        return visible(authorizer, await self._answer(body, authorize, budget_s, token))
 
-    async def _answer(self, body: LocalBody, authorize: PermissionCheck, budget_s: float) -> ReplyBody:
+    async def _answer(self, body: LocalBody, authorize: PermissionCheck, budget_s: float, token: str) -> ReplyBody:
         change: Change
         target_id = ""
         match body:
@@ -132,20 +134,24 @@ class LocalRequests:
                 await self.control.leave()
                 return Ok()
             case RegisterService(service=service):
-                target_id, change = service.id, partial(self.runner.holders.register, request=body)
+                target_id, change = service.id, partial(self.runner.holders.register, request=body, token=token)
             case DeregisterService(service_id=target_id):
                 change = partial(self.runner.holders.deregister, request=body)
             case UpdateTtlCheck(check_id=check_id, status=status, output=output, holder=holder):
                 # The reply has the catalog's index.
                 wait_s = max(self.report(check_id, status, output, holder), STALL_S)
-                pushed = await self.await_report(min(wait_s, budget_s * _PUSH_FRACTION))
-                return Ok(pushed.index, pushed.problem)
+                target_id = self.registered.checks[check_id].service_id
+                return self._reply(await self.await_report(min(wait_s, budget_s * _PUSH_FRACTION)), target_id)
             case SetMaintenance(service_id=target_id, reason=reason):
                 change = partial(set_maintenance, service_id=target_id, reason=reason)
         await self.registrar.change(authorized(authorize, change))
         pushed = await self.anti_entropy.push(budget_s * _PUSH_FRACTION, target_id)
         is_drained = isinstance(body, RegisterService) and target_id in self.registered.maintenance
-        return Ok(pushed.index, pushed.problem, warnings=(_maintenance_warning(target_id),) if is_drained else ())
+        return self._reply(pushed, target_id, (_maintenance_warning(target_id),) if is_drained else ())
+
+    def _reply(self, pushed: Pushed, service_id: str, warnings: tuple[str, ...] = ()) -> Ok:
+        error = self.anti_entropy.error_of(service_id) if pushed.problem else None
+        return Ok(pushed.index, pushed.problem, warnings=warnings, refusal=error_reply(error) if error else None)
 
     def require_for_http(self, checks: Iterable[CheckSpec]) -> None:
         """Raise DeniedError if any of these checks may not be registered over HTTP."""

@@ -38,9 +38,11 @@ _WITHDRAWN = "withdrawn"
 """The digest of an anonymous definition whose client has left. It matches no holder's."""
 
 
-def join(known: Registrations, request: RegisterService, lapsed: Set[str], now_ms: int) -> Registrations:
-    """Add a holder to a service, and register its definition unless a newer holder has one.
-    Raises: InvalidError, ConflictError, BusyError."""
+def join(
+    known: Registrations, request: RegisterService, lapsed: Set[str], now_ms: int, token: str = ""
+) -> Registrations:
+    """Add a holder to a service, and register its definition unless a newer holder has one. The service
+    keeps the last token of any holder, which may follow a deleted one. Raises: InvalidError, ConflictError, BusyError."""
     service_id = request.service.id
     if error := name_fault("its holder", request.holder, length=_ID_LENGTH):
         raise InvalidError(f"service {service_id:.2048} can't be registered: {error}")
@@ -56,9 +58,12 @@ def join(known: Registrations, request: RegisterService, lapsed: Set[str], now_m
     ttl_ms = redefined.checks[holder_check(service_id)].spec.ttl_ms
     holder = Holder(min(request.since_ms, now_ms), ttl_ms, _digest(request))
     holders = {**others, request.holder: holder}
+    if before and not token and before.definition.name == request.service.name:
+        token = before.token
     if before and (before.digest == holder.digest or _newest(holders, now_ms) is not holder):
-        return _with_service(known, replace(before, holders=holders))
-    return _with_service(redefined, replace(redefined.services[service_id], holders=holders, digest=holder.digest))
+        return _with_service(known, replace(before, holders=holders, token=token))
+    service = replace(redefined.services[service_id], holders=holders, digest=holder.digest, token=token)
+    return _with_service(redefined, service)
 
 
 def leave(known: Registrations, service_id: str, holder: str, lapsed: Set[str], *, is_shared: bool) -> Registrations:

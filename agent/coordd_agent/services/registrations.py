@@ -328,7 +328,7 @@ def only_withdraws(before: Registrations, after: Registrations) -> bool:
 
 
 def _without_holders(service: LocalService) -> LocalService:
-    return msgspec.structs.replace(service, holders={}, digest="")
+    return msgspec.structs.replace(service, holders={}, digest="", token="")
 
 
 def _without_maintenance(known: Registrations, service_id: str) -> Registrations:

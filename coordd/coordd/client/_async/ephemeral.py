@@ -34,6 +34,7 @@ from coordd.messages.client import Ok, ReplyBody
 from coordd.messages.command import KvPut, ServiceDefinition, Step
 from coordd.messages.local import DeregisterService, LocalBody, RegisterService, UpdateTtlCheck
 from coordd.messages.query import Transacted
+from coordd.messages.reasons import error_of
 
 _log = logging.getLogger("coordd.client")
 
@@ -217,6 +218,7 @@ class AsyncService(_AsyncEphemeral):
 
     With `wait_for_agent=False`, entering the block succeeds while the agent is down, and the
     registration is retried in the background. Permanent errors, such as DeniedError, still raise.
+    If the agent accepts the instance but the catalog refuses it, `error` says why.
     """
 
     def __init__(
@@ -251,26 +253,27 @@ class AsyncService(_AsyncEphemeral):
     async def _begin(self, block: _Block) -> CoorddError | None:
         block.id = uuid.uuid4().hex
         try:
-            await self._register(block, None if self._wait_for_agent else _AGENT_DOWN_S)
+            return await self._register(block, None if self._wait_for_agent else _AGENT_DOWN_S)
         except CoorddError as error:
             if self._wait_for_agent or not error.retryable:
                 raise
             return error
-        return None
 
     async def _renew(self, block: _Block) -> None:
         if block.is_registered:
             try:
-                await self._send(UpdateTtlCheck(self._check.id, "passing", holder=block.id), _ATTEMPT_S)
+                reply = await self._send(UpdateTtlCheck(self._check.id, "passing", holder=block.id), _ATTEMPT_S)
+                block.is_registered = _refusal(reply) is None  # a registration gives the agent the current token
             except NotFoundError:
                 block.is_registered = False
-        if not block.is_registered and not block.ended.is_set():
-            await self._register(block, _ATTEMPT_S)
+        if not block.is_registered and not block.ended.is_set() and (error := await self._register(block, _ATTEMPT_S)):
+            raise error
 
     async def _end(self, block: _Block) -> None:
         await self._send(DeregisterService(self.id, block.id), None if self.error is None else _AGENT_DOWN_S)
 
-    async def _register(self, block: _Block, seconds: float | None) -> None:
+    async def _register(self, block: _Block, seconds: float | None) -> CoorddError | None:
+        """Register at the agent. Return the catalog's refusal, if any."""
         request = RegisterService(self._definition, (self._check,), holder=block.id, since_ms=block.since_ms)
         try:
             reply = await self._send(request, seconds)
@@ -280,7 +283,12 @@ class AsyncService(_AsyncEphemeral):
         block.may_exist = block.is_registered = True
         for warning in reply.warnings if isinstance(reply, Ok) else ():
             _log.warning("%s", warning)
+        return _refusal(reply)
 
     async def _send(self, body: LocalBody, seconds: float | None) -> ReplyBody:
         wanted: ClientRequest[ReplyBody] = request_types.request(body, seconds)  # type: ignore[arg-type]
         return await self._client.ask(wanted)
+
+
+def _refusal(reply: ReplyBody) -> CoorddError | None:
+    return error_of(reply.refusal) if isinstance(reply, Ok) and reply.refusal else None
