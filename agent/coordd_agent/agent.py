@@ -2,12 +2,14 @@
 
 agent = Agent(settings)    # opens the data directory, sockets and files
 await agent.run(stop)      # serves until `stop` is set
+
+A node's name and id are fixed for the life of an `Agent`. If enrolment changes them, `run` returns
+a successor.
 """
 
 import asyncio
 import contextlib
 import logging
-import socket
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
@@ -15,13 +17,14 @@ from dataclasses import replace
 import msgspec
 
 from coordd.access.authorizer import Authorizer
-from coordd.access.host_proofs import proofs_of_host
+from coordd.access.host_proofs import mark_of
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
-from coordd.processes.audit_file import open_audit
+from coordd.processes.audit_file import close_all, open_audit
+from coordd.settings.config import split_seed
 from coordd.types import Index, ServerId, server_name
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
@@ -38,6 +41,7 @@ from coordd_agent.checks.tls import require_usable
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import LastKnown
 from coordd_agent.cluster.guard import ClusterGuard
+from coordd_agent.cluster.join_check import JoinCheck
 from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
@@ -57,7 +61,8 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.services.container_engine import ContainerEngine
-from coordd_agent.services.persistence import Persistence
+from coordd_agent.services.identity import Configured, Identity, decide
+from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
@@ -86,6 +91,8 @@ class Agent:
         """`read` returns the current settings. Raises: ConfigError, StorageError, InUseError."""
         self._log = RecentLog()
         self._settings = settings
+        self._read = read
+        self._must_restart = asyncio.Event()
         self._deps = deps = deps or Deps()
         self._tasks: asyncio.TaskGroup | None = None
         self._is_running = False
@@ -97,17 +104,18 @@ class Agent:
         self._audit_file = open_audit(settings.audit)
         self._persistence = Persistence(settings.data_dir)
         self._registry = Registry(self._registry_changed, self._persistence.save_results_soon, inherited(settings))
-        name = settings.node or self._persistence.node_name(socket.gethostname())
         self._configured_servers = first_servers(settings)
-        remembered, self._fallback_servers = self._persistence.learned_servers(self._configured_servers)
-        known_servers = (*self._configured_servers, *remembered)
-        self._host = Host(replace(settings, node=name), self._persistence.node_id(), known_servers)
+        identity = self._identity = self._load_identity()
+        remembered, self._fallback_servers = identity.servers.learned, identity.servers.fallback
+        servers = (*self._configured_servers, *remembered)
+        self._host = Host(replace(settings, node=identity.name), identity.saved.node_id, servers, deps.host_proofs())
         node = self._host.node
         run = self._run = self._persistence.new_run()
         self._client = self._make_client(remembered)
         self._guard = ClusterGuard(
             self._client, self._persistence, self._configured_servers, deps.connector, self._spawn
         )
+        self._join_check = JoinCheck(self._client, self._configured_servers, deps.connector)
         self._permissions = OwnToken(self._client, on_answer=lambda: self._cache.renew())
         self._permissions.on_validated = self._token_validated
         self._anti_entropy = AntiEntropy(
@@ -136,6 +144,24 @@ class Agent:
         self._create_request_handlers(run)
         self._persistence.begin_run(run)
 
+    def _load_identity(self) -> Identity:
+        settings = self._settings
+        self._configured = configured = Configured(
+            node=settings.node,
+            hostname=self._deps.hostname(),
+            enrols=settings.join_token_file is not None and settings.token_file is None,
+            marks=frozenset(map(mark_of, self._deps.host_proofs())),
+            seeds=self._configured_servers,
+            join=frozenset(split_seed(seed)[1] for seed in settings.join),
+        )
+        saved = self._persistence.identity(with_token=configured.enrols)
+        identity = decide(configured, saved, fresh_values())
+        self._persistence.save_identity(saved, identity.saved)
+        self._is_renamed = saved.name not in ("", identity.saved.name)
+        if saved.servers and not (identity.servers.learned or identity.servers.fallback):
+            log.warning("all configured servers were replaced; discarding previously discovered servers")
+        return identity
+
     def _make_client(self, remembered: Mapping[str, str]) -> AsyncClient:
         client = AsyncClient(
             self._configured_servers.items(),
@@ -150,7 +176,7 @@ class Agent:
             connector=self._deps.connector,
         )
         client.also_ask(remembered)
-        self._has_saved_servers = bool(remembered or self._fallback_servers)
+        self._has_saved_servers = self._identity.servers.is_same_cluster
         self._saved_members = self._persistence.members() if self._has_saved_servers else ()
         self._seeds = _named_by_address(remembered or self._configured_servers)
         return client
@@ -217,6 +243,7 @@ class Agent:
             dns=self._settings.dns,
             client=self._client,
             guard=self._guard,
+            join_check=self._join_check,
             heartbeats=self._heartbeats,
             permissions=self._permissions,
             registry=self._registry,
@@ -249,9 +276,9 @@ class Agent:
         file.before_close = audit.flush
         return audit
 
-    async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> None:
+    async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> "Agent | None":
         """Serve until `stop` is set or a task fails. `ready` is called once all listeners are
-        open."""
+        open. If the node's name or id has changed, return the agent to run next."""
         self._control.close = stop.set
         try:
             async with asyncio.TaskGroup() as self._tasks:
@@ -263,6 +290,10 @@ class Agent:
             self._client.close()
             self._persistence.close()
             self._log.close()
+        if stop.is_set():
+            return None
+        close_all()  # the successor opens the audit log again
+        return Agent(self._settings_file.last_read, self._read, self._deps)
 
     def reload(self) -> None:
         """Reload the configuration, token and service files. A file with errors is logged and keeps
@@ -295,6 +326,7 @@ class Agent:
             self._guard.run(),
             self._last_known.run(),
             self._persistence.run(self._registry.saved_results),
+            self._persistence.retry_writes(),
             self._registrar.run(),
             self._critical.run(),
             self._try_fallback_servers(),
@@ -303,18 +335,13 @@ class Agent:
             self._join(),
         ):
             self._start(forever)
+        if self._settings.join:
+            self._spawn(self._join_check.run())
         containers, require = self._settings.containers, self._local_requests.require_for_http
         self._spawn(ContainerEngine(containers, self._registrar, require, lambda: self._host.node).run())
         self._runner.reconcile(time.time())
-        if self._registry.services:
-            # The agent's previous run put this host into maintenance mode. Until the catalog shows
-            # it as alive, requests queue at the sockets, because they would otherwise find no local
-            # services.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_FIRST_ROUND_S):
-                    pushed = await self._anti_entropy.push(_FIRST_ROUND_S)
-                    if self._client.connected and not self._anti_entropy.is_stalled:
-                        await self._wait_until_alive(pushed.index)
+        if self._registry.services or self._is_renamed:
+            await self._unless_restarting(self._wait_for_first_round())
         self._start(self._local.run())
         async with self._listeners.serving(self._components()):
             facts = {
@@ -322,15 +349,32 @@ class Agent:
                 "dns": self._metrics.dns_address,
                 "socket": str(self._settings.local_socket),
             }
-            log.info("ready", extra={"facts": facts})
-            ready()
-            await stop.wait()
+            if not self._must_restart.is_set():
+                log.info("ready", extra={"facts": facts})
+                ready()
+            await self._unless_restarting(_wait_for(stop))
             log.info("stopping")
             self._subscriptions.hold()  # the maintenance mode below is meant for other hosts; local clients keep the last results
             await self._anti_entropy.shut_down()
             self._runner.close()
         self._is_running = False
         raise _StopError
+
+    async def _unless_restarting(self, work: Coroutine[None, None, None]) -> None:
+        """Wait for the work, or until the agent must restart."""
+        tasks = self._start(work), self._start(_wait_for(self._must_restart))
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+
+    async def _wait_for_first_round(self) -> None:
+        """Wait until the catalog shows this host as alive: the previous run put it into maintenance
+        mode. Requests queue at the sockets meanwhile, because they would find no local services."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FIRST_ROUND_S):
+                pushed = await self._anti_entropy.push(_FIRST_ROUND_S)
+                if self._client.connected and not self._anti_entropy.is_stalled:
+                    await self._wait_until_alive(pushed.index)
 
     async def _wait_until_alive(self, index: Index) -> None:
         """Wait until the catalog shows the node as alive, at this index or later. After a few
@@ -347,19 +391,22 @@ class Agent:
 
     async def _join(self) -> None:
         """Register this node. An agent with a join token first obtains its own token."""
-        if self._settings.join_token_file is not None and self._settings.token_file is None:
+        if self._configured.enrols and self._settings.join_token_file is not None:
             enrolment = Enrolment(
-                self._host.node.name,
-                self._settings.dns.datacenter,
-                self._settings.data_dir,
-                self._settings.join_token_file,
+                self._configured,
+                self._identity,
+                self._persistence,
                 self._client,
-                self._control.enrolled,
-                (self._run.id, *self._run.before, *proofs_of_host()),
+                join_file=self._settings.join_token_file,
+                datacenter=self._settings.dns.datacenter,
+                run=self._run,
+                on_token=self._control.enrolled,
+                host_proofs=self._deps.host_proofs(),
+                is_renamed=self._is_renamed,
             )
             self._metrics.enrolment = enrolment
             self._start(self._keep_enrolled(enrolment))
-            if not self._tokens.agent:
+            if not self._tokens.agent or self._is_renamed:
                 await enrolment.tried.wait()
         for forever in (
             self._send_heartbeats(),
@@ -377,10 +424,10 @@ class Agent:
     async def _keep_enrolled(self, enrolment: Enrolment) -> None:
         """Obtain a token for this agent, and again whenever the cluster rejects it, such as after a
         restore from an older backup."""
-        while True:
-            await enrolment.run()
+        while not await enrolment.run():
             self._permissions.refused.clear()
             await self._permissions.refused.wait()
+        self._must_restart.set()
 
     def _is_enrolling(self) -> bool:
         """Return whether the agent waits for its first token, and has not been refused."""
@@ -461,6 +508,7 @@ class Agent:
         if not self._is_running:
             return
         self._guard.update()
+        self._join_check.members_changed(members)
         self._start(self._publish_servers())
         if members != self._saved_members:
             self._saved_members = members
@@ -550,7 +598,11 @@ class Agent:
             if servers.get(address, key) != key:
                 log.warning("%s has a different key than in [[servers]]; update the configuration", address)
         if self._is_running and (self._client.connected or not self._fallback_servers):
-            self._start(self._persistence.save_servers(servers))
+            self._start(self._persistence.save_servers(servers, self._configured_servers))
+
+
+async def _wait_for(event: asyncio.Event) -> None:
+    await event.wait()
 
 
 def _named_by_address(keys: Mapping[str, str]) -> tuple[ServerInfo, ...]:

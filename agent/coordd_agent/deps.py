@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from coordd.access.host_proofs import proofs_of_host
 from coordd.client.connections.links import Connector
 from coordd.transport.clients import ClientSocket, Connection, Context
 from coordd_agent import etcd
@@ -16,7 +17,7 @@ from coordd_agent.settings import EtcdSettings
 
 @dataclass(frozen=True, kw_only=True)
 class Deps:
-    """The agent's connections and listeners. Its timers and threads come from the running event
+    """The agent's connections, listeners and host. Its timers and threads come from the running event
     loop, and its files from the settings."""
 
     connector: Connector = Connection
@@ -24,5 +25,7 @@ class Deps:
     bind_http: Callable[[str], socket.socket] = http_server.bind
     bind_etcd: Callable[[EtcdSettings], socket.socket | None] = etcd.listen
     bind_local: Callable[[Context, Path], ClientSocket] = ClientSocket.on_path
+    hostname: Callable[[], str] = field(default_factory=lambda: socket.gethostname)
+    host_proofs: Callable[[], tuple[str, ...]] = proofs_of_host
     rng: random.Random = field(default_factory=random.Random)
     """Shuffles DNS answers."""

@@ -16,6 +16,7 @@ from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.guard import ClusterGuard
+from coordd_agent.cluster.join_check import JoinCheck
 from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
@@ -39,6 +40,7 @@ class Metrics:
     dns: DnsSettings
     client: AsyncClient
     guard: ClusterGuard
+    join_check: JoinCheck
     heartbeats: Heartbeats
     permissions: OwnToken
     registry: Registry
@@ -80,7 +82,7 @@ class Metrics:
     def _problem(self) -> str:
         """Return the problem that is most likely the cause of any others, or ""."""
         admission = self.guard.problem or self._enrolment_problem
-        return admission or self.anti_entropy.problem or self.cache.problem or self._detour
+        return admission or self.anti_entropy.problem or self.cache.problem or self._detour or self.join_check.problem
 
     def info(self) -> Info:
         now = time.monotonic()

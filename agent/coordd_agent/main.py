@@ -151,7 +151,9 @@ async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> 
     collecting = loop.create_task(_collect_garbage(collector))
     feeding = loop.create_task(_feed_watchdog(manager))
     try:
-        await agent.run(stop, manager.ready)
+        while successor := await agent.run(stop, manager.ready):
+            agent = successor
+            loop.add_signal_handler(signal.SIGHUP, agent.reload)
     finally:
         feeding.cancel()
         collecting.cancel()

@@ -97,6 +97,10 @@ class SettingsFile:
         self._resolver = resolver
 
     @property
+    def last_read(self) -> AgentSettings:
+        return self._last
+
+    @property
     def tls(self) -> TlsSettings | None:
         """Return the TLS settings as last read, or None if no listener in the file uses them."""
         http = self._last.http

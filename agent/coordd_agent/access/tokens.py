@@ -14,8 +14,9 @@ from coordd.backoff import Backoff
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.file_access import exposure, is_file
-from coordd_agent.access.enrolment import kept_token, renewal
+from coordd_agent.access.enrolment import renewal
 from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.services.persistence import kept_token
 from coordd_agent.settings import AgentSettings
 
 log = logging.getLogger(__name__)
@@ -137,7 +138,7 @@ class OwnToken:
             log.warning("everything is allowed: ACLs are off until `coordctl acl bootstrap`")
         elif rules.enabled and (self.acl_enabled, self.state) != was:
             if self.state == "anonymous":
-                log.warning("the agent has no token: set token_file; until then it has only anonymous permissions")
+                log.warning("the agent has no token, and only anonymous permissions: it needs a join token or token_file")
             else:
                 log.info("the agent's token is valid")
 

@@ -9,13 +9,12 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
-import socket
 from collections.abc import Collection, Iterable
 
 import msgspec
 
 from coordd import limits
-from coordd.access.host_proofs import FIELD, mark_of, proofs_of_host
+from coordd.access.host_proofs import FIELD, mark_of
 from coordd.errors import CoorddError
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.messages.validation import is_unspecified
@@ -40,12 +39,14 @@ SAME_ADDRESS = (
 
 
 class Host:
-    def __init__(self, settings: AgentSettings, node_id: str, servers: Iterable[str]) -> None:
+    def __init__(
+        self, settings: AgentSettings, node_id: str, servers: Iterable[str], proofs: Iterable[str] = ()
+    ) -> None:
         """`servers` are candidate server addresses. Until one is connected, the route to them
         determines the address, because local services are served over DNS even before that."""
         self._settings = settings
         self._node_id = node_id
-        self._marks = " ".join(map(mark_of, proofs_of_host()))
+        self._marks = " ".join(map(mark_of, proofs))
         self.node = self._described(settings.address or current_host_address())
         self._look_now = asyncio.Event()
         self.update_address((), servers)
@@ -129,7 +130,7 @@ def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalN
             meta.setdefault("consul-version", CONSUL_VERSION)
         tagged = {**_tagged(address), **tagged}
     later = {**inherited(settings), "agent_version": version(), **etcd_endpoint(settings, address).node_fields()}
-    return LocalNode(settings.node or socket.gethostname(), address, node_id, meta, tagged, later)
+    return LocalNode(settings.node, address, node_id, meta, tagged, later)
 
 
 def _tagged(address: str) -> dict[str, str]:

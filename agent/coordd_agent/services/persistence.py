@@ -1,32 +1,48 @@
-"""The agent's data directory: registrations, check results, the node id, run ids, its cluster and known servers.
-Writes run in a thread, so the event loop never waits for the disk."""
+"""The agent's data directory: registrations, check results, its identity, run ids, its cluster and known servers.
+Writes run in a thread, so the event loop never waits for the disk.
+
+On a full disk, a small reserve makes room for the agent's identity and for withdrawn registrations.
+"""
 
 import asyncio
 import contextlib
 import logging
 import os
+import secrets
+import threading
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
-from coordd.errors import StorageError
+from coordd.errors import DiskFullError, StorageError
 from coordd.messages.client import ServerInfo
 from coordd.messages.command import AgentRun
-from coordd.processes.data_dir import UNNAMED_HOSTS
-from coordd_agent.services.store import DirectoryLock, read_small, write_durably
+from coordd_agent.services.identity import Fresh, Rename, Saved
+from coordd_agent.services.store import DirectoryLock, fill_reserve, read_small, release_reserve, write_durably
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 RESULTS_INTERVAL_S = 1.0
 """Interval between writes of check results, which change often and are batched."""
 URGENT_RESULTS_INTERVAL_S = 0.1
 """The interval for urgent results. Losing a check's first result in a crash would keep its service
 out of DNS."""
+_RETRY_S = 5.0
+_RESERVE_BYTES = 64 * 1024
+"""The size of the reserve, beyond room for a copy of the registrations."""
+_NAME_FILE = "node-name"
+_ID_FILE = "node-id"
+_TOKEN_FILE = "token"  # noqa: S105  the name of a file
+_RENAME_FILE = "rename.json"
+_REGISTRATIONS_FILE = "services.json"
 _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
-"""What `[[servers]]` contained when the known servers were learned."""
+"""What `join` and `[[servers]]` contained when the known servers were learned."""
 _MEMBERS_FILE = "server-list.json"
 """The last server list, with names and roles. Monitoring and DNS use it until a server responds."""
 _CLUSTER_FILE = "cluster.json"
@@ -49,46 +65,62 @@ def has_run_before(directory: Path) -> bool:
     return os.path.exists(directory / _RUNS_FILE)
 
 
+def kept_token(directory: Path) -> str:
+    """Return the secret that this agent has chosen, or "" if there is none. Raises: StorageError."""
+    return _read_line(directory / _TOKEN_FILE)
+
+
+def fresh_values() -> Fresh:
+    return Fresh(str(uuid.uuid4()), secrets.token_urlsafe(24))
+
+
 class Persistence:
     """Locks and accesses the agent's data directory. Raises: InUseError, StorageError."""
 
     def __init__(self, directory: Path) -> None:
         self._lock = DirectoryLock(directory)
         self.directory = directory
-        self._configured = _as_json({})
+        self._unsaved: dict[str, bytes] = {}
+        """The content of the files whose last write has failed."""
+        self._disk = threading.Lock()  # a write at shutdown may overlap one whose task was cancelled
         self._writing = asyncio.Lock()
         self._results_wanted = asyncio.Event()
         self._first_result = asyncio.Event()
 
     @property
     def registrations(self) -> bytes | None:
-        return read_small(self.directory / "services.json")
+        return read_small(self.directory / _REGISTRATIONS_FILE)
 
     @property
     def results(self) -> bytes | None:
         return read_small(self.directory / RESULTS_FILE)
 
-    def node_id(self) -> str:
-        """Return the id of this installation. It is created at the first start."""
-        path = self.directory / "node-id"
-        known = read_small(path)
-        if known is not None and known.strip():
-            return known.decode("utf-8-sig", errors="replace").strip()
-        new_id = str(uuid.uuid4())
-        write_durably(path, new_id.encode() + b"\n")
-        return new_id
+    def identity(self, *, with_token: bool) -> Saved:
+        """Raises: StorageError."""
+        try:
+            seeds = self._read_json(_CONFIGURED_FILE, dict[str, str])
+        except StorageError:
+            seeds = None
+        return Saved(
+            name=_read_line(self.directory / _NAME_FILE),
+            node_id=_read_line(self.directory / _ID_FILE),
+            token=kept_token(self.directory) if with_token else "",
+            rename=self._read_json(_RENAME_FILE, Rename),
+            servers=self._read_json(_SERVERS_FILE, dict[str, str]) or {},
+            seeds=seeds,
+        )
 
-    def node_name(self, host: str) -> str:
-        """Return the node name: the host name, or the last saved name while the host name is a
-        placeholder."""
-        path = self.directory / "node-name"
-        known = (read_small(path) or b"").decode(errors="replace").strip()
-        if host in UNNAMED_HOSTS:
-            return known or host
-        if host != known:
-            with contextlib.suppress(StorageError):  # a full disk must not keep the agent from starting
-                write_durably(path, host.encode() + b"\n")
-        return host
+    def save_identity(self, old: Saved, new: Saved) -> None:
+        """Write the files that differ. The token is last, because it completes a rename. This blocks.
+        Raises: StorageError."""
+        if new.rename != old.rename:
+            self._write(_RENAME_FILE, msgspec.json.encode(new.rename) if new.rename else b"")
+        if new.node_id != old.node_id:
+            self._write(_ID_FILE, f"{new.node_id}\n".encode())
+        if new.name != old.name:
+            self._write_or_defer(_NAME_FILE, f"{new.name}\n".encode())
+        if new.token != old.token:
+            self._write(_TOKEN_FILE, f"{new.token}\n".encode())
 
     def new_run(self) -> AgentRun:
         """Return a new run for this process (`AgentRun`), with the ids of earlier ones."""
@@ -96,45 +128,16 @@ class Persistence:
         return AgentRun(uuid.uuid4().hex[:16], tuple(before[-MAX_RUNS:]))
 
     def begin_run(self, run: AgentRun) -> None:
-        """Save the run. Call this before sending it to the catalog. A failure, such as a full disk,
-        is only logged."""
-        try:
-            write_durably(self.directory / _RUNS_FILE, "\n".join([*run.before, run.id, ""]).encode())
-        except StorageError as error:
-            log.warning("not saved: %s", error)
+        """Save the run. Call this before sending it to the catalog. A failed write is retried."""
+        self._write_or_defer(_RUNS_FILE, "\n".join([*run.before, run.id, ""]).encode())
 
     async def save_run(self, run: AgentRun) -> None:
         """Forget earlier runs, because the catalog knows this one now."""
         await self._save(_RUNS_FILE, f"{run.id}\n".encode())
 
-    def servers(self) -> list[tuple[str, str]]:
-        """Return the client address and public key of each last known server."""
-        content = read_small(self.directory / _SERVERS_FILE)
-        try:
-            return list(msgspec.json.decode(content, type=dict[str, str]).items()) if content else []
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise StorageError(f"{self.directory / _SERVERS_FILE} can't be read: {error}; remove it") from error
-
-    def learned_servers(self, configured: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-        """Return the learned servers to use alongside the configured ones, and those to use only if
-        no configured server responds. Raises: StorageError.
-
-        If the configuration has changed and names none of the learned servers, it refers to another
-        cluster, and both results are empty.
-        """
-        learned = dict(self.servers())
-        self._configured = _as_json(dict(sorted(configured.items())))
-        before = read_small(self.directory / _CONFIGURED_FILE)
-        if before == self._configured or not set(learned.values()).isdisjoint(configured.values()):
-            return learned, {}
-        if before is None:  # saved by an earlier version: the configured servers may be replaced by now
-            return {}, learned
-        log.warning("[[servers]] names a different cluster; discarding previously discovered servers")
-        return {}, {}
-
-    async def save_servers(self, servers: Mapping[str, str]) -> None:
+    async def save_servers(self, servers: Mapping[str, str], seeds: Mapping[str, str]) -> None:
         await self._save(_SERVERS_FILE, _as_json(dict(servers)))
-        await self._save(_CONFIGURED_FILE, self._configured)
+        await self._save(_CONFIGURED_FILE, _as_json(dict(sorted(seeds.items()))))
 
     def members(self) -> tuple[ServerInfo, ...]:
         """Return the last saved server list. An unreadable file is logged and ignored."""
@@ -159,10 +162,10 @@ class Persistence:
     async def save_cluster(self, cluster: KnownCluster) -> None:
         await self._save(_CLUSTER_FILE, msgspec.json.encode(cluster))
 
-    async def save_registrations(self, content: bytes) -> None:
+    async def save_registrations(self, content: bytes, *, use_reserve: bool = False) -> None:
         """Write the registrations. They are on disk on return. Raises: StorageError, DiskFullError."""
         async with self._writing:
-            await asyncio.to_thread(write_durably, self.directory / "services.json", content)
+            await asyncio.to_thread(self._write, _REGISTRATIONS_FILE, content, use_reserve=use_reserve)
 
     def save_results_soon(self, urgent: bool) -> None:
         """Schedule a write of the check results. `urgent` skips the usual delay."""
@@ -185,19 +188,71 @@ class Persistence:
         finally:
             if self._results_wanted.is_set():
                 # Write synchronously, because nothing would wait for a thread during shutdown.
-                with contextlib.suppress(StorageError):
-                    write_durably(self.directory / RESULTS_FILE, results())
+                self._write_or_defer(RESULTS_FILE, results())
+
+    async def retry_writes(self) -> None:
+        """Repeat failed writes until cancelled, and then once more."""
+        try:
+            while True:
+                await asyncio.sleep(_RETRY_S)
+                if self._unsaved:
+                    async with self._writing:
+                        await asyncio.to_thread(self._write_unsaved)
+        finally:
+            self._write_unsaved()
 
     def close(self) -> None:
         self._lock.close()
 
-    async def _save(self, name: str, content: bytes) -> None:
-        """Write a file on a best-effort basis, logging any error."""
+    def _read_json(self, name: str, kind: type[T]) -> T | None:
+        """Return None if the file is missing or empty. Raises: StorageError."""
+        content = read_small(self.directory / name)
         try:
-            async with self._writing:
-                await asyncio.to_thread(write_durably, self.directory / name, content)
+            return msgspec.json.decode(content, type=kind) if content else None
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise StorageError(f"{self.directory / name} can't be read: {error}; remove it") from error
+
+    async def _save(self, name: str, content: bytes) -> None:
+        async with self._writing:
+            await asyncio.to_thread(self._write_or_defer, name, content)
+
+    def _write_unsaved(self) -> None:
+        for name, content in list(self._unsaved.items()):
+            self._write_or_defer(name, content)
+
+    def _write_or_defer(self, name: str, content: bytes) -> None:
+        """Write a file, or log the error and leave the file to `retry_writes`."""
+        try:
+            self._write(name, content, use_reserve=name != RESULTS_FILE)
+            self._unsaved.pop(name, None)
         except StorageError as error:
-            log.warning("not saved: %s", error)
+            if name not in self._unsaved:
+                log.warning("not saved: %s", error)
+            self._unsaved[name] = content
+
+    def _write(self, name: str, content: bytes, *, use_reserve: bool = True) -> None:
+        """Raises: StorageError, DiskFullError."""
+        with self._disk:
+            try:
+                write_durably(self.directory / name, content)
+            except DiskFullError:
+                if not use_reserve:
+                    raise
+                release_reserve(self.directory)
+                write_durably(self.directory / name, content)
+            finally:
+                fill_reserve(self.directory, _RESERVE_BYTES + _size(self.directory / _REGISTRATIONS_FILE))
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0
+
+
+def _read_line(path: Path) -> str:
+    return (read_small(path) or b"").decode("utf-8-sig", errors="replace").strip()
 
 
 def _as_json(servers: dict[str, str]) -> bytes:

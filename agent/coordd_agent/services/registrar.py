@@ -107,10 +107,12 @@ class Registrar:
             await self._save(to_bytes(registered))
         except StorageError as error:
             registered, errors = _applied(self._registry.registered, waiting, self._refusal_for(error))
-            self._dirty = to_bytes(registered) != self._saved
+            self._dirty = True
+            with contextlib.suppress(StorageError):
+                await self._save(to_bytes(registered), use_reserve=True)
             if any(errors):
                 log.error("a change of the registrations was refused: %s", error)
-            if registered != self._registry.registered:
+            if self._dirty and registered != self._registry.registered:
                 log.error("a change is in effect, but a restart undoes it until it can be saved: %s", error)
         if registered is not self._registry.registered:
             _warn_of_invalid_dns_names(registered, self._registry.registered)
@@ -119,10 +121,10 @@ class Registrar:
         for pending, refusal in zip(waiting, errors, strict=True):
             _resolve(pending.done, refusal)
 
-    async def _save(self, content: bytes) -> None:
+    async def _save(self, content: bytes, *, use_reserve: bool = False) -> None:
         """Raises: StorageError."""
         if content != self._saved:
-            await self._persistence.save_registrations(content)
+            await self._persistence.save_registrations(content, use_reserve=use_reserve)
         self._saved, self._dirty = content, False
 
     def _refusal_for(self, error: StorageError) -> RequestError:

@@ -1,4 +1,4 @@
-"""Durable writes of small files, and the lock on their directory."""
+"""Durable writes of small files, and the lock and disk reserve of their directory."""
 
 import contextlib
 import errno
@@ -10,6 +10,9 @@ from coordd import limits
 from coordd.errors import DiskFullError, InUseError, StorageError
 from coordd.limits.reader import TooLargeError, read_file
 from coordd.processes.data_dir import AGENT, make_private
+
+RESERVE_FILE = "disk-reserve"
+_BLOCK_BYTES = 4096
 
 
 class DirectoryLock:
@@ -71,6 +74,23 @@ def write_durably(path: Path, content: bytes) -> None:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFullError(f"{path} can't be written: {_reason(error)}; the file is unchanged") from error
         raise StorageError(f"{path} can't be written: {_reason(error)}") from error
+
+
+def fill_reserve(directory: Path, size: int) -> None:
+    """Grow the reserve to `size` bytes, or as far as the disk allows. Unlike a server's reserve it
+    takes even the last free block, which the program that filled the disk would take otherwise."""
+    with contextlib.suppress(OSError):
+        fd = os.open(directory / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            for offset in range(os.fstat(fd).st_size, size, _BLOCK_BYTES):
+                os.posix_fallocate(fd, offset, _BLOCK_BYTES)
+        finally:
+            os.close(fd)
+
+
+def release_reserve(directory: Path) -> None:
+    with contextlib.suppress(OSError):
+        (directory / RESERVE_FILE).unlink()
 
 
 def _reason(error: OSError) -> str:

@@ -78,7 +78,8 @@ class SimulatedHost:
         )
         try:
             self.agent = Agent(self.settings, lambda: self.settings, deps)
-            await self.agent.run(self._stop, ready)
+            while successor := await self.agent.run(self._stop, ready):
+                self.agent = successor
         except Exception as error:
             self._on_error(error)
         finally:

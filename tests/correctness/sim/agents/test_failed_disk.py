@@ -16,9 +16,11 @@ pytestmark = pytest.mark.slow
 
 class Disk:
     error: type[StorageError] | None = None
+    frees_reserve = False
+    """Whether deleting the reserve makes room."""
 
     def write(self, path: Path, content: bytes) -> None:
-        if self.error is not None:
+        if self.error is not None and (not self.frees_reserve or path.with_name("disk-reserve").exists()):
             raise self.error(f"{path} can't be written")
         write_durably(path, content)
 
@@ -44,7 +46,7 @@ async def test_only_withdrawals_take_effect(cluster: SimulatedCluster, disk: Dis
     for name in ("web", "db"):
         await put(host, "register", {"Name": name})
         assert await other.resolve(f"{name}.service.consul")
-    disk.error = error
+    disk.error, disk.frees_reserve = error, error is DiskFullError
     together = put(host, "register", {"Name": "new"}), put(host, "deregister/web"), put(host, "maintenance/db?enable=1")
     assert await asyncio.gather(*together) == [500, 200, 200]
     assert await put(host, "maintenance/db?enable=0") == 500
@@ -66,3 +68,32 @@ async def test_deregistration_survives_a_restart_once_saved(
     await host.kill()
     await host.start()
     assert await services(host) == left
+
+
+async def test_deregistrations_on_a_full_disk_are_saved_in_the_reserve(cluster: SimulatedCluster, disk: Disk) -> None:
+    host = await cluster.start_agent()
+    for name in ("web", "db", "stays"):
+        await put(host, "register", {"Name": name})
+    disk.error, disk.frees_reserve = DiskFullError, True
+    for name in ("web", "db"):
+        assert await put(host, f"deregister/{name}") == 200
+        assert await put(host, "register", {"Name": "new"}) == 500
+        await host.kill()
+        await host.start()
+    assert await services(host) == {"stays"}
+
+
+@pytest.mark.parametrize("has_reserve", [True, False])
+async def test_agent_that_started_on_a_full_disk_keeps_its_sessions(
+    cluster: SimulatedCluster, disk: Disk, has_reserve: bool
+) -> None:
+    host = await cluster.start_agent()
+    session = (await host.http("PUT", "/v1/session/create", {})).json["ID"]
+    disk.error, disk.frees_reserve = DiskFullError, has_reserve
+    for _ in range(2):
+        await host.kill()
+        await host.start()
+        await asyncio.sleep(2)
+        disk.error = DiskFullError if has_reserve else None
+        await asyncio.sleep(15)
+    assert (await host.http("GET", f"/v1/session/info/{session}")).json

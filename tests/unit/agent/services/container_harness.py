@@ -28,7 +28,7 @@ class Disk:
         self.registrations = registrations
         self.error: StorageError | None = None
 
-    async def save_registrations(self, content: bytes) -> None:
+    async def save_registrations(self, content: bytes, *, use_reserve: bool) -> None:
         if self.error:
             raise self.error
         self.registrations = content

@@ -3,12 +3,14 @@
 import asyncio
 import errno
 import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordd.errors import DiskFullError, StorageError
 from coordd_agent.services import persistence as module
+from coordd_agent.services.identity import Rename, Saved
 from coordd_agent.services.persistence import MAX_RUNS, Persistence
 from coordd_agent.services.store import write_durably
 from tests.support.waiting import eventually
@@ -40,39 +42,17 @@ def test_only_the_last_runs_are_reported(tmp_path: Path) -> None:
     assert len(run.before) == MAX_RUNS
 
 
-def test_node_id_is_generated_once_and_may_be_edited(tmp_path: Path) -> None:
-    drawn = started(tmp_path).node_id()
-    assert started(tmp_path).node_id() == drawn
-    (tmp_path / "node-id").write_bytes(b"\xef\xbb\xbfmine\r\n")
-    assert started(tmp_path).node_id() == "mine"
-
-
-def test_node_keeps_its_name_while_the_host_name_is_localhost(tmp_path: Path) -> None:
-    """The host name is briefly `localhost` after a boot. Following it would register the services on a node of that
-    name."""
-    assert started(tmp_path).node_name("localhost") == "localhost"
-    assert started(tmp_path).node_name("h1") == "h1"
-    assert started(tmp_path).node_name("localhost") == "h1"
-    assert started(tmp_path).node_name("renamed") == "renamed"
-
-
-def test_learned_servers_are_used_until_the_configuration_names_another_cluster(tmp_path: Path) -> None:
-    """The configuration may be so old that all its servers have been replaced."""
-    learned, old, moved = {"10.0.0.1:1": "a", "10.0.0.2:1": "b"}, {"10.0.0.9:1": "gone"}, {"10.0.0.1:1": "another"}
+def test_identity_is_read_as_saved_and_its_id_may_be_edited(tmp_path: Path) -> None:
+    rename = Rename("h2", "new secret", "new id", "secret", "id")
+    saved = Saved(name="h2", node_id="id", token="secret", rename=rename, servers={"a:1": "a"}, seeds={"b:1": "b"})
     persistence = started(tmp_path)
-    assert persistence.learned_servers(old) == ({}, {})
-    asyncio.run(persistence.save_servers(learned))
-    for configured in (old, {"alpha:1": "a"}, {"10.0.0.7:1": "new", "10.0.0.2:1": "b"}):
-        assert started(tmp_path).learned_servers(configured) == (learned, {})
-    for _ in range(2):
-        assert started(tmp_path).learned_servers(moved) == ({}, {})
-
-
-def test_servers_learned_by_an_older_version_are_a_fallback(tmp_path: Path) -> None:
-    """That version did not save which servers were configured at the time."""
-    (tmp_path / "servers.json").write_text('{"10.0.0.1:1": "a"}')
-    assert started(tmp_path).learned_servers({"10.0.0.9:1": "gone"}) == ({}, {"10.0.0.1:1": "a"})
-    assert started(tmp_path).learned_servers({"10.0.0.9:1": "a"}) == ({"10.0.0.1:1": "a"}, {})
+    assert persistence.identity(with_token=True) == Saved()
+    persistence.save_identity(Saved(), saved)
+    asyncio.run(persistence.save_servers({"a:1": "a"}, {"b:1": "b"}))
+    assert persistence.identity(with_token=True) == saved
+    persistence.save_identity(saved, replace(saved, rename=None))
+    (tmp_path / "node-id").write_bytes(b"\xef\xbb\xbfmine\r\n")
+    assert persistence.identity(with_token=True) == replace(saved, rename=None, node_id="mine")
 
 
 async def test_only_urgent_and_first_results_are_saved_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
