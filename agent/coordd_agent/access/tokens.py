@@ -138,7 +138,7 @@ class OwnToken:
             log.warning("everything is allowed: ACLs are off until `coordctl acl bootstrap`")
         elif rules.enabled and (self.acl_enabled, self.state) != was:
             if self.state == "anonymous":
-                log.warning("the agent has no token, and only anonymous permissions: it needs a join token or token_file")
+                log.warning("the agent has no token: it is anonymous until it enrols or token_file is set")
             else:
                 log.info("the agent's token is valid")
 

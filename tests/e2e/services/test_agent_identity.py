@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import signal
 import urllib.request
 from collections.abc import Iterator
@@ -12,7 +13,9 @@ import pytest
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Deregister
 from coordd.messages.query import Catalog, CatalogEntry, Checks, ListChecks, ListNodes, NodeCatalog, Nodes
 from coordd.transport.security import generate
-from tests.support.agents import AgentProcess, coordctl
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.hosts import AgentHost
+from tests.support.agents import AgentProcess
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -21,7 +24,7 @@ SETTINGS = "[clients]\nheartbeat_interval_ms = 200\nheartbeat_timeout_ms = 60000
 
 
 class AgentFleet:
-    """One server, and agents that act as separate hosts."""
+    """A cluster, and agents that act as separate hosts."""
 
     def __init__(self, cluster: ServerCluster) -> None:
         self.cluster = cluster
@@ -61,13 +64,21 @@ class AgentFleet:
 
     def shorten_timeout(self) -> None:
         """Reduce the heartbeat timeout to two seconds."""
-        (server,) = self.cluster.servers
-        server.config.write_text(server.config.read_text().replace("600000", "2000"))
-        server.signal(signal.SIGHUP)
+        for server in self.cluster.servers:
+            server.config.write_text(server.config.read_text().replace("600000", "2000"))
+            server.signal(signal.SIGHUP)
+
+
+@pytest.fixture
+def manual(tmp_path: Path) -> Iterator[ManualCluster]:
+    with ManualCluster(tmp_path, SETTINGS, fails_nodes=True) as cluster:
+        cluster.install()
+        yield cluster
 
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[AgentFleet]:
+    """The older setup: one server without access control, and agents with `[[servers]]`."""
     with ServerCluster(tmp_path, 1, SETTINGS) as cluster:
         cluster.bootstrap()
         hosts = AgentFleet(cluster)
@@ -87,7 +98,7 @@ def start_first_host(hosts: AgentFleet, sync_interval_s: int = 5) -> AgentProces
     return first
 
 
-def test_restarted_and_a_renamed_host_keep_their_services(hosts: AgentFleet) -> None:
+def test_node_is_renamed_in_place_without_access_control(hosts: AgentFleet) -> None:
     first = start_first_host(hosts)
     first.kill()
     first.address = "10.0.0.9"
@@ -102,45 +113,87 @@ def test_restarted_and_a_renamed_host_keep_their_services(hosts: AgentFleet) -> 
     assert hosts.nodes() == {"h2"}
 
 
+def wait_for_problem(agent: AgentHost, text: str) -> None:
+    wait_for(lambda: text in str(agent.metrics().get("problem")), f"{agent.name} to report {text!r}")
+
+
+def wait_for_node(manual: ManualCluster, agent: AgentHost, node: str) -> None:
+    hosts = AgentFleet(manual)
+    wait_for(lambda: hosts.has(node, agent.address, "web") and hosts.passes(node), f"the node {node}")
+    wait_for(lambda: agent.address in agent.resolve(), f"{node} in DNS")
+
+
+def test_renamed_host_enrols_again_and_removes_its_former_node(manual: ManualCluster) -> None:
+    (agent,), hosts = manual.agents, AgentFleet(manual)
+    agent.hostname = "h2"
+    agent.restart()
+    wait_for_node(manual, agent, "h2")
+    hosts.shorten_timeout()
+    (command,) = wait_for(lambda: re.findall("coordctl acl token delete [^`]+", agent.log), "the advice")
+    assert "h1" not in hosts.nodes()
+    manual.shell(command)
+    agent.hostname = "h1"
+    agent.restart()
+    wait_for_node(manual, agent, "h1")
+    manual.assert_works()
+
+
 @pytest.mark.extended
-def test_recreated_container_takes_over_from_its_predecessor(hosts: AgentFleet) -> None:
-    """The new agent has an empty directory. While the old one lives, the new one's services and heartbeats are ignored."""
-    first = start_first_host(hosts)
-    second = hosts.agent("second", "h1", "10.0.0.2")
+def test_renamed_host_keeps_its_name_until_it_has_a_join_token(manual: ManualCluster) -> None:
+    (agent,), hosts = manual.agents, AgentFleet(manual)
+    (agent.directory / "join.token").write_text("expired")
+    agent.hostname = "h2"
+    (agent.data / "node-name").write_text("h2\n")  # as after a start of 0.4.0
+    agent.restart()
+    wait_for_problem(agent, "write a new join token")
+    hosts.shorten_timeout()
+    wait_for(lambda: "running as node h1" in agent.log, "the former name")
+    wait_for_problem(agent, "running as node h1")
+    wait_for_node(manual, agent, "h1")
+    (agent.directory / "join.token").write_text(manual.create_join_token())
+    wait_for_node(manual, agent, "h2")
+    wait_for(lambda: "h1" not in hosts.nodes() and agent.metrics().get("problem") == "", "the end of the rename")
+    manual.assert_works()
+
+
+@pytest.mark.extended
+def test_recreated_container_takes_over_from_its_predecessor(manual: ManualCluster) -> None:
+    """The new agent has the same token file and an empty directory. It is ignored while the old one lives."""
+    first, second, hosts = manual.agents[0], manual.new_agent("second"), AgentFleet(manual)
+    first.edit(sync={"interval_s": 5})
+    first.restart()
+    second.edit(node="h1", join_token_file=None, token_file=first.data / "token")
     second.start(registers=False)
     second.register("db")
-    wait_for(lambda: "belongs to the agent at 10.0.0.1" in str(second.metrics().get("problem")), "the second to say so")
-    wait_for(lambda: any("10.0.0.2" in line for line in first.events("error")), "the first to say so")
-    assert hosts.has("h1", "10.0.0.1", "web")
-
-    def members_shows_conflict() -> bool:
-        """The second agent reports the conflict once a minute, and the first removes the report in between."""
-        text = coordctl(hosts.cluster, "members").stderr
-        return "10.0.0.1" in text and "10.0.0.2" in text
-
-    wait_for(members_shows_conflict, "operators to hear of it", timeout_s=2 * TIMEOUT_S)
+    wait_for_problem(second, f"belongs to the agent at {first.address}")
+    wait_for(lambda: any(second.address in line for line in first.events("error")), "the first to say so")
+    assert hosts.has("h1", first.address, "web")
+    # The second agent reports the conflict once a minute, and the first removes the report in between.
+    wait_for(lambda: second.address in manual.run("coordctl members").stdout, "the report", timeout_s=2 * TIMEOUT_S)
     first.kill()
     hosts.shorten_timeout()
-    wait_for(lambda: hosts.has("h1", "10.0.0.2", "db") and hosts.passes("h1"), "the second in its place")
+    wait_for(lambda: hosts.has("h1", second.address, "db") and hosts.passes("h1"), "the second in its place")
 
 
-def test_cloned_machine_does_not_affect_its_original(hosts: AgentFleet) -> None:
-    first = start_first_host(hosts)
-    copy = hosts.agent("copy", "h1", "10.0.0.2")
-    copy.copy_data_of(first)
-    copy.start(registers=False)
-    wait_for(lambda: "remove the file node-id there" in str(copy.metrics().get("problem")), "the remedy")
-    wait_for(lambda: hosts.has("h1", "10.0.0.1", "web"), "the original has its node")
-    copy.register("more")
+def test_cloned_machine_does_not_affect_its_original(manual: ManualCluster) -> None:
+    first, clone, hosts = manual.agents[0], manual.new_agent("clone"), AgentFleet(manual)
+    manual.define_web(clone)
+    clone.copy_data_of(first)
+    clone.hostname = "h1"
+    clone.start(registers=False)
+    wait_for_problem(clone, "remove the file node-id there")
+    wait_for_node(manual, first, "h1")
+    clone.register("more")
     first.register("other")
-    wait_for(lambda: hosts.has("h1", "10.0.0.1", "web", "other"), "the original is followed")
-    copy.kill()
-    (copy.data / "node-id").unlink()
-    copy.node = "h2"
-    copy.configure()
-    copy.start()
-    wait_for(lambda: hosts.has("h2", "10.0.0.2", "web", "more"), "the remedy helps")
-    assert hosts.has("h1", "10.0.0.1", "web", "other")
+    wait_for(lambda: hosts.has("h1", first.address, "web", "other"), "the original is followed")
+    clone.kill()
+    (clone.data / "node-id").unlink()
+    clone.hostname = "h2"
+    clone.restart()
+    wait_for(lambda: hosts.has("h2", clone.address, "web", "more"), "the remedy helps")
+    wait_for(lambda: first.resolve() == {first.address, clone.address}, "both hosts in DNS")
+    assert hosts.has("h1", first.address, "web", "other")
+    assert (clone.data / "token").read_text() != (first.data / "token").read_text()
 
 
 def test_deregistered_node_returns_at_the_next_heartbeat(hosts: AgentFleet) -> None:
