@@ -157,7 +157,8 @@ class Listeners:
             names = names_of_node(node.name, node.node_id, node.address, domains, datacenter)
             return names | tls.names if tls is not None else names
 
-        return CrossOriginGuard((*self._http.hosts, host.node.name, socket.gethostname()), current_names)
+        advertised = self._settings.etcd.advertise.rpartition(":")[0]
+        return CrossOriginGuard((*self._http.hosts, advertised, host.node.name, socket.gethostname()), current_names)
 
 
 def _bind_http(settings: HttpSettings | None, deps: Deps) -> list[socket.socket]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from coordd import limits
 from coordd.processes.audit_file import AuditSettings
 from coordd.processes.data_dir import AGENT, find_data
+from coordd.resolver.hosts import is_wildcard
 from coordd.services.check_kinds import ABOUT_HOST, CheckTable
 from coordd.services.service import SERVICE
 from coordd.settings.config import (
@@ -21,6 +22,7 @@ from coordd.settings.config import (
     PUBLIC_KEY,
     SEED,
     SEED_ADDRESS,
+    SERVER_ADDRESS,
     Format,
     Setting,
     is_ip,
@@ -328,6 +330,12 @@ class EtcdSettings:
         minimum=1,
         maximum=86_400,
     )
+    advertise: str = setting(
+        "where clients reach this API, for the member list; if unset, `address`, with the node's address in place of "
+        "a wildcard",
+        default="",
+        form=SERVER_ADDRESS,
+    )
 
 
 @table
@@ -525,6 +533,8 @@ class AgentSettings:
         checks = self.etcd.tls and self.http is not None and self.http.tls.client_ca_file is not None
         if self.etcd.users_dir is not None and not checks:
             yield "etcd.users_dir", "needs etcd.tls and http.tls.client_ca_file, which verify client certificates"
+        if (address := self.etcd.advertise) and is_wildcard(address):
+            yield "etcd.advertise", f"= {address!r}: is a wildcard address; use an address that clients can reach"
 
 
 # --- services.d -------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from functools import cache
 from typing import NamedTuple
 
 from coordd.access.host_proofs import mark_of, proofs_of_host
-from coordd.settings.config import split_address
+from coordd.settings.formats import split_host_port
 from coordd.settings.host_address import is_reachable
 from coordd_agent.settings import AgentSettings
 
@@ -43,7 +43,7 @@ def etcd_endpoint(settings: AgentSettings, node_address: str) -> EtcdEndpoint:
     """Return the agent's endpoint. Its URL is empty if etcd's API is off."""
     if not settings.etcd.address:
         return EtcdEndpoint()
-    host, port = split_address(settings.etcd.address)
+    host, port = split_host_port(settings.etcd.advertise or settings.etcd.address)
     if host in _ALL_ADDRESSES:
         host = node_address
     scheme, transport = "http", "plain"

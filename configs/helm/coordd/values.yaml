@@ -20,6 +20,14 @@ clusterDomain: cluster.local
 # The public key of the existing Secret NAME, from `coordctl keygen cluster`. With it, only the servers mount that Secret.
 clusterKey: ""
 
+# The user and group of all pods. The group is also their fsGroup. Set them before the installation, because existing
+# files keep their owner. Only a DaemonSet's init container runs as root, to give this user the node's directory.
+user:
+  uid: 8310
+  gid: 8310
+  # Leave both to a platform that assigns runAsUser and fsGroup, as OpenShift does. Requires agents.kind=Deployment.
+  unset: false
+
 secrets:
   # Generate the Secrets that do not exist yet. Helm never changes or deletes them afterwards.
   # `helm template` can't see which exist: with it, or with Argo CD, set this to false and create them yourself.
@@ -70,6 +78,8 @@ agents:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 512Mi}
+  # Only for a DaemonSet: the resources of its init container.
+  initResources: {}
   # Settings as variables, such as COORDD_AGENT_LOG_FORMAT: json
   env: {}
   nodeSelector: {}
@@ -123,6 +133,10 @@ backup:
 
 # The pods of the hooks and of the backups.
 jobs:
+  # Only for the hooks. Backups have backup.resources.
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {memory: 256Mi}
   priorityClassName: ""
   podLabels: {}
   podAnnotations: {}

@@ -14,8 +14,8 @@ from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def start_api(stack: ExitStack, cluster: Cluster, name: str) -> EtcdAgent:
-    api = EtcdAgent(cluster, name)
+def start_api(stack: ExitStack, cluster: Cluster, name: str, extra: str = "") -> EtcdAgent:
+    api = EtcdAgent(cluster, name, extra)
     stack.callback(api.close)
     return api
 
@@ -61,8 +61,11 @@ def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> Non
 
 def test_member_list_has_the_endpoints_of_all_agents() -> None:
     with Cluster() as cluster, ExitStack() as stack:
-        first, second = start_api(stack, cluster, "a"), start_api(stack, cluster, "b")
-        urls = {f"http://{first.address}", f"http://{second.address}"}
+        first, second = start_api(stack, cluster, "a"), start_api(stack, cluster, "b", 'advertise = "etcd.test:80"')
+        urls = {f"http://{first.address}", "http://etcd.test:80"}
+        for host, status in (("etcd.test:80", 200), ("other.test:80", 403)):
+            request = urllib.request.Request(f"http://{second.address}/v3/cluster/member/list", b"{}", {"Host": host})
+            assert status_of(request) == status
         wait_for(lambda: client_urls(first) == client_urls(second) == urls, "both endpoints in both lists")
         first.agent.kill()
         assert client_urls(second) == urls, "as in etcd, an endpoint that is down stays listed"

@@ -12,6 +12,7 @@ import yaml
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
 from coordd.settings.environment import AGENT, SERVER, load_settings, unknown_variables
+from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
 from coordd_agent.settings import AgentSettings
 from tests.support.helm import CHART, objects, pods, render, server_settings, variables
 from tests.support.released import LAST_RELEASE, is_in_history
@@ -30,6 +31,8 @@ DEPLOYMENT, TLS = "agents.kind=Deployment", "tls.secretName=certificate"
 KEY = "{$$(NAMESPACE)$(NAMESPACE)*&<>[]}@%#:!^/"
 """A key with everything that Helm, YAML or Kubernetes could interpret."""
 WITH_KEY = f"--set-literal=clusterKey={KEY}"
+RESOURCES = ("servers.resources", "agents.resources", "agents.initResources", "jobs.resources", "backup.resources")
+CPU_LIMITS = tuple(f"{value}.limits.cpu={cores}" for cores, value in enumerate(RESOURCES, 1))
 
 
 def of_kind(kind: str, documents: list[str]) -> list[str]:
@@ -78,7 +81,7 @@ def test_released_values_suffice(tmp_path: Path) -> None:
     chart = shutil.copytree(CHART, tmp_path / "chart")
     released = ["git", "show", f"{LAST_RELEASE}:./values.yaml"]
     (chart / "values.yaml").write_bytes(subprocess.check_output(released, cwd=CHART))
-    for values in ((), (*EVERYTHING, DEPLOYMENT, TLS)):
+    for values in ((), (*EVERYTHING, DEPLOYMENT, TLS), (*EVERYTHING, *CPU_LIMITS, "user.uid=1000")):
         assert objects(*values, "secrets.create=false", chart=chart) == objects(*values, "secrets.create=false")
 
 
@@ -162,6 +165,61 @@ def test_services_have_exactly_the_ports_that_agents_open(values: tuple[str, ...
     declared = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
     services = rendered["Service/coordd-agent"]["spec"]["ports"] + rendered["Service/coordd-etcd"]["spec"]["ports"]
     assert {declared[port["targetPort"]] for port in services} == {*ports, 8600}
+
+
+def containers(*values: str) -> dict[str, Any]:
+    """Return all containers of all pods by name, each with the security context that it inherits."""
+    result = {}
+    for pod in pods(objects(*EVERYTHING, *values)).values():
+        for container in pod["spec"].get("initContainers", []) + pod["spec"]["containers"]:
+            assert container["name"] not in result
+            context = pod["spec"]["securityContext"] | container["securityContext"]
+            result[container["name"]] = container | {"securityContext": context}
+    return result
+
+
+def test_values_set_the_resources_of_every_container() -> None:
+    """A ResourceQuota refuses a pod if any container lacks a limit. A missing request defaults to the limit."""
+    rendered = containers(*CPU_LIMITS, "agents.initResources.limits.memory=64Mi")
+    limits = {name: container["resources"]["limits"] for name, container in rendered.items()}
+    assert all(limit.keys() == {"cpu", "memory"} for limit in limits.values())
+    expected = {"coordd": 1, "agent": 2, "own-data": 3, "check": 4, "tokens": 4, "acl": 4, "backup": 5, "files": 5}
+    assert {name: limit["cpu"] for name, limit in limits.items()} == expected
+
+
+@pytest.mark.parametrize(
+    ("values", "uid", "gid"),
+    [
+        ((), 8310, 8310),
+        (('--set-json=user={"uid": 1000680000, "gid": 2000000}',), 1000680000, 2000000),  # floats, as from a file
+        (("user.gid=0",), 8310, 0),
+        ((DEPLOYMENT, "user.unset=true"), None, None),
+    ],
+)
+def test_values_set_the_user_of_every_container(values: tuple[str, ...], uid: int | None, gid: int | None) -> None:
+    rendered = containers(*values)
+    if DEPLOYMENT not in values:
+        assert f"chown {uid}:{gid} /data" in rendered.pop("own-data")["command"][-1]
+    for name, container in rendered.items():
+        context = container["securityContext"]
+        assert [context.get(field) for field in ("runAsUser", "runAsGroup", "fsGroup")] == [uid, gid, gid], name
+        assert context["runAsNonRoot"], name
+        # Only the image's user can read the image's working directory.
+        assert uid == 8310 or "/data" in [mount["mountPath"] for mount in container["volumeMounts"]], name
+
+
+@pytest.mark.parametrize(
+    ("values", "url"),
+    [
+        ((), "http://coordd-etcd.default.svc:2379"),
+        ((TLS,), "https://coordd-etcd:2379"),
+        ((TLS, "agents.env.COORDD_AGENT_ETCD_ADVERTISE=etcd.example:443"), "https://etcd.example:443"),
+        (("agents.env.COORDD_AGENT_ETCD_ADVERTISE=",), "http://10.244.1.5:2379"),
+    ],
+)
+def test_agents_advertise_the_etcd_service(values: tuple[str, ...], url: str) -> None:
+    pod = pods(objects("etcd.enabled=true", WITH_KEY, *values))["DaemonSet/coordd-agent"]
+    assert etcd_endpoint(load_settings(AgentSettings, None, AGENT, variables(pod)), "10.244.1.5").url == url
 
 
 def test_metadata_and_volumes_reach_all_objects_and_pods() -> None:
@@ -304,6 +362,8 @@ def test_prometheus_objects_have_all_alerts_and_their_jobs() -> None:
         ((), "coordd.blue", "invalid release name"),
         (("fullnameOverride=Blue",), "coordd", "invalid release name or name override"),
         ((), "on", "does not read it as a string"),
+        (("user.uid=0",), "coordd", "uid"),
+        (("user.unset=true",), "coordd", "requires agents.kind=Deployment"),
         (("clusterKey=short",), "coordd", "clusterKey"),
         (("backup.enabled=true",), "coordd", "requires backup.existingClaim"),
         (("tls.verifyClients=true",), "coordd", "requires tls.secretName"),

@@ -23,6 +23,11 @@
 {{- $services := list "agent" -}}
 {{- if .Values.etcd.enabled -}}
   {{- $_ := set $variables "COORDD_AGENT_ETCD_ADDRESS" "0.0.0.0:2379" -}}
+  {{- /* A certificate may have only the short name. `merge` would replace an empty value in agents.env. */ -}}
+  {{- if not (hasKey $own "COORDD_AGENT_ETCD_ADVERTISE") -}}
+    {{- $domain := empty $tls.secretName | ternary ".$(NAMESPACE).svc" "" -}}
+    {{- $_ := set $variables "COORDD_AGENT_ETCD_ADVERTISE" (print $name "-etcd" $domain ":2379") -}}
+  {{- end -}}
   {{- $services = append $services "etcd" -}}
 {{- end -}}
 {{- $variables = merge (dict) $own $variables -}}

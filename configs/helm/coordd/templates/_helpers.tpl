@@ -4,7 +4,8 @@ Fill in the defaults of missing values, and validate all values. Every template 
 */}}
 {{- define "coordd.prepare" -}}
 {{- $values := .Values -}}
-{{- range $key, $default := .Files.Get "files/defaults.yaml" | fromYaml -}}
+{{- $defaults := .Files.Get "files/defaults.yaml" | fromYaml -}}
+{{- range $key, $default := $defaults -}}
   {{- if not (hasKey $values $key) -}}
     {{- $_ := set $values $key $default -}}
   {{- else if kindIs "map" $default -}}
@@ -15,6 +16,7 @@ Fill in the defaults of missing values, and validate all values. Every template 
     {{- end -}}
   {{- end -}}
 {{- end -}}
+{{- $_ := set $values.jobs "resources" (merge (deepCopy $values.jobs.resources) $defaults.jobs.resources) -}}
 {{- $name := include "coordd.name" . -}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) -}}
   {{- fail (printf "invalid release name or name override %q: expected at most 52 letters, digits and hyphens, starting with a letter" $name) -}}
@@ -22,6 +24,8 @@ Fill in the defaults of missing values, and validate all values. Every template 
   {{- fail (printf "invalid release name or name override %q: YAML does not read it as a string" $name) -}}
 {{- else if and $values.acl.enabled (not $values.agents.useToken) -}}
   {{- fail "acl.enabled requires agents.useToken" -}}
+{{- else if and $values.user.unset (eq $values.agents.kind "DaemonSet") -}}
+  {{- fail "user.unset requires agents.kind=Deployment: a DaemonSet must know the owner of its directory on the node" -}}
 {{- else if and $values.backup.enabled (not $values.backup.existingClaim) -}}
   {{- fail "backup.enabled requires backup.existingClaim: the name of a PersistentVolumeClaim for the files" -}}
 {{- else if and $values.tls.verifyClients (not $values.tls.secretName) -}}
@@ -73,7 +77,9 @@ metadata:
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
-  securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+  {{- $user := .root.Values.user }}
+  {{- $ids := printf "runAsUser: %d, runAsGroup: %d, fsGroup: %d, " (int $user.uid) (int $user.gid) (int $user.gid) }}
+  securityContext: {runAsNonRoot: true, {{ if not $user.unset }}{{ $ids }}{{ end }}fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
   {{- range $field, $value := pick .values "nodeSelector" "tolerations" "priorityClassName" | merge (pick .root.Values "imagePullSecrets") }}
   {{- with $value }}
   {{ $field }}: {{ toJson . }}

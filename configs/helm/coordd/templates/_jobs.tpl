@@ -36,10 +36,13 @@ that may run before the Secrets exist, as when Argo CD creates them in the same 
         {{- end }}
       {{- end }}
       securityContext: {{ include "coordd.containerSecurity" . }}
-      resources: {{ .resources | default (dict "requests" (dict "cpu" "50m" "memory" "128Mi") "limits" (dict "memory" "256Mi")) | toJson }}
+      resources: {{ .resources | default $values.resources | toJson }}
       terminationMessagePolicy: FallbackToLogsOnError
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
+        {{- if or $root.Values.user.unset (ne (int $root.Values.user.uid) 8310) }}
+        - {name: tmp, mountPath: /data} # only the image's user can read the image's working directory
+        {{- end }}
         {{- if $needsSecret }}
         - {name: secret, mountPath: /secret, readOnly: true}
         {{- end }}

@@ -34,9 +34,12 @@ spec:
       initContainers:
         - name: own-data # a directory of the node belongs to root
           {{- include "coordd.image" . | nindent 10 }}
-          command: [sh, -c, "chown 8310:8310 /data && chmod 700 /data"]
+          command: [sh, -c, "chown {{ int .Values.user.uid }}:{{ int .Values.user.gid }} /data && chmod 700 /data"]
           securityContext:
             {runAsUser: 0, runAsNonRoot: false, readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}}
+          {{- with $agents.initResources }}
+          resources: {{ toJson . }}
+          {{- end }}
           volumeMounts: [{name: data, mountPath: /data}]
       {{- else }}
       topologySpreadConstraints:

@@ -55,6 +55,7 @@ spec:
       image: %s
       command: [sleep, infinity]
       workingDir: /tmp
+      resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {cpu: 2, memory: 512Mi}}
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 """
 HOLD_LOCK = """
@@ -119,11 +120,11 @@ def register_pods(release: Release) -> None:
     wait_for(lambda: not _instances(release), "the killed pods to leave the catalog", timeout_s=START_TIMEOUT_S)
 
 
-def install_restricted(release: Release) -> None:
+def install_restricted(release: Release, options: str = "") -> None:
     release.shell("kubectl label namespace ${PWD##*/} pod-security.kubernetes.io/enforce=restricted")
     release.follow("TLS", 0)
     release.follow("TLS", 1)
-    release.install(MANUAL["Install in a restricted namespace"][0])
+    release.install(f"{MANUAL['Install in a restricted namespace'][0].rstrip()} {options}")
     release.tls = ssl.create_default_context(cafile=release.node.cwd / "ca.pem")
     release.tls.check_hostname = False  # this process uses the service's address; the pods check the name
 
@@ -143,8 +144,15 @@ def _nodes(release: Release) -> set[str]:
 
 
 def use_restricted_namespace(release: Release) -> None:
-    """etcdctl works over TLS, also with a new certificate. Replacing the agents costs no lock, and leaves no nodes."""
-    install_restricted(release)
+    """etcdctl works over TLS, also with a new certificate. Replacing the agents costs no lock, and leaves no nodes.
+
+    The namespace has a quota, and the pods run as a user that the image does not know.
+    """
+    release.shell("kubectl create quota q --hard=limits.cpu=40,limits.memory=20Gi,requests.cpu=20,requests.memory=20Gi")
+    release.await_shell("kubectl get quota q -o jsonpath='{.status.used}' | grep -q limits.cpu")
+    limits = ",".join(f"{part}.resources.limits.cpu=2" for part in ("servers", "agents", "jobs"))
+    install_restricted(release, f"--set {limits},user.uid=20000,user.gid=30000")
+    assert release.shell("kubectl exec coordd-0 -- id -u") == "20000"
     release.variables["TOKEN"] = release.create_token("app", APP_RULES)
     release.shell(f"kubectl apply -f - <<'END'{RESTRICTED_POD % IMAGE}END")
     release.await_shell("kubectl wait --for=condition=Ready pod/client")
@@ -155,6 +163,8 @@ def use_restricted_namespace(release: Release) -> None:
     assert release.shell(put) == "OK"
     assert release.request("GET", "/v1/kv/app/limit?raw", release.variables["TOKEN"]) == (http.client.OK, "10")
     assert "permission denied" in release.fail(_in_client(release, command.replace("app/limit", "other")))
+    refresh = command.replace("put app/limit 10", "endpoint health --cluster 2>&1")
+    assert "https://coordd-etcd:2379 is healthy" in release.shell(_in_client(release, refresh))
     agents = release.shell("kubectl get pod -l app=coordd-agent -o jsonpath='{.items[*].status.podIP}'").split()
     for agent in agents:
         assert "Couldn't connect" in release.fail(f"curl -sS {agent}:8500/v1/status/leader")

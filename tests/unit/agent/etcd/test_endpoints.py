@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from coordd.errors import ConflictError, DeniedError, NoLeaderError
+from coordd.errors import ConfigError, ConflictError, DeniedError, NoLeaderError
 from coordd.messages.client import Write
 from coordd.messages.command import LaterFields, Register
+from coordd.settings.config import build
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint, etcd_endpoint
 from coordd_agent.etcd import history
 from coordd_agent.etcd.caller import Caller
@@ -68,6 +69,13 @@ def test_endpoint_follows_from_settings(
     http = HttpSettings(tls=TlsSettings(client_ca_file=client_ca))
     settings = replace(AgentSettings(), etcd=EtcdSettings(address=address, tls=tls), http=http)
     assert etcd_endpoint(settings, "10.0.0.7") == expected
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0:2379", "[::]:2379", "etcd.example", "https://etcd.example:2379"])
+def test_unusable_advertise_address_is_refused(address: str) -> None:
+    values = {"join": ["s1"], "cluster_key": "k" * 40, "etcd": {"advertise": address}}
+    with pytest.raises(ConfigError, match=r"etcd\.advertise = "):
+        build(AgentSettings, values, "agent.toml")
 
 
 async def test_only_endpoints_that_the_client_can_use_are_listed(cluster: UnitCluster) -> None:
