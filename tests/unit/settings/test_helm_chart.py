@@ -211,13 +211,13 @@ def test_values_set_the_user_of_every_container(values: tuple[str, ...], uid: in
 @pytest.mark.parametrize(
     ("values", "url"),
     [
-        ((), "http://coordd-etcd.default.svc:2379"),
+        ((), "http://10.244.1.5:2379"),
         ((TLS,), "https://coordd-etcd:2379"),
         ((TLS, "agents.env.COORDD_AGENT_ETCD_ADVERTISE=etcd.example:443"), "https://etcd.example:443"),
-        (("agents.env.COORDD_AGENT_ETCD_ADVERTISE=",), "http://10.244.1.5:2379"),
+        ((TLS, "agents.env.COORDD_AGENT_ETCD_ADVERTISE="), "https://10.244.1.5:2379"),
     ],
 )
-def test_agents_advertise_the_etcd_service(values: tuple[str, ...], url: str) -> None:
+def test_agents_with_tls_advertise_the_etcd_service(values: tuple[str, ...], url: str) -> None:
     pod = pods(objects("etcd.enabled=true", WITH_KEY, *values))["DaemonSet/coordd-agent"]
     assert etcd_endpoint(load_settings(AgentSettings, None, AGENT, variables(pod)), "10.244.1.5").url == url
 

@@ -23,10 +23,9 @@
 {{- $services := list "agent" -}}
 {{- if .Values.etcd.enabled -}}
   {{- $_ := set $variables "COORDD_AGENT_ETCD_ADDRESS" "0.0.0.0:2379" -}}
-  {{- /* A certificate may have only the short name. `merge` would replace an empty value in agents.env. */ -}}
-  {{- if not (hasKey $own "COORDD_AGENT_ETCD_ADVERTISE") -}}
-    {{- $domain := empty $tls.secretName | ternary ".$(NAMESPACE).svc" "" -}}
-    {{- $_ := set $variables "COORDD_AGENT_ETCD_ADVERTISE" (print $name "-etcd" $domain ":2379") -}}
+  {{- /* A shared certificate can't name pods. `merge` would replace an empty value in agents.env. */ -}}
+  {{- if and $tls.secretName (not (hasKey $own "COORDD_AGENT_ETCD_ADVERTISE")) -}}
+    {{- $_ := set $variables "COORDD_AGENT_ETCD_ADVERTISE" (print $name "-etcd:2379") -}}
   {{- end -}}
   {{- $services = append $services "etcd" -}}
 {{- end -}}
