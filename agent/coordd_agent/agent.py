@@ -61,7 +61,7 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.services.container_engine import ContainerEngine
-from coordd_agent.services.identity import Configured, Identity, decide
+from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
@@ -105,7 +105,8 @@ class Agent:
         self._persistence = Persistence(settings.data_dir)
         self._registry = Registry(self._registry_changed, self._persistence.save_results_soon, inherited(settings))
         self._configured_servers = first_servers(settings)
-        identity = self._identity = self._load_identity()
+        saved, identity = self._load_identity()
+        self._identity = identity
         remembered, self._fallback_servers = identity.servers.learned, identity.servers.fallback
         servers = (*self._configured_servers, *remembered)
         self._host = Host(replace(settings, node=identity.name), identity.saved.node_id, servers, deps.host_proofs())
@@ -142,9 +143,11 @@ class Agent:
         self._registrar = Registrar(self._registry, self._persistence, settings.services_dir, files)
         self._critical = CriticalServices(self._registry, self._registrar)
         self._create_request_handlers(run)
+        self._persistence.save_identity(saved, identity.saved)
         self._persistence.begin_run(run)
 
-    def _load_identity(self) -> Identity:
+    def _load_identity(self) -> tuple[Saved, Identity]:
+        """Return the files as they are, and the identity to start with."""
         settings = self._settings
         self._configured = configured = Configured(
             node=settings.node,
@@ -156,11 +159,10 @@ class Agent:
         )
         saved = self._persistence.identity(with_token=configured.enrols)
         identity = decide(configured, saved, fresh_values())
-        self._persistence.save_identity(saved, identity.saved)
         self._is_renamed = saved.name not in ("", identity.saved.name)
         if saved.servers and not (identity.servers.learned or identity.servers.fallback):
             log.warning("all configured servers were replaced; discarding previously discovered servers")
-        return identity
+        return saved, identity
 
     def _make_client(self, remembered: Mapping[str, str]) -> AsyncClient:
         client = AsyncClient(
