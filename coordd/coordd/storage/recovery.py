@@ -135,7 +135,7 @@ def _check_pages(connection: sqlite3.Connection, path: Path) -> None:
     """Verify the file's structure. A corrupt freelist would cause live pages to be overwritten."""
     problem = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
     if problem != "ok":
-        raise DamagedError(f"{path} is damaged ({problem.splitlines()[0]})")
+        raise DamagedError(f"{path} is damaged ({' '.join(problem.splitlines()[:2])})")
 
 
 def _newer(stored: HardState, mark: Mark, path: Path) -> HardState:

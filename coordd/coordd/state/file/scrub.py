@@ -265,4 +265,4 @@ def _describe_error(path: Path, error: Exception) -> str:
 def integrity_error(connection: sqlite3.Connection, table: str = "") -> str:
     """Return the first error that SQLite finds in one table or in the whole file, or ""."""
     (report,) = connection.execute(f"PRAGMA integrity_check({table or 1})").fetchone()
-    return "" if report == "ok" else str(report).splitlines()[0]
+    return "" if report == "ok" else " ".join(str(report).splitlines()[:2])  # the first line may be a heading

@@ -15,7 +15,7 @@ from coordd.errors import DamagedError, StorageError
 from coordd.messages.command import KvPut, Register
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.meter import BYTES_PER_UNIT
-from coordd.state.file.scrub import Inspection, LiveScrub, Scrub
+from coordd.state.file.scrub import Inspection, LiveScrub, Scrub, integrity_error
 from coordd.state.machine import Machine
 from tests.support.state.empty import open_state
 from tests.support.state.harness import StateHarness, execute_sql
@@ -236,3 +236,15 @@ def test_temporarily_unreadable_file_is_not_damage(state: StateHarness, tmp_path
     with pytest.raises(StorageError, match="now"):
         scrubbed(scrub)
     scrub.close()
+
+
+def test_damaged_free_list_is_reported_with_its_reason(tmp_path: Path) -> None:
+    path = tmp_path / "damaged.db"
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE t (a)")
+    with path.open("r+b") as file:
+        file.seek(36)  # the number of free pages
+        file.write((7).to_bytes(4, "big"))
+    with closing(sqlite3.connect(path)) as connection:
+        (reason,) = integrity_error(connection).splitlines()
+    assert "freelist" in reason.lower()
