@@ -8,7 +8,7 @@ views and retry with the same `turn`.
 """
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from operator import itemgetter
@@ -86,16 +86,12 @@ class Resolution:
     turn: int = 0
     """Chooses among host names and name servers. The first choice of `n` is `turn % n`."""
     wants_pool: bool = False
-    host_failed: Callable[[HostLookup], bool] | None = None
-    """Returns whether the recursors have failed to resolve a host. It is None if there are none."""
 
     def __post_init__(self) -> None:
         self._shuffled, self._choices, self._rotates = False, 1, True
         self._pool: Pool | None = None
         self._is_broken = False
         """Whether a CNAME chain has a loop, is too long, or needs a missing view."""
-        self._is_unresolved = False
-        """Whether a CNAME chain ends at a host that the recursors have not resolved."""
         self._locality = by_locality(self.settings, self.here)
         self.qtype, self.owner = self.question.qtype, self.question.owner
         self.lookup = self._parse(self.question.name, self.qtype)
@@ -444,7 +440,7 @@ class Resolution:
                 for other in selection.instances
                 for family in (A, AAAA)
             )
-            chain = self._unless_misleading(chain, others)
+            chain = self._flatten_if_mixed(chain, others)
             return [Record(rr, instance=instance) for rr in chain if rr.type != TXT]
         self._shuffled |= len(records) > 1
         if len(records) > 1 and self.wants_pool:
@@ -470,7 +466,7 @@ class Resolution:
             return [make.address_record(owner, ip, ttl)] if _matches_qtype(ip, qtype) else []
         target = make.host_name(address)
         chain = [] if target is None else self._cname_chain(owner, target, ttl, aliases)
-        return self._unless_misleading(chain, (node_address(node, family, self._wan) for family in (A, AAAA)))
+        return self._flatten_if_mixed(chain, (node_address(node, family, self._wan) for family in (A, AAAA)))
 
     # --- CNAME chains -------------------------------------------------------------------------------------------------
 
@@ -481,16 +477,18 @@ class Resolution:
             return [cname]
         return [cname, *self._follow(target, ttl, (*aliases, owner.lower()))]
 
-    def _unless_misleading(self, chain: list[ResourceRecord], addresses: Iterable[str]) -> list[ResourceRecord]:
-        """Return a name's chain, or no records if it leads nowhere and one of the name's `addresses` is an IP address.
+    def _flatten_if_mixed(self, chain: list[ResourceRecord], addresses: Iterable[str]) -> list[ResourceRecord]:
+        """Return a name's chain. If one of its `addresses` is an IP address, return only the chain's
+        addresses, as records of that name.
 
-        musl fails a whole lookup if one family gets SERVFAIL, and a cached CNAME would hide the address.
+        A cached CNAME applies to all types (RFC 1034, 3.6.2), so it would hide the IP address.
         """
-        leads_nowhere = self._is_broken or self._is_unresolved or self.qtype not in _NEED_ADDRESSES
-        if leads_nowhere and any(map(make.ip_of, addresses)):
-            self._is_broken = False
-            return []
-        return chain
+        if not chain or not any(map(make.ip_of, addresses)):
+            return chain
+        self._is_broken = False  # musl fails a whole lookup if one family gets SERVFAIL
+        self._rotates = False  # a pool has the target's name
+        owner, ttl = chain[0].owner, min(rr.ttl for rr in chain)
+        return [rr._replace(owner=owner, ttl=ttl) for rr in chain if rr.type in (A, AAAA)]
 
     def _follow(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
         """Return the further CNAMEs and the addresses of a name, or mark the chain as broken."""
@@ -508,15 +506,12 @@ class Resolution:
         return records or []
 
     def _outside_records(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
-        """Return the chain that the recursors have for a name, without unrelated records."""
-        if self.host_failed is None:
-            return []
+        """Return the chain that the recursors have for a name, without unrelated records.
+
+        An unresolved name does not break the chain, because the client may follow the CNAME itself.
+        """
         lookup = HostLookup(name, AAAA if self.qtype == AAAA else A)
         known = self.views.host(*lookup)
-        if not known and (lookup in self.views.missing_hosts or self.host_failed(lookup)):
-            # Not SERVFAIL: the client may follow the CNAME itself, or get an address of the other family.
-            self._is_unresolved = True
-            return []
         cnames, chain = {rr.owner.lower(): rr for rr in known if rr.type == CNAME}, []
         while cname := cnames.get(name.lower()):
             chain.append(cname)

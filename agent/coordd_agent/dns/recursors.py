@@ -76,10 +76,6 @@ class Recursors:
             else None
         )
 
-    def has_failed(self, lookup: HostLookup) -> bool:
-        """Return whether the last lookup left it unknown which records the host has."""
-        return self._hosts.entries.get(lookup, (0.0, 0.0, None))[2] is None
-
     async def resolve_hosts(self, lookups: Iterable[HostLookup]) -> None:
         await asyncio.gather(*map(self._resolve_host, lookups))
 

@@ -236,19 +236,9 @@ class Resolver:
     def _answer(self, question: Question, client: str, turn: int, wants_pool: bool = False) -> tuple[DnsAnswer, Views]:
         """Build the answer, and return it with the views that it used. See `Resolution` for the arguments."""
         views = self._views()
-        host_failed = self._recursors.has_failed if self._recursors else None
         try:
             resolution = Resolution(
-                question,
-                views,
-                self.settings,
-                self._rng,
-                time.time(),
-                self._here,
-                client,
-                turn,
-                wants_pool,
-                host_failed,
+                question, views, self.settings, self._rng, time.time(), self._here, client, turn, wants_pool
             )
             return resolution.answer(), views
         except Exception:

@@ -341,7 +341,7 @@ def test_cname_target_has_no_record_of_the_other_address_family(catalog: Handmad
     catalog.add_node(node("half", "half.example.com", tagged={"lan_ipv4": "10.0.0.9"}))
     catalog.add_node(node("alias", "half.node.coord"))
     answer = strings(DnsClient(catalog).query("alias.node.coord", "AAAA").answer)
-    assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN CNAME half.example.com."]
+    assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord."]
 
 
 def test_cname_to_a_service_shuffles_its_instances(catalog: HandmadeCatalog) -> None:

@@ -173,16 +173,32 @@ async def test_failed_recursor_leaves_the_cname_for_the_client_to_follow() -> No
 
 @pytest.mark.parametrize("qtype", ["AAAA", "TXT", "HTTPS"])
 @pytest.mark.parametrize("holder", ["another instance", "tagged address", "node"])
-async def test_unresolved_host_name_does_not_hide_an_ip_address(holder: str, qtype: str) -> None:
+@pytest.mark.parametrize("recursor", ["none", "unreachable", "IPv4", "both families"])
+async def test_name_with_an_ip_address_has_no_cname(recursor: str, holder: str, qtype: str) -> None:
     catalog, host = HandmadeCatalog(), node("h1", "db.example", tagged={"lan_ipv4": "10.0.0.1"})
     address = {"another instance": "db.example", "tagged address": "", "node": "h1.node.coord"}[holder]
     catalog.add(host, ServiceDefinition("db1", "db", address=address), "passing")
     if holder == "another instance":
         catalog.add(host, ServiceDefinition("db2", "db", address="10.0.0.1"), "passing")
-    agent = Agent(catalog, None)
+    zones = {"IPv4": {"db.example.": ["10.0.0.2"]}, "both families": {"db.example.": ["10.0.0.2", "fd00::2"]}}
+    agent = Agent(catalog, zones.get(recursor), DnsSettings() if recursor == "none" else None)
     reply = await agent.ask(qtype)
-    assert (reply.rcode(), len(reply.answer)) == (dns.rcode.NOERROR, holder == "node")
+    aliases = [str(rrset[0].target) for rrset in reply.answer if rrset.rdtype == dns.rdatatype.CNAME]
+    assert (reply.rcode(), aliases) == (dns.rcode.NOERROR, ["h1.node.coord."] if holder == "node" else [])
+    assert follow(START, reply.answer) == ({"fd00::2"} if (recursor, qtype) == ("both families", "AAAA") else set())
     assert follow(START, (await agent.ask("A")).answer) == {"10.0.0.1"}
+
+
+@pytest.mark.parametrize("kind", ["service", "outside"])
+async def test_host_name_supplies_the_family_that_other_instances_lack(kind: str) -> None:
+    catalog, zone, expected = build(Chain([Link(kind, 1)], 3, 0))
+    catalog.add(node("h2", "fd00::2"), ServiceDefinition("db2", "db"), "passing")
+    agent, first = Agent(catalog, zone), set()
+    for _ in range(40):  # built, rotated and cached
+        answer = (await agent.ask("A")).answer
+        assert strings(answer) == [f"{START} 0 IN A {address}" for address in sorted(expected["A"])]
+        first.add(answer[0][0].address)
+    assert first == expected["A"]
 
 
 async def test_views_of_a_chain_are_fetched_one_after_another() -> None:

@@ -52,7 +52,13 @@ async def test_dnsmasq() -> None:
 async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) -> None:
     (port,) = own_ports(1)
     settings = DnsSettings(nxdomain_above_names=("coord",) if as_consul else ())
-    async with serving(catalog(), settings) as (_, agent):
+    services, host = catalog(), node("h3", "h2.node.coord", tagged={"lan_ipv4": "10.0.0.3"})
+    services.add(host, ServiceDefinition("db1", "db", ("v1",), address="10.0.0.3"), "passing")
+    services.add(host, ServiceDefinition("db2", "db", ("v1",), address="h2.node.coord"), "passing")
+    services.add(host, ServiceDefinition("cache", "cache"), "passing")
+    services.add(host, ServiceDefinition("alias", "alias", address="db.service.dc1.coord"), "passing")
+    services.add(host, ServiceDefinition("dangling", "dangling", address="nothing.service.coord"), "passing")
+    async with serving(services, settings) as (_, agent):
         file = tmp_path / "unbound.conf"
         file.write_text(
             f"{documented_config('unbound', agent)}"
@@ -64,8 +70,21 @@ async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) 
         async with running("unbound", "-d", "-c", str(file)):
             if as_consul:
                 assert (await ask(port, "web.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
-            else:
-                await check_names(port)
+                return
+            await check_names(port)
+            for name in (
+                "db.service",
+                "v1.db.service",
+                "_db._tcp.service",
+                "cache.service",
+                "alias.service",
+                "h3.node",
+            ):
+                await ask(port, f"{name}.coord", "AAAA")  # a CNAME would be cached for all types
+                reply = await ask(port, f"{name}.coord", "A")
+                assert [record.address for record in reply.answer[-1]] == ["10.0.0.3"], name
+            assert (await ask(agent, "dangling.service.coord", "A")).rcode() == dns.rcode.NOERROR
+            assert (await ask(port, "dangling.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
 
 
 @pytest.mark.needs("mounts", "ip", "systemd-resolved")
