@@ -14,8 +14,8 @@ can connect.
 A message is a single frame, or part of a batch (`batches.py`). Receivers get single messages either
 way. Nothing is queued for a disconnected party, and `send` returns whether the message was sent.
 
-A `Connection` is used once. It retries until it is up, and once lost it stays lost, so that callers
-waiting for a reply notice. Open a new one to reconnect.
+A `Connection` is used once. It retries while nothing listens. Once lost it stays lost, so that callers
+waiting for a reply notice. Open a new one if it is lost or rejected.
 """
 
 import errno
@@ -35,10 +35,10 @@ from coordd.errors import ConfigError, InUseError, TransportError
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.transport import batches, tcp
 from coordd.transport.guard import Listener, Port
+from coordd.transport.monitor import Monitor
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.security import Gate, KeyPair, secure_client
 from coordd.transport.sockets import (
-    MONITOR_EVENT,
     Context,
     Incoming,
     Socket,
@@ -359,8 +359,8 @@ class Connection:
 
     Create it with `to_server` or `to_path`. It has four states:
 
-    - connecting: neither `up` nor `lost`. Messages can't be sent.
-    - `rejected`: still connecting, but the other side closed a connection during the handshake. It
+    - connecting: none of the following. Messages can't be sent.
+    - `rejected`: the connection was closed before it was up, and will never be up. The other side
       lacks the expected key, or is not a coordd server.
     - `up`: the handshake is complete, and messages can be sent.
     - `lost`: the connection is closed, and will never be up again.
@@ -369,12 +369,10 @@ class Connection:
     def __init__(self, dealer: Socket, target: str) -> None:
         self._dealer = dealer
         try:
-            self._ended = dealer.get_monitor_socket(zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED)
+            self._monitor = Monitor(dealer)
         except zmq.ZMQError as error:
             dealer.close()
             raise TransportError(f"no socket can be opened: {error.strerror}") from error
-        self._fd = -1
-        """The descriptor of the TCP connection, which libzmq owns."""
         self._was_up = False
         self._offered = self._accepted = False
         """Whether batches were offered to the other side, and whether it has accepted them."""
@@ -421,20 +419,18 @@ class Connection:
     @property
     def up(self) -> bool:
         """Return whether messages can be sent. Each call also updates `lost` and `rejected`."""
-        ended = self._has_ended()
+        ended = self._monitor.read()
         if self._was_up:
             self.lost = self.lost or ended
         else:
-            # ZeroMQ reports a failed handshake as a disconnect, and retries. It does not report a
-            # refused connection.
             self.rejected = self.rejected or ended
-            self._was_up = writable(self._dealer)
+            self._was_up = writable(self._dealer) and not self.rejected
         return self._was_up and not self.lost
 
     def silence_s(self) -> float:
         """Return the seconds since the last byte arrived, even of an incomplete frame, or infinity if
         that is unknown."""
-        return tcp.seconds_since_data(self._fd)
+        return tcp.seconds_since_data(self._monitor.fd)
 
     def send(self, frame: bytes) -> bool:
         """Send a message. Returns False if the connection is not up or its queue is full. The
@@ -482,19 +478,8 @@ class Connection:
         return received
 
     def close(self) -> None:
-        self._dealer.disable_monitor()
-        self._ended.close()
+        self._monitor.close()
         self._dealer.close()
-
-    def _has_ended(self) -> bool:
-        """Return whether the connection was closed since the last call. ZeroMQ reconnects
-        automatically, so only its monitor shows this."""
-        ended = False
-        while readable(self._ended):
-            event, value = MONITOR_EVENT.unpack(self._ended.recv_multipart(zmq.NOBLOCK)[0])
-            self._fd = value if event == zmq.EVENT_CONNECTED else -1
-            ended = ended or event == zmq.EVENT_DISCONNECTED
-        return ended
 
 
 def _open_router(context: Context) -> Socket:

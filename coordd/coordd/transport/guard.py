@@ -23,6 +23,7 @@ The Raft port admits only other servers, so its limits apply until the handshake
 import contextlib
 import math
 import resource
+import threading
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -58,6 +59,7 @@ _SHEDDING_BYTES = 64 << 20
 _REPORT_S = 60.0
 _MAX_EVENTS = 4096
 """More than a monitor's queue holds, so that one call reads all events that preceded it."""
+_DRAIN_TIMEOUT_S = 5.0
 _MONITORED = (
     zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_MONITOR_STOPPED
 )
@@ -97,7 +99,15 @@ class Listener:
     """The connections of one port. The socket's owner may use `wrong_key` and `stop`. Everything
     else belongs to the gate's thread."""
 
-    def __init__(self, router: Socket, incoming: Incoming, port: Port, limits: Limits, report: OnDisconnect) -> None:
+    def __init__(
+        self,
+        router: Socket,
+        incoming: Incoming,
+        port: Port,
+        limits: Limits,
+        report: OnDisconnect,
+        wake: Callable[[], None],
+    ) -> None:
         self.wrong_key = False
         """Set when a peer fails the handshake because it expects another server key."""
         self.drained, self.buffered = False, ()
@@ -111,17 +121,23 @@ class Listener:
         self._memory_when_empty = math.inf
         self._closed_since_empty = False
         self._max_buffered = (int(router.rcvhwm) + _FRAMES_OUTSIDE_QUEUE) * wire_size(int(router.maxmsgsize))
+        self._wake, self._events_read, self._is_monitoring = wake, threading.Event(), True
         self.poll_target = router.get_monitor_socket(_MONITORED)
 
     def stop(self) -> None:
-        """Stop monitoring. libzmq's I/O thread blocks on a monitor whose events nobody reads."""
-        if not self._router.closed:
+        """Stop monitoring, once the gate's thread has read the waiting events (see `Monitor.close`)."""
+        if self._is_monitoring and not self._router.closed:
+            self._is_monitoring = False
+            self._events_read.clear()
+            self._wake()
+            self._events_read.wait(_DRAIN_TIMEOUT_S)
             self._router.disable_monitor()
 
     def read_events(self, now: float) -> None:
         for _ in range(_MAX_EVENTS):
             if not readable(self.poll_target):
                 self.drained = True
+                self._events_read.set()
                 return
             head, endpoint = self.poll_target.recv_multipart(zmq.NOBLOCK)
             event, value = MONITOR_EVENT.unpack(head)
@@ -272,7 +288,7 @@ class Guard:
     def watch(self, router: Socket, incoming: Incoming, port: Port) -> Listener:
         """Guard a socket that is not bound yet. Call `Listener.stop` before closing it."""
         limits = self._limits.of_port(port, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
-        listener = Listener(router, incoming, port, limits, self._report)
+        listener = Listener(router, incoming, port, limits, self._report, self._wake)
         self._added.append(listener)
         self._wake()
         return listener

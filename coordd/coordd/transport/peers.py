@@ -22,12 +22,15 @@ asks ZeroMQ each time, so this module keeps no such state.
 """
 
 import enum
+import time
 from collections.abc import Mapping
+from contextlib import ExitStack, closing, suppress
 from typing import TypeAlias
 
 import zmq
 
 from coordd.errors import CoorddError
+from coordd.transport.monitor import Monitor
 from coordd.transport.security import Gate, KeyPair, secure_client
 from coordd.transport.sockets import (
     Context,
@@ -36,7 +39,6 @@ from coordd.transport.sockets import (
     bind,
     endpoint,
     open_socket,
-    readable,
     set_io_thread,
     writable,
 )
@@ -53,7 +55,8 @@ class Lane(enum.IntEnum):
     BULK = 1
     """Snapshots, and large forwarded requests and replies."""
     SMALL = 2
-    """Forwarded messages that fit one packet. They still arrive if larger packets are dropped."""
+    """Forwarded messages that fit one packet. Under light traffic they arrive even if larger packets
+    are dropped. ZeroMQ joins messages that are sent together."""
     MEDIUM = 3
     """The other forwarded messages."""
 
@@ -61,9 +64,33 @@ class Lane(enum.IntEnum):
 QUEUES = {Lane.RAFT: 64, Lane.BULK: 8, Lane.SMALL: 1024, Lane.MEDIUM: 256}
 """Queue lengths, in messages."""
 _SMALL_BYTES = 1024
-_FAILED_HANDSHAKE = (
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-)
+_RECONNECT_S = 1.0
+"""Longer than ZeroMQ's own backoff, so that it reconnects first if it has not given up."""
+
+
+class _Dealer:
+    """The socket of one lane to a peer. Raises: CoorddError, ZMQError."""
+
+    def __init__(self, context: Context, pair: KeyPair, peer: Peer, queue: int) -> None:
+        address, key = peer
+        with ExitStack() as opened:
+            self.socket = opened.enter_context(open_socket(context, zmq.DEALER, queue=queue))
+            set_io_thread(self.socket, context, servers=True)
+            secure_client(self.socket, key, pair)
+            self._target = endpoint(self.socket, address)
+            self.monitor = opened.enter_context(closing(Monitor(self.socket)))
+            self.socket.connect(self._target)
+            self.close = opened.pop_all().close
+
+    def run_once(self) -> None:
+        """Read the monitor, and reconnect if ZeroMQ may have given up."""
+        monitor = self.monitor
+        monitor.read()
+        if monitor.closed_at is not None and time.monotonic() - monitor.closed_at >= _RECONNECT_S:
+            monitor.closed_at = None
+            with suppress(zmq.ZMQError):  # ZeroMQ may have forgotten the endpoint
+                self.socket.disconnect(self._target)
+            self.socket.connect(self._target)
 
 
 class PeerSockets:
@@ -75,11 +102,7 @@ class PeerSockets:
         self._pair = pair
         self._gate = gate
         self._peers: dict[ServerId, Peer] = {}
-        self._out: dict[ServerId, Socket] = {}
-        """Raft's connections."""
-        self._lanes: dict[ServerId, list[Socket]] = {}
-        self._handshakes: dict[ServerId, Socket] = {}
-        """Monitors of `_out`, which report failed handshakes."""
+        self._lanes: dict[ServerId, list[_Dealer]] = {}
         self._last_frames: dict[str, zmq.Frame] = {}
         """The last small message of each sender, which carries its address."""
         self.drained = False
@@ -117,7 +140,7 @@ class PeerSockets:
         if server not in self._lanes:
             return False
         try:
-            self._lanes[server][lane].send(frame, zmq.NOBLOCK)
+            self._lanes[server][lane].socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
             return False
         return True
@@ -153,12 +176,18 @@ class PeerSockets:
 
     def refused_peers(self) -> frozenset[ServerId]:
         """Return the peers to which a handshake has failed since the last call. Another server is
-        at that address, or the peer does not accept this server's key."""
-        return frozenset(server for server, monitor in self._handshakes.items() if _drain(monitor))
+        at that address, or the peer does not accept this server's key.
+
+        Call this periodically: it also reconnects the lanes that ZeroMQ has given up.
+        """
+        for lanes in self._lanes.values():
+            for dealer in lanes:
+                dealer.run_once()
+        return frozenset(server for server, lanes in self._lanes.items() if lanes[Lane.RAFT].monitor.handshake_failed)
 
     def connected_peers(self) -> frozenset[ServerId]:
         """Return the peers to which a message could be sent now."""
-        return frozenset(server for server, socket in self._out.items() if writable(socket))
+        return frozenset(server for server, lanes in self._lanes.items() if writable(lanes[Lane.RAFT].socket))
 
     def close(self) -> None:
         for server in list(self._peers):
@@ -168,40 +197,22 @@ class PeerSockets:
 
     def _connect(self, server: ServerId, peer: Peer) -> str:
         """Connect to a peer. Returns the reason if that is impossible, else ""."""
-        address, key = peer
-        opened: list[Socket] = []
+        lanes: list[_Dealer] = []
         try:
             for queue in QUEUES.values():
-                socket = open_socket(self._context, zmq.DEALER, queue=queue)
-                opened.append(socket)
-                set_io_thread(socket, self._context, servers=True)
-                secure_client(socket, key, self._pair)
-                socket.connect(endpoint(socket, address))
-            monitor = opened[0].get_monitor_socket(_FAILED_HANDSHAKE)
+                dealer = _Dealer(self._context, self._pair, peer, queue)
+                lanes.append(dealer)
         except (CoorddError, zmq.ZMQError) as error:
-            for socket in opened:
-                socket.close()
+            for dealer in lanes:
+                dealer.close()
             return str(error)
-        self._out[server], self._lanes[server] = opened[Lane.RAFT], opened
-        self._handshakes[server] = monitor
-        self._peers[server] = peer
+        self._peers[server], self._lanes[server] = peer, lanes
         return ""
 
     def _disconnect(self, server: ServerId) -> None:
         del self._peers[server]
-        self._out.pop(server).disable_monitor()
-        self._handshakes.pop(server).close()
-        for socket in self._lanes.pop(server):
-            socket.close()
-
-
-def _drain(monitor: Socket) -> bool:
-    """Take all waiting events. Returns whether there were any."""
-    had_events = False
-    while readable(monitor):
-        monitor.recv_multipart(zmq.NOBLOCK)
-        had_events = True
-    return had_events
+        for dealer in self._lanes.pop(server):
+            dealer.close()
 
 
 def _authenticated_key(frame: zmq.Frame) -> str | None:

@@ -104,7 +104,7 @@ class Links:
             self._poll_all_at = now + _POLL_ALL_S
         for link in self._links.values():
             link.quiet = link.quiet and not every and link.connection not in woken
-        self._note_rejections()
+        self._close_rejected(now)
         self._received_bytes = 0
         for _ in range(_ROUNDS):  # process answers before deadlines: an answer that has arrived counts
             if not self._receive(now) or self._received_bytes >= _BYTES_PER_RUN:
@@ -148,20 +148,12 @@ class Links:
         times = list(self._reopen_at.values())
         if self._resolve_at is not None:
             times.append(self._resolve_at)
-        if len(self._core.servers.up) < len(self._keys) and self._has_key_to_try():
+        if len(self._core.servers.up) < len(self._links) and not all(link.up for link in self._links.values()):
             times.append(self._poll_all_at)  # no descriptor reports a failed handshake
         if (core := self._core.next_deadline) is not None:
             self._tick_at = core
             times.append(core)
         return min(times, default=None)
-
-    def _has_key_to_try(self) -> bool:
-        """Return whether a server that is not connected may have another key."""
-        peers = self._core.servers.peers
-        return any(
-            not self._links[address, False].up and address in peers and set(peers[address].other_keys) - {key}
-            for address, key in self._keys.items()
-        )
 
     def close(self) -> None:
         for link in list(self._links.values()):
@@ -192,15 +184,22 @@ class Links:
                 _log.warning("no agent can be reached at %s: %s", address, error)
             servers.fault = error
 
-    def _note_rejections(self) -> None:
-        """Report failed handshakes, so that the error of a call at its deadline can name them."""
-        for link in self._links.values():
-            if link.up or link.is_urgent:
-                continue
+    def _close_rejected(self, now: float) -> None:
+        """Report failed handshakes, and close their connections. Another key is tried at once, and
+        the same key after a delay."""
+        for link in [link for link in self._links.values() if not link.up]:
             if link.connection.up:
                 link.quiet = False  # reading `up` may have consumed the descriptor's event
+            elif link.connection.rejected and link.is_urgent:
+                self._drop(link, now)
             elif link.connection.rejected:
                 self._core.rejected(link.address)
+                if self._core.targets.get(link.address) == self._keys[link.address]:
+                    self._close(link)
+                    self._reopen_later(link.address, now)
+
+    def _reopen_later(self, address: str, now: float) -> None:
+        self._reopen_at[address] = now + _REOPEN_S + self._core.fleet.reconnect_delay()
 
     def _note_partial_frames(self, now: float) -> None:
         """Report when data last arrived, before a timer judges a server. A large frame may take seconds."""
@@ -229,7 +228,7 @@ class Links:
         if link.connection.lost:
             self._drop(link, now)
             if not link.is_urgent:
-                self._reopen_at[link.address] = now + _REOPEN_S + self._core.fleet.reconnect_delay()
+                self._reopen_later(link.address, now)
             return True
         if up and not link.up:
             link.up, link.quiet = True, False

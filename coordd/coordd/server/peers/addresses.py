@@ -156,7 +156,9 @@ class PeerAddresses:
             reason = self._resolver.error(peer.address) or "its name is still being looked up"
             return reason, "add the name to DNS or /etc/hosts, or correct the name"
         if peer.refused_at:
-            reason = f"the peer at {peer.refused_at} has a different key, or does not know this server's key"
+            reason = (
+                f"the peer at {peer.refused_at} has a different key, does not know this server's key, or is not coordd"
+            )
             return reason, "correct the address if that is the wrong host; otherwise correct the public keys"
         advice = "start it; if it has moved, update its DNS record or run `coordctl operator raft move-peer`"
         return f"no response from {peer.current}", advice

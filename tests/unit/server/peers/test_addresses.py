@@ -135,4 +135,4 @@ def test_unreachable_server_is_logged_once_with_advice() -> None:
     fixture.refused = {"s3"}  # another host has its address now
     fixture.advance(60, up="s2")
     ((three, why, _),) = fixture.reports
-    assert why == "the peer at 10.0.0.3:1 has a different key, or does not know this server's key"
+    assert why == "the peer at 10.0.0.3:1 has a different key, does not know this server's key, or is not coordd"
