@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from functools import partial
 from unittest import mock
 
 import pytest
@@ -79,8 +78,7 @@ def open_client_and_stop_its_loop(address: str) -> Callable[[], object]:
             await client.kv_get("key")
         return client
 
-    loop = asyncio.new_event_loop()
-    return partial(loop.run_until_complete, loop.run_until_complete(start()).close())
+    return asyncio.new_event_loop().run_until_complete(start()).close
 
 
 def close_after_many_attempts(owner: str, address: str) -> None:
