@@ -70,6 +70,14 @@ class ServerFaults:
         links = self._cluster.partition([name], others)
         return lambda: self._cluster.network.reconnect(links)
 
+    def delay_gradually(self, server: SocketServer) -> Undo:
+        """Let the delay between the server and some agents grow, in one direction or both."""
+        rng, hosts = self._rng, list(self._cluster.hosts)
+        requests = [(host, server.name) for host in rng.sample(hosts, rng.randint(1, len(hosts)))]
+        replies = [(receiver, sender) for sender, receiver in requests]
+        links = rng.choice([requests, replies, requests + replies])
+        return self._cluster.switch.delay(links, rng.uniform(4.0, 10.0), ramp_s=rng.uniform(2.0, 15.0))
+
     def _peers(self, server: SocketServer) -> list[str]:
         return [name for name in self._cluster.servers if name != server.name]
 

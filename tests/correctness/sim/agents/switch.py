@@ -3,6 +3,7 @@
     undo = switch.block("s1", CLIENT_PORT, ["h1"])        # a firewall rule
     undo = switch.limit(switch.uplinks, "s1", 64_000, queue_s=0.4)
     undo = switch.drop_large_packets("s1")                # an MTU black hole
+    undo = switch.delay([("s1", "h1")], 8.0, ramp_s=20)   # a queue that fills
 
 Partitions are those of `Network`. TCP needs both directions, so a link that is cut in one direction
 stops its connections altogether. A one-way fault is a blocked port: connections that the other side
@@ -87,6 +88,7 @@ class Switch:
         """Called for each message from or to a client, with the names of both hosts."""
         self._blocked: list[Route] = []
         self._black_holes: list[str] = []
+        self._delays: dict[Link, Callable[[], float]] = {}
 
     def block(self, target: str, port: str, sources: Iterable[str] = (_ANY_HOST,)) -> Undo:
         """Drop all packets of the connections that `sources`, by default all hosts, open to a port."""
@@ -108,6 +110,20 @@ class Switch:
         """Limit a host's line in `uplinks` or `downlinks`. When saturated, it adds a delay of `queue_s`."""
         lines[host] = Line(bits_per_s, queue_s)
         return lambda: lines.pop(host)
+
+    def delay(self, links: list[Link], seconds: float, ramp_s: float = 0.0) -> Undo:
+        """Delay the data on these (sender, receiver) links. The delay grows from 0 to `seconds` within `ramp_s`."""
+        began = self.schedule.now
+
+        def current() -> float:
+            return seconds * min(1.0, (self.schedule.now - began) / ramp_s) if ramp_s else seconds
+
+        self._delays |= dict.fromkeys(links, current)
+        return lambda: [self._delays.pop(link) for link in links]
+
+    def delay_s(self, sender: str, receiver: str) -> float:
+        current = self._delays.get((sender, receiver))
+        return 0.0 if current is None else current()
 
     def lines(self, sender: str, receiver: str) -> list[Line]:
         """Return the limited lines between two hosts."""

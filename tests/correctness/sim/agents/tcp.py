@@ -126,6 +126,7 @@ class Endpoint:
                 self._schedule.at(left_at, self._on_left, lines, size)
             conditions = self._switch.network.usual
             arrival = left_at + conditions.min_delay + self._rng.expovariate(1.0) * conditions.mean_delay
+            arrival += self._switch.delay_s(self.host, self.peer.host)
             self._transmitted += size
             self._segments.append((arrival, self._transmitted))
             if len(self._segments) == 1:

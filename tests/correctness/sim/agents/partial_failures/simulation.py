@@ -5,7 +5,7 @@ are the defaults.
 """
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TextIO
 
 from tests.correctness.sim.agents.cluster import SimulatedCluster
@@ -25,6 +25,8 @@ _EXTRA_WEIGHTS = {
     "client port blocked": 1,
 }
 """Faults whose effect depends on timing or load are drawn more often."""
+_DELAY, _DELAY_DIGIT = "growing delay to agents", 6
+"""Seeds that end in this digit get this fault. Drawing it with the others would change all recorded seeds."""
 _BURST_SIZES = ((128, 100_000), (64, 200_000), (24, 500_000))
 
 
@@ -61,14 +63,18 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     async def simulate(outcome: Outcome) -> None:
         async with SimulatedCluster(3, seed=seed, trace_file=trace_file) as cluster:
             with tracing(cluster, frames=trace_file is not None):
-                await _simulate(cluster, SeededRandom(f"partial failures/{seed}"), outcome)
+                await _simulate(cluster, seed, outcome)
 
     return run_virtually(simulate)
 
 
-async def _simulate(cluster: SimulatedCluster, rng: SeededRandom, outcome: Outcome) -> None:
-    faults = ServerFaults(cluster, rng.branch("faults")).all
-    plan = _Plan.draw(rng.branch("plan"), list(faults))
+async def _simulate(cluster: SimulatedCluster, seed: int, outcome: Outcome) -> None:
+    rng = SeededRandom(f"partial failures/{seed}")
+    server_faults = ServerFaults(cluster, rng.branch("faults"))
+    faults = server_faults.all | {_DELAY: server_faults.delay_gradually}
+    plan = _Plan.draw(rng.branch("plan"), list(server_faults.all))
+    if seed % 10 == _DELAY_DIGIT:
+        plan = replace(plan, fault=_DELAY, writes_per_s=rng.choice([0, 10, 20]))
     cluster.record("", str(plan))
     if plan.has_acls:
         await cluster.enable_acls()
