@@ -8,7 +8,7 @@
 The leader handles the request like one from its own socket, so permissions come from the token
 alone. The follower only states the caller's connection and host, for quotas and the audit log. A
 forwarded request is never forwarded again. Reads need no forwarding: the follower answers them
-after a read index.
+after a read index. A ping is forwarded too, so that a client can compare both paths.
 
 Once a follower has forwarded a request, its own errors say that the outcome is unknown. The client
 then retries under the same sequence number.

@@ -8,6 +8,7 @@ import msgspec
 from coordd.client.protocol.calls import Call
 from coordd.client.protocol.core import ClientCore
 from coordd.client.protocol.exchange import Send
+from coordd.client.protocol.paths import URGENT_PING
 from coordd.errors import RequestError
 from coordd.messages.client import (
     Body,
@@ -41,6 +42,7 @@ class CoreHarness:
         self.sent: list[tuple[str, Request]] = []
         self.probes: list[tuple[str, Request]] = []
         self.pings: list[Send] = []
+        self.path_pings: list[tuple[str, Request]] = []
         self.watches: dict[str, Send] = {}
         """The request for the list that each server got when it was last connected."""
         self.done: dict[Call, ReplyBody | RequestError] = {}
@@ -56,6 +58,8 @@ class CoreHarness:
             request = decode_request(send.frame)
             if request.body == PROBE:
                 self.probes.append((send.server, request))
+            elif request.body == URGENT_PING or (request.body == PING and request.forward_to):
+                self.path_pings.append((send.server, request))
             elif request.body == PING:
                 self.pings.append(send)
             elif request.body == ServersRequest(watch=True):

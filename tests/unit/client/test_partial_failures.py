@@ -72,6 +72,8 @@ class Client(CoreHarness):
             self.advance(0.05)
             while answers_pings and self.pings:
                 self.reply_to(self.pings.pop(), Ok())
+            while answers_pings and self.path_pings:
+                self.reply(*self.path_pings.pop(), Ok())
 
     def reply_urgently(self, request: int, body: ReplyBody) -> None:
         self.core.received("a", encode_reply(Reply(request, body)), self.now, is_urgent=True)
@@ -160,6 +162,55 @@ def test_refusal_of_one_copy_does_not_make_the_forwarder_of_another_the_leader(c
     client.reply(*client.fetch_one(), Error("busy", "no"))
     client.reply(follower, first, Renewed(1000))
     assert client.core.servers.named == "a"
+
+
+def race(client: Client, rival: list[ReplyBody], *, rival_s: float = 0.1, frame_bytes: int | None = 10) -> None:
+    """Let a write and then the urgent ping be late, while frames arrive from the leader, or with None
+    parts of one frame. A follower answers its ping with `rival` after `rival_s`."""
+
+    def wait(seconds: float) -> None:
+        for _ in range(round(seconds * 20)):
+            if frame_bytes is None:
+                client.core.receiving("a", client.now)
+            else:
+                client.core.received("a", encode_reply(Reply(1, Error("invalid", "x" * frame_bytes))), client.now)
+            client.advance(0.05)
+
+    client.write()
+    wait(1.5 + rival_s)
+    for body in rival:
+        client.reply(*client.path_pings[-1], body)
+    wait(0.6 - rival_s)
+
+
+@pytest.mark.parametrize("end", ["fast path", "busy leader"])
+def test_detour_around_a_slow_path_outlasts_late_replies(client: Client, end: str) -> None:
+    race(client, [Forwarding("a"), Ok()])
+    direct, (_, hedged) = client.sent
+    client.reply(*direct, DONE)
+    client.reply(*client.path_pings[0], Ok())
+    assert (hedged.forward_to, client.core.servers.detoured_leader) == ("a", "a")
+    client.advance(0.5 if end == "fast path" else 1.0)
+    client.reply(*client.path_pings[-1], Ok() if end == "fast path" else Error("busy", "no"))
+    client.write()
+    assert (client.fetch_one()[0], client.core.servers.detoured_leader) == ("a", "")
+
+
+@pytest.mark.parametrize(
+    ("rival", "rival_s", "frame_bytes"),
+    [
+        pytest.param([Forwarding("a"), Ok()], 0.4, 10, id="both paths are slow"),
+        pytest.param([Forwarding("a"), Error("busy", "no")], 0.1, 10, id="full inbox"),
+        pytest.param([Ok()], 0.1, 10, id="older follower"),
+        pytest.param([Forwarding("a"), Ok()], 0.1, 10_000, id="many large replies"),
+        pytest.param([Forwarding("a"), Ok()], 0.1, None, id="one large reply"),
+    ],
+)
+def test_late_write_waits_unless_the_path_is_the_cause(
+    client: Client, rival: list[ReplyBody], rival_s: float, frame_bytes: int | None
+) -> None:
+    race(client, rival, rival_s=rival_s, frame_bytes=frame_bytes)
+    assert (len(client.path_pings), len(client.sent), client.core.servers.leader) == (2, 1, "a")
 
 
 # --- pushed lists -----------------------------------------------------------------------------------------------------

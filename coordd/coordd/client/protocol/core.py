@@ -42,6 +42,7 @@ from coordd.client.protocol.calls import Call, Policy, policy_of, require_decoda
 from coordd.client.protocol.exchange import Exchange, Send
 from coordd.client.protocol.fleet import Fleet
 from coordd.client.protocol.lanes import Lanes
+from coordd.client.protocol.paths import Paths
 from coordd.client.protocol.placement import Placement
 from coordd.client.protocol.probes import Prober
 from coordd.client.protocol.sequencing import Numbering
@@ -140,6 +141,7 @@ class ClientCore:
         self._prober = Prober(self.servers, self._exchange, self._placement, self.start, self.warnings.append)
         self.watchdog = self._prober.watchdog
         self.lanes = Lanes(self.servers, self._exchange, self.fleet, self.warnings.append)
+        self._paths = Paths(self.servers, self._exchange, self.fleet, self._placement.leave)
         self.forwarded_requests = 0
         """How many requests a follower has answered on behalf of the leader."""
         self._log_detour_at = now
@@ -348,11 +350,15 @@ class ClientCore:
         if server in self.admission.held:
             self._on_held_reply(server, reply.id, body, now)
             return
+        if self._paths.races and self._paths.answered(reply.id, body, now):
+            if not is_urgent:  # the ping may have overtaken other requests, so it acknowledges none
+                self.servers.heard(server, now, size=len(frame))
+            return
         if is_urgent:
             self.lanes.heard(server, reply.id, now)
         else:
             request = body.replies[-1][0] if type(body) is BatchResults and body.replies else reply.id
-            was_uploading = self.servers.heard(server, now, request)
+            was_uploading = self.servers.heard(server, now, request, len(frame))
             if len(frame) >= BULK_BYTES:
                 self.lanes.bulk_received(server, now)
         if type(body) is BatchResults:
@@ -388,6 +394,8 @@ class ClientCore:
             self.admission.tick(now)
         if self.lanes.next_deadline <= now:
             self.lanes.tick(now)
+        if self._paths.next_deadline <= now:
+            self._paths.tick(now)
         self._deliver_results(now)
 
     @property
@@ -398,6 +406,7 @@ class ClientCore:
             math.inf if first is None else first,
             self._prober.next_deadline,
             self.lanes.next_deadline,
+            self._paths.next_deadline,
             self.admission.next_deadline,
         )
         if self.servers.up:
@@ -558,6 +567,7 @@ class ClientCore:
     def _stop_using(self, server: str, now: float) -> None:
         self.servers.lost(server)
         self.lanes.lost(server, now)
+        self._paths.lost(server)
         self._prober.lost()
         self._exchange.lost(server, now)
         self._placement.leave(server, now)

@@ -23,6 +23,7 @@ keeps its sequence number: servers authorize before they propose, so they store 
 
 **A detour.** If the leader is silent or can't be connected, attempts go to a follower and ask it to
 forward them (`Request.forward_to`). They go to the leader again once it shows a sign of life.
+The same detour bypasses a slow path, until that is fast again (`paths.py`).
 
 **A new leader** gets the calls that are pending elsewhere, because the old one may be stalled.
 
@@ -41,7 +42,7 @@ from coordd.client.protocol.lateness import QUIET_S, RENEWAL_CHECK_S, Action, ch
 from coordd.client.protocol.outbox import Outbox, Outgoing, Send
 from coordd.client.protocol.sequencing import Numbering
 from coordd.client.protocol.servers import ServerList
-from coordd.client.protocol.uploads import MEDIUM_BYTES, size_class
+from coordd.client.protocol.uploads import LARGE_BYTES, MEDIUM_BYTES, size_class
 from coordd.errors import DeniedError, NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import (
     AgentBeat,
@@ -99,6 +100,8 @@ class Exchange:
         self.on_quiet: Callable[[str, float], None] = lambda server, now: None
         """Called when a server that owes a reply should be asked for a sign of life."""
         self.on_silent: Callable[[str, float], None] = lambda server, now: None
+        self.on_late: Callable[[str, float], None] = lambda server, now: None
+        """Called when a reply is late, even if the server is not silent."""
 
     def next_request(self) -> int:
         return next(self._requests)
@@ -109,11 +112,19 @@ class Exchange:
         self._untimed[call] = None
 
     def send_message(
-        self, server: str, body: Body, token: str, request: int, deadline: float, *, is_urgent: bool = False
+        self,
+        server: str,
+        body: Body,
+        token: str,
+        request: int,
+        deadline: float,
+        *,
+        is_urgent: bool = False,
+        forward_to: str = "",
     ) -> None:
         """Send a message that is not a call, such as a subscription. The caller handles the
         reply."""
-        self._outbox.queued.append(Outgoing(server, request, body, token, deadline, None, is_urgent=is_urgent))
+        self._outbox.queued.append(Outgoing(server, request, body, token, deadline, None, forward_to, is_urgent))
 
     def connected(self, now: float) -> None:
         parked, self._parked = self._parked, {}
@@ -167,6 +178,13 @@ class Exchange:
         for request, call in self._blocking_attempts():
             if call.attempts[request] == server:
                 self._mark_silent(server, now)
+                self._hedge(call, request, now)
+
+    def bypass(self, server: str, now: float) -> None:
+        """Hedge the calls that wait on a slow path, except large writes."""
+        for request, call in list(self._attempts.items()):
+            is_movable = call.policy is not Policy.ONCE and not call.server and call.size < LARGE_BYTES
+            if is_movable and call.attempts[request] == server and request not in call.overdue:
                 self._hedge(call, request, now)
 
     def _blocking_attempts(self) -> list[tuple[int, Call]]:
@@ -475,6 +493,8 @@ class Exchange:
         server = call.attempts[request]
         if call.late_at <= now and call.late_request < request:
             call.late_request = next(self._requests)
+        if call.late_at <= now and type(call.body) is not AgentBeat:
+            self.on_late(server, now)
         verdict = check(call, request, self._servers.peers[server].link, now)
         if verdict.is_congested:
             self.on_congested(server, now)

@@ -9,6 +9,7 @@ even a part of a frame. A quiet server is pinged, so that only one that has fail
     1.0 s   still nothing: the server is silent, and the call is hedged
 
 A ping can't overtake a large write. Meanwhile pings on the urgent connection count (`lanes.py`).
+`paths.py` finds out whether a server that is late but not silent can be reached faster.
 """
 
 import enum

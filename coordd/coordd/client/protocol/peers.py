@@ -27,6 +27,11 @@ class Link:
     is_up: bool = False
     heard_at: float = -math.inf
     """When data last arrived on the main connection."""
+    frame_at: float = -math.inf
+    """When the last whole frame arrived there."""
+    received_bytes: int = 0
+    is_slow: bool = False
+    """Whether the path through another server is much faster (`paths.py`)."""
     acknowledged: int = 0
     """The highest request id that was answered there. The server has received all earlier requests."""
     ping: int = 0

@@ -160,6 +160,8 @@ class Prober:
             if link.heard_at < sent_at and len(self._servers.up) > 1:
                 self._exchange.move_blocking(server, now)
                 self._abandon_server(server, now)
+            else:
+                self._exchange.on_late(server, now)
         elif isinstance(result, NotFoundError):
             self._on_legacy_not_found(server, now)
         elif len(self._servers.up) > 1 and self._try_legacy_move(now):  # a legacy server is cut off from the leader

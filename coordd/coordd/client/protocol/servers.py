@@ -113,7 +113,12 @@ class ServerList:
     @property
     def detoured_leader(self) -> str:
         """The leader's address while followers forward this client's requests to it, or ""."""
-        return self._leader.address if self._leader.is_detoured else ""
+        return self._leader.address if self._leader.is_detoured or self._is_leader_slow else ""
+
+    @property
+    def _is_leader_slow(self) -> bool:
+        address = self._leader.reached_at
+        return bool(address) and self.peers[address].link.is_slow
 
     @property
     def silent(self) -> Set[str]:
@@ -166,6 +171,10 @@ class ServerList:
         """Return whether a list is from another cluster, or from a server without one."""
         return self.cluster_id not in ("", servers.cluster_id)
 
+    def is_leader(self, address: str) -> bool:
+        """Return whether the named leader is reached at this address, even if it does not respond."""
+        return address == self._leader.reached_at
+
     def needs_list(self, leader: str) -> bool:
         """Return whether the list lacks a named leader, or may have an old key for it."""
         peer = self.peers.get(leader)
@@ -176,7 +185,7 @@ class ServerList:
         are the servers that have the request already, and have not answered in time."""
         address = self._leader.reached_at
         is_unreachable = address and (address in tried or self.peers[address].overdue_since <= now)
-        return self._leader.address if is_unreachable else ""
+        return self._leader.address if is_unreachable or self._is_leader_slow else ""
 
     # --- addresses and keys -------------------------------------------------------------------------------------------
 
@@ -258,14 +267,17 @@ class ServerList:
             peer.keys = {origin: key if origin is Origin.RESOLVED else other for origin, key in peer.keys.items()}
             self._derive()
 
-    def heard(self, address: str, at: float, request: int = 0) -> bool:
-        """Record data on the main connection: the reply to `request`, or a part of a frame. Return
-        whether that may have made room for large writes."""
+    def heard(self, address: str, at: float, request: int = 0, size: int = 0) -> bool:
+        """Record data on the main connection: a reply of `size` bytes to `request`, or a part of a
+        frame. Return whether that may have made room for large writes."""
         if (peer := self.peers.get(address)) is None:
             return False
         link = peer.link
         if at > link.heard_at:
             link.heard_at = at
+        if size:
+            link.frame_at = at
+            link.received_bytes += size
         if peer.overdue_since <= at:
             self._responsive(address, peer)
         if request > link.acknowledged:
@@ -285,6 +297,13 @@ class ServerList:
         """Prefer other servers for 5 s: this one did not answer in time, or refused a request."""
         self._peer(address).suspect_until = now + _SUSPICION_S
         self._doubt(address)
+
+    def set_slow(self, address: str, *, is_slow: bool) -> None:
+        """Record whether the path to a server is slow. Unlike silence, that does not end with a late reply."""
+        self.peers[address].link.is_slow = is_slow
+        if is_slow and self._sticky == address:
+            self._sticky = ""
+        self._derive()
 
     def led_by(self, address: str) -> None:
         """Record that a server has answered a request that only a leader answers."""
@@ -337,7 +356,7 @@ class ServerList:
     def _pick(self, now: float, avoid: str, *, avoid_silent: bool = True) -> str | None:
         """Return one of the best connected targets, at random."""
         ranks = {
-            address: (address == avoid, avoid_silent and peer.is_silent, peer.suspect_until > now)
+            address: (address == avoid, avoid_silent and peer.is_silent, peer.link.is_slow, peer.suspect_until > now)
             for address, peer in sorted(self.peers.items())
             if peer.link.is_up and address in self.targets
         }
@@ -393,7 +412,8 @@ class ServerList:
             self._leader = leader = leader._replace(seed="", confirmed=False, doubted=False)
         if self._sticky not in self.targets:
             self._sticky = ""
-        self._trusted = leader.reached_at if leader.reached_at in self.targets and not leader.doubted else ""
+        is_usable = leader.reached_at in self.targets and not (leader.doubted or self._is_leader_slow)
+        self._trusted = leader.reached_at if is_usable else ""
         self.confirmed = self._trusted if leader.confirmed else ""
 
 

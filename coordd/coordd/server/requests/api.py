@@ -259,7 +259,7 @@ class Api:
                 self._replies.send_to(waiter, notice)
                 by_read_index = msgspec.structs.replace(body, consistency="consistent")
                 return msgspec.structs.replace(request, body=by_read_index if body.consistency == "default" else body)
-            is_for_leader = type(body) is wire.Read or needs_leader(body)
+            is_for_leader = type(body) is wire.Read or needs_leader(body) or body == wire.Keepalive()
             if not (is_for_leader and self.forwarder.forward(request, waiter, self.inbox.sender(), now)):
                 return request
             self._replies.send_to(waiter, notice)
