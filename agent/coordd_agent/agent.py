@@ -410,11 +410,12 @@ class Agent:
             self._start(self._keep_enrolled(enrolment))
             if not self._tokens.agent or self._is_renamed:
                 await enrolment.tried.wait()
+        rename = self._identity.saved.rename
         for forever in (
             self._send_heartbeats(),
             self._permissions.run(),
             self._anti_entropy.run(),
-            self._host.watch_duplicates(self._client),
+            self._host.watch_duplicates(self._client, rename.former_id if rename else ""),
         ):
             self._start(forever)
 

@@ -40,6 +40,7 @@ from coordd.messages.query import (
     TokenRules,
     Tokens,
 )
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exposure
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.cluster_client import ClusterClient, send_with_downgrade
@@ -236,7 +237,7 @@ class Enrolment:
         for run in reversed(self._runs):
             with contextlib.suppress(ConflictError):
                 await self._write(Deregister(node, run=run), token)
-                command = f"coordctl acl token delete {_accessor_of(token)}"
+                command = shell_command("coordctl acl token delete {}", _accessor_of(token))
                 log.info("deregistered the former node %s; its token still reserves that name: `%s`", node, command)
                 return
         self._polls = _MAX_POLLS + 1

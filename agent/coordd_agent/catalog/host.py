@@ -71,8 +71,9 @@ class Host:
     def check_duplicates_soon(self) -> None:
         self._look_now.set()
 
-    async def watch_duplicates(self, cluster: ClusterClient) -> None:
-        """Log a warning whenever another host advertises the same address, until cancelled."""
+    async def watch_duplicates(self, cluster: ClusterClient, former_id: str = "") -> None:
+        """Log a warning whenever another host advertises the same address, until cancelled. The node
+        with `former_id` is this host's from before a rename."""
         duplicates: list[str] = []
         while True:
             with contextlib.suppress(TimeoutError):
@@ -80,7 +81,7 @@ class Host:
                     await self._look_now.wait()
             self._look_now.clear()
             with contextlib.suppress(CoorddError):
-                before, duplicates = duplicates, await _duplicates(cluster, self.node)
+                before, duplicates = duplicates, await _duplicates(cluster, self.node, former_id)
                 if duplicates and duplicates != before:
                     log.warning(SAME_ADDRESS, " and ".join(duplicates), self.node.address)
 
@@ -95,13 +96,14 @@ def _address_now(before: str, connected: Iterable[str], listed: Iterable[str]) -
     return current_host_address() if sources else before
 
 
-async def _duplicates(cluster: ClusterClient, node: LocalNode) -> list[str]:
+async def _duplicates(cluster: ClusterClient, node: LocalNode, former_id: str) -> list[str]:
     """Return a few other nodes that have a live agent and the same address. Raises: CoorddError."""
     if not is_reachable(node.address):
         return []
     value = (await cluster.read(ListNodes(address=node.address))).value
     nodes = value.nodes if isinstance(value, Nodes) else ()
-    same = [other.node for other in nodes if other.node_id not in ("", node.node_id) and other.address == node.address]
+    ignored = ("", node.node_id, former_id)
+    same = [other.node for other in nodes if other.node_id not in ignored and other.address == node.address]
     return [name for name in same[:_MAX_DUPLICATES] if await _is_alive(cluster, name)]
 
 

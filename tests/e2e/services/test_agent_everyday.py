@@ -58,9 +58,8 @@ def checks(agent: AgentProcess) -> dict[str, str]:
 
 
 @pytest.mark.needs("mounts")
-@pytest.mark.parametrize("fails_nodes", [True])
-def test_registration_on_a_full_disk_fails_atomically(agent: AgentProcess) -> None:
-    """The run on the full disk can't record itself, so the next run gets the node only once that has failed."""
+def test_full_disk_refuses_registrations_but_saves_deregistrations_and_runs(agent: AgentProcess) -> None:
+    """Nodes never fail here, so a run gets the node only if its predecessor has recorded itself."""
     with small_disk(agent.data, 1):
         agent.start()
         agent.register("web")
@@ -72,11 +71,12 @@ def test_registration_on_a_full_disk_fails_atomically(agent: AgentProcess) -> No
         assert (str(agent.data) in caught.value.text, set(agent.services())) == (True, {"web"})
         agent.ask(DeregisterService("web"))
         assert not agent.services()
-        agent.kill()
-        agent.start(registers=False)  # on the full disk
-        assert set(agent.services()) == {"web"}, "the deregistration could not be saved"
+        for _ in range(2):
+            agent.kill()
+            fill(agent.data)
+            agent.start()
+            assert not agent.services()
         ballast.unlink()
-        agent.ask(DeregisterService("web"))
         agent.register("db")
         agent.kill()
         agent.start()

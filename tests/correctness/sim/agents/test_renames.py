@@ -51,7 +51,7 @@ async def test_clone_does_not_wait_for_its_original_to_fail(
 
 @pytest.mark.parametrize(("name", "removed"), [("H1", ""), ("h2", "token"), ("h2", "node-name"), ("h2", "runs")])
 async def test_renamed_host_registers_despite_a_missing_file(
-    cluster: SimulatedCluster, name: str, removed: str
+    cluster: SimulatedCluster, name: str, removed: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     host = await start_original(cluster)
     await host.stop()
@@ -63,3 +63,5 @@ async def test_renamed_host_registers_despite_a_missing_file(
     checks = (await host.http("GET", f"/v1/health/node/{name}", token=cluster.token)).json
     assert [(check["Node"], check["Status"]) for check in checks] == [(name, "passing")]
     assert (await host.client().info()).figures["problem"] == ""
+    if removed != "token":  # without it, the former node may be another host's
+        assert "has the address" not in caplog.text
