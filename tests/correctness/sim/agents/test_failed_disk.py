@@ -89,6 +89,7 @@ async def test_agent_that_started_on_a_full_disk_keeps_its_sessions(
 ) -> None:
     host = await cluster.start_agent()
     session = (await host.http("PUT", "/v1/session/create", {})).json["ID"]
+    assert (host.settings.data_dir / "disk-reserve").stat().st_size > 0
     disk.error, disk.frees_reserve = DiskFullError, has_reserve
     for _ in range(2):
         await host.kill()
