@@ -236,11 +236,13 @@ class BootstrapDriver:
         "".
 
         This server connects to the address that a member advertises: if all servers have moved at
-        once, there is no leader to distribute the new addresses.
+        once, there is no leader to distribute the new addresses. It keeps an open connection, though,
+        since the request may come from a second host with that identity (`peers/duplicate_hosts.py`).
         """
         member = request.member
         is_known = request.cluster_id == self._links.cluster_id and member.public_key in self._roster.contacts()
-        if is_known and self._roster.greeted(member.id, member.public_key, member.raft_address):
+        is_connected = self._roster.configured and self._links.reaches(member.id)
+        if is_known and not is_connected and self._roster.greeted(member.id, member.public_key, member.raft_address):
             self._links.follow_roster()
         return self._admissions.greeted(request)
 
