@@ -47,6 +47,7 @@ class _Writer(threading.Thread):
         self.moments: list[float] = []
         """The monotonic time of each acknowledgement."""
         self.failure: Exception | None = None
+        self.token = ""
         self._servers = servers
         self._pause = pause
         self._ending = threading.Event()
@@ -62,7 +63,7 @@ class _Writer(threading.Thread):
 
     def run(self) -> None:
         try:
-            with Client(servers=self._servers) as client:
+            with Client(servers=self._servers, token=self.token) as client:
                 while not self._ending.wait(self._pause):
                     self.write(client)
         except Exception as error:
@@ -161,8 +162,9 @@ class Writers:
         self._all: list[_Writer] = [Putter(f"{prefix}putter-{n}", servers, pause, size) for n in range(each)]
         self._all += [Chainer(f"{prefix}chainer-{n}", servers, pause) for n in range(each)]
 
-    def start(self) -> None:
+    def start(self, token: str = "") -> None:
         for writer in self._all:
+            writer.token = token
             writer.start()
 
     @property

@@ -1,6 +1,6 @@
-"""Runs a bash script in which the test itself executes `coordctl` and `systemctl`.
+"""Runs a bash script in which the test itself executes `coordd`, `coordctl` and `systemctl`.
 
-Both are shell functions that send their arguments and variables over a socket. They don't read standard input, and
+These are shell functions that send their arguments and variables over a socket. They don't read standard input, and
 only one may run at a time.
 """
 
@@ -23,6 +23,7 @@ _call() {
     cat "$_files/stdout"; cat "$_files/stderr" >&2
     return $_status
 }
+coordd() { _call coordd "$@"; }
 coordctl() { _call coordctl "$@"; }
 systemctl() { _call systemctl "$@"; }
 trap 'env -0 > "$_files/variables"' EXIT

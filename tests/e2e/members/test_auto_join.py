@@ -10,24 +10,24 @@ import pytest
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.client import TransferRequest
 from coordd.transport.security import ClusterSecret
+from tests.e2e.manual import steps
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.pages import snippet
 from tests.e2e.members.shared_secret import all_know_a_leader, share_secret
 from tests.support.cluster import ServerCluster, ServerProcess, wait_for_log
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for, wait_until_ready
-from tests.support.writers import Writers, violations
 
 
-def bootstrap(cluster: ServerCluster, *, admit: bool) -> None:
+def bootstrap(cluster: ServerCluster) -> None:
     """Bootstrap with `admit` in the files, from which the first leader copies it."""
     share_secret(cluster)
     for server in cluster.servers:
-        server.config.write_text(f"admit = {str(admit).lower()}\n{server.config.read_text()}")
+        server.config.write_text(f"admit = true\n{server.config.read_text()}")
     cluster.start()
     wait_for(lambda: all_know_a_leader(cluster), "all servers to know a leader")
     with cluster.client() as client:
-        wait_for(
-            lambda: client.read(GetAutopilot()).value == AutopilotInfo(Autopilot(), ANY, ANY, admit), "the setting"
-        )
+        wait_for(lambda: client.read(GetAutopilot()).value == AutopilotInfo(Autopilot(), ANY, ANY, True), "the setting")
 
 
 def restart_empty(server: ServerProcess) -> None:
@@ -46,40 +46,50 @@ def wait_for_new_incarnation(cluster: ServerCluster, server: ServerProcess, old_
     wait_for(has_replaced, "the new incarnation to vote in place of the old one", timeout_s=3 * TIMEOUT_S)
 
 
-def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(tmp_path: Path) -> None:
-    with ServerCluster(tmp_path) as cluster:
-        bootstrap(cluster, admit=True)
-        writers = Writers(cluster.seeds, each=1)
-        writers.start()
-        lost = cluster.leader()
-        before = cluster.members()[lost.name].id
-        restart_empty(lost)
+def enable_admit(manual: ManualCluster) -> None:
+    assert manual.shell(snippet("cluster.md", "Admit servers automatically")).strip().endswith("true")
 
-        wait_for_new_incarnation(cluster, lost, before)
-        next(server for server in cluster.followers() if server is not lost).kill()  # the quorum now needs the new disk
-        records = writers.finish()
-        assert sum(len(record.acknowledged) for record in records.values()) > 0
-        assert not violations(records, cluster.read_all())
+
+@pytest.mark.needs("curl")
+def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(manual: ManualCluster) -> None:
+    enable_admit(manual)
+    with steps.losing_no_write(manual):
+        lost = manual.leader()
+        steps.restart_empty(lost)
+        steps.wait_for_voter(manual, lost)
+        next(server for server in manual.followers() if server is not lost).kill()  # the quorum now needs the new disk
+    manual.assert_works()
 
 
 def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
-    with ServerCluster(tmp_path, 4) as cluster:
-        share_secret(cluster)
-        late = cluster.servers.pop()
-        for server in cluster.servers:
-            server.config.write_text(f"admit = true\n{server.config.read_text()}")
-        cluster.start()
-        wait_for(lambda: all_know_a_leader(cluster), "all servers to know a leader")
-        late.start()
-        cluster.servers.append(late)
-        wait_for(lambda: late.name in cluster.members(), "the new server to be a member")
-        assert not cluster.members()[late.name].voter
+    with ManualCluster(tmp_path, snippet("cluster.md", "Admit servers automatically", "admit =")) as manual:
+        manual.install()
+        manual.new_server("delta").start()
+        wait_for(lambda: "delta" in manual.members(), "the new server to be a member")
+        assert not manual.members()["delta"].voter
+
+
+@pytest.mark.parametrize("admit", [False, pytest.param(True, marks=pytest.mark.needs("curl"))])
+def test_new_server_replaces_the_lost_member_at_its_address(manual: ManualCluster, admit: bool) -> None:
+    manual.servers.pop().kill()
+    delta = manual.new_server("delta", 3)
+    delta.start()
+    if admit:
+        enable_admit(manual)
+    else:
+        wait_for_log(delta, "add-peer delta --replaces gamma")
+        steps.change_members(manual, snippet("cluster.md", "Reuse an address"))
+    steps.wait_for_voter(manual, delta)
+    wait_for(lambda: "gamma" not in manual.members(), "the removal of the lost member")
+    manual.make_leader(delta)
+    manual.named("alpha").kill()
+    manual.assert_works()
 
 
 def test_earlier_incarnation_learns_that_it_was_removed(tmp_path: Path) -> None:
     """The old disk returns on another host."""
     with ServerCluster(tmp_path) as cluster:
-        bootstrap(cluster, admit=True)
+        bootstrap(cluster)
         lost = cluster.followers()[0]
         before = cluster.members()[lost.name].id
         lost.kill()
@@ -98,21 +108,24 @@ def test_earlier_incarnation_learns_that_it_was_removed(tmp_path: Path) -> None:
         wait_for_log(old, "was removed from this cluster")
 
 
-def test_rejoin_without_admit_is_refused_with_the_add_peer_command(tmp_path: Path) -> None:
-    with ServerCluster(tmp_path) as cluster:
-        bootstrap(cluster, admit=False)
-        lost = cluster.followers()[0]
-        restart_empty(lost)
-        others = [server for server in cluster.servers if server is not lost]
-        for text in ("Admit is off", f"add-peer {lost.name} --replaces {lost.name} --raft {lost.raft_address}"):
-            # The leader may change on a busy machine.
-            wait_for(lambda text=text: any(text in server.log for server in others), f"the leader to log {text!r}")
-        wait_for_log(lost, "Admit is off")
+def test_rejoin_without_admit_needs_the_add_peer_command(manual: ManualCluster) -> None:
+    *others, lost = manual.servers
+    (lost.directory / "management.token").unlink()  # as docs/install.md allows
+    steps.restart_empty(lost)
+    for text in ("Admit is off", f"add-peer gamma --replaces gamma --raft {lost.raft_address}"):
+        # The leader may change on a busy machine.
+        wait_for(lambda text=text: any(text in server.log for server in others), f"the leader to log {text!r}")
+        wait_for_log(lost, text)
+    steps.change_members(manual, snippet("troubleshooting.md", "Replace a server whose disk was lost"))
+    steps.wait_for_voter(manual, lost)
+    manual.make_leader(lost)
+    others[0].kill()
+    manual.assert_works()
 
 
 def test_loss_of_most_disks_advises_recovery(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
-        bootstrap(cluster, admit=True)
+        bootstrap(cluster)
         left, *lost = cluster.servers
         for server in lost:
             server.kill()

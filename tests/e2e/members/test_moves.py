@@ -1,6 +1,9 @@
 """Tests address changes of one server, and of all servers at once."""
 
 from coordd.messages.client import MoveServerRequest
+from tests.e2e.manual import steps
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.pages import snippet
 from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -27,41 +30,47 @@ def put(cluster: ServerCluster, key: str) -> None:
         client.kv_put(key, b"x")
 
 
-def test_rule_78_cluster_reconnects_after_all_addresses_change(cluster: ServerCluster) -> None:
-    put(cluster, "before")
-    for server in cluster.servers:
+def test_rule_78_cluster_reconnects_after_all_addresses_change(manual: ManualCluster) -> None:
+    put(manual, "before")
+    for number, server in enumerate(manual.servers, start=11):
         assert server.stop() == 0
-    renumber(cluster, cluster.servers)
-    cluster.configure(moved=[{**entry, "public_key": ""} for entry in cluster.entries])
-    cluster.start()
-    cluster.leader()
-    put(cluster, "by the file")
-    wait_for_new_addresses(cluster)
-    for server in cluster.servers:
-        cluster.operate(MoveServerRequest(server.name, server.raft_address, server.client_address))
+        server.listen_at(manual.ip(number))
+    for server in manual.servers:
+        server.edit(moved=[{**entry, "public_key": ""} for entry in manual.entries])
+    manual.start()
+    manual.export_servers(*manual.servers)
+    put(manual, "by the file")
+    wait_for_new_addresses(manual)
+    move = snippet("cluster.md", "Change addresses", "move-peer NAME").replace("NAME", "{}").replace("…", "{}")
+    for server in manual.servers:
+        steps.change_members(manual, move.format(server.name, server.raft_address, server.client_address))
 
-    for server in cluster.servers:
+    for server in manual.servers:
         server.stop()
-    cluster.configure()
-    cluster.start()
-    cluster.leader()
-    put(cluster, "by the configuration")
-    wait_for_new_addresses(cluster)
-    with cluster.client(timeout=TIMEOUT_S) as client:
+        server.edit(moved=None)
+    manual.start()
+    put(manual, "by the configuration")
+    wait_for_new_addresses(manual)
+    with manual.client() as client:
         assert client.kv_keys("") == ("before", "by the configuration", "by the file")
+    manual.agents[0].edit(join=[server.host for server in manual.servers])
+    manual.agents[0].restart()
+    manual.assert_works()
 
 
-def test_one_server_moves_while_the_others_work(cluster: ServerCluster) -> None:
-    follower = cluster.followers()[0]
-    assert follower.stop() == 0
-    renumber(cluster, [follower])
-    cluster.configure()
-    follower.start()
-    put(cluster, "meanwhile")
-    cluster.operate(MoveServerRequest(follower.name, follower.raft_address, follower.client_address))
-    wait_for_new_addresses(cluster)
-    put(cluster, "after")
-    cluster.converged()
+def test_servers_change_their_addresses_one_at_a_time(manual: ManualCluster) -> None:
+    with steps.losing_no_write(manual):
+        for number, server in enumerate(manual.servers, start=11):
+            server.listen_at(manual.ip(number))
+            server.edit(join=steps.join_list(*manual.servers))
+            steps.restart(manual, server)
+            wait_for_new_addresses(manual)
+            manual.assert_works()
+    manual.export_servers(*manual.servers)
+    listed = manual.shell(snippet("cluster.md", "Change addresses", "list-peers"))
+    assert all(server.raft_address in listed for server in manual.servers)
+    manual.agents[0].restart()
+    manual.assert_works()
 
 
 def test_changed_client_port_is_advertised_once_the_server_leads(cluster: ServerCluster) -> None:

@@ -4,7 +4,13 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from coordd.messages.client import RemoveServersRequest
+from tests.e2e.manual import steps
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.hosts import ServerHost
+from tests.e2e.manual.pages import snippet
 from tests.support.cluster import ServerCluster, ServerProcess, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -33,16 +39,32 @@ def resync(server: ServerProcess) -> None:
     server.run("--refill").check_returncode()
 
 
-def test_returning_server_follows_a_leader_added_in_its_absence(cluster: ServerCluster) -> None:
-    old, leaving, away = cluster.servers
-    cluster.make_leader(old)
+def replace_with_delta(manual: ManualCluster, leaving: ServerHost) -> ServerHost:
+    """Do the same as `replace_server`, with the manual's commands."""
+    new = manual.new_server("delta")
+    new.start()
+    steps.change_members(manual, f"{steps.logged_add_peer(new)} --replaces {leaving.name}")
+    steps.wait_for_voter(manual, new)
+    manual.make_leader(new)
+    leaving.stop()
+    return new
+
+
+@pytest.mark.parametrize("knows_a_live_member", [True, False])
+def test_returning_server_follows_a_leader_added_in_its_absence(
+    manual: ManualCluster, knows_a_live_member: bool
+) -> None:
+    old, leaving, away = manual.servers
     away.stop()
-    new = replace_server(cluster, leaving)
+    new = replace_with_delta(manual, leaving)
+    manual.assert_works()
+    if not knows_a_live_member:
+        old.kill()
+        away.edit(join=[*away.settings["join"], *steps.join_list(new)])
     away.start()
-    wait_for(lambda: caught_up(cluster, away, new), "the returned server to follow the new one")
+    wait_for(lambda: caught_up(manual, away, new), "the returned server to follow the new one")
     old.kill()
-    with cluster.client() as client:
-        put(client, "by two of three", b"1")
+    manual.assert_works()
 
 
 def test_server_that_knows_no_live_member_tries_those_in_its_file(cluster: ServerCluster) -> None:
@@ -57,17 +79,15 @@ def test_server_that_knows_no_live_member_tries_those_in_its_file(cluster: Serve
         put(client, "by two of three", b"1")
 
 
-def test_resyncing_server_accepts_a_leader_that_its_file_does_not_name(cluster: ServerCluster) -> None:
-    old, leaving, away = cluster.servers
-    cluster.make_leader(old)
-    new = replace_server(cluster, leaving)
+def test_resyncing_server_accepts_a_leader_that_its_file_does_not_name(manual: ManualCluster) -> None:
+    old, leaving, away = manual.servers
+    new = replace_with_delta(manual, leaving)
     away.stop()
-    resync(away)
+    manual.shell(snippet("troubleshooting.md", "Damaged files"), away)
     away.start()
-    wait_for(lambda: caught_up(cluster, away, new), "the refilled server to follow the new one")
+    wait_for(lambda: caught_up(manual, away, new), "the resynced server to follow the new one")
     old.kill()
-    with cluster.client() as client:
-        put(client, "by two of three", b"1")
+    manual.assert_works()
 
 
 def test_only_other_server_is_elected_to_resync_one_that_lost_entries(tmp_path: Path) -> None:

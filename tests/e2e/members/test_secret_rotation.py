@@ -1,15 +1,82 @@
-"""The rotation of the cluster secret, as in docs/cluster.md."""
+"""The rotation of the cluster secret, and the move of a cluster to new hosts, as in docs/cluster.md."""
 
 from pathlib import Path
 
 from coordd.client import Client
 from coordd.transport.security import ClusterSecret
+from tests.e2e.manual import steps
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.pages import snippet
 from tests.e2e.members.shared_secret import share_secret
-from tests.support.cluster import ServerCluster
-from tests.support.waiting import TIMEOUT_S
+from tests.support.cluster import ServerCluster, wait_for_log
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+ROTATE = "cluster.md", "Rotate the cluster secret"
 
 
-def test_client_with_both_keys_connects_before_and_after_the_rotation(tmp_path: Path) -> None:
+def rotate_secret(manual: ManualCluster) -> None:
+    manual.use_secret(manual.shell(snippet(*ROTATE, "keygen")))
+    manual.placeholders["NEW KEY"] = manual.cluster_key
+    export = snippet(*ROTATE)
+    for number, server in enumerate(manual.servers, start=1):
+        export = export.replace(f"10.0.0.{number}:", f"{server.host}:")
+    manual.shell(export)
+    for server in manual.servers:
+        (server.directory / server.settings["secret_file"]).write_text(manual.placeholders["SECRET OF THE CLUSTER"])
+        steps.restart(manual, server)
+        manual.assert_works()
+    assert "h1" in manual.shell("coordctl members")
+    for agent in manual.agents:
+        agent.edit(cluster_key=manual.cluster_key)
+        agent.restart()
+    manual.export_servers(*manual.servers)
+    assert "h1" in manual.shell("coordctl members")
+    manual.assert_works()
+
+
+def move_cluster(manual: ManualCluster) -> None:
+    old = list(manual.servers)
+    new = [steps.add_standby(manual, name) for name in ("delta", "echo", "foxtrot")]
+    wait_for(lambda: manual.run("coordctl operator autopilot").returncode == 0, "healthy standbys")
+    command, *expected = snippet("cluster.md", "Move a cluster to new hosts").removeprefix("$ ").splitlines()
+    assert steps.change_members(manual, command).splitlines() == expected
+    for server in old:
+        wait_for_log(server, "event=removed")
+        server.stop()
+        manual.servers.remove(server)
+    manual.export_servers(*new)
+    manual.assert_works()
+
+
+def test_new_hosts_join_with_the_rotated_secret(manual: ManualCluster) -> None:
+    rotate_secret(manual)
+    steps.add_standby(manual, "delta")
+    manual.new_agent("h2").start()
+    manual.assert_works()
+
+
+def test_agent_outlives_a_move_and_a_rotation_and_reports_its_outdated_join(manual: ManualCluster) -> None:
+    (agent,) = manual.agents
+    move_cluster(manual)
+    rotate_secret(manual)
+    wait_for(lambda: "join" in manual.shell("coordctl info problem", agent), "the outdated setting")
+
+    for server in manual.servers:
+        server.edit(join=steps.join_list(*manual.servers))
+        steps.restart(manual, server)
+    agent.edit(join=[server.host for server in manual.servers])
+    agent.restart()
+    manual.assert_works()
+    wait_for(lambda: agent.metrics().get("problem") == "", "no problem")
+    assert agent.resolve("web") == {agent.address}
+
+    lost = manual.named("delta")
+    steps.restart_empty(lost)  # it has only `join` to find the others
+    steps.change_members(manual, steps.logged_add_peer(lost))
+    steps.wait_for_voter(manual, lost)
+
+
+def test_client_with_both_keys_reaches_a_sole_server_by_address_and_by_name(tmp_path: Path) -> None:
     with ServerCluster(tmp_path, 1) as cluster:
         (join,), old = share_secret(cluster, expect=1)
         port, text = join.rpartition(":")[2], ClusterSecret.generate()

@@ -23,21 +23,23 @@ from coordd.messages.client import (
     BootstrapRequest,
     Error,
     Read,
-    RemoveServersRequest,
     TransferRequest,
     View,
 )
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvList, KvPairs
 from coordd.transport.security import generate
+from tests.e2e.manual import steps
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.pages import snippet
 from tests.support.cluster import (
     TRANSIENT_ERRORS,
     DirectConnection,
     ServerCluster,
-    ServerProcess,
     get_value,
     put,
     retry,
+    wait_for_log,
 )
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -175,6 +177,7 @@ def test_all_servers_stop_and_start_again(cluster: ServerCluster) -> None:
 
 @pytest.mark.gate
 def test_added_server_is_promoted_from_learner_to_voter(cluster: ServerCluster) -> None:
+    """The servers have static keys, and the new one has the table `[join]`."""
     with cluster.client() as client:
         put(client, "before", b"1")
         joining = cluster.join("s4")
@@ -191,9 +194,17 @@ def test_added_server_is_promoted_from_learner_to_voter(cluster: ServerCluster) 
     assert {pair.key: pair.value for pair in result.value.pairs} == {"before": b"1", "after": b"2", "later": b"3"}
 
 
-def test_member_is_not_added_again(cluster: ServerCluster) -> None:
-    with cluster.client() as client, pytest.raises(ConflictError, match="is a member already"):
-        retried(client, request_types.request(cluster.servers[0].add_request()))
+def test_server_is_added_once_by_the_command_in_its_log(manual: ManualCluster) -> None:
+    delta, add = manual.new_server("delta"), snippet("cluster.md", "Add a server")
+    delta.start()
+    assert steps.logged_add_peer(delta).split() == manual.translate(add).replace("\\\n", "").split()
+    steps.change_members(manual, add)
+    steps.wait_for_voter(manual, delta)
+    manual.make_leader(delta)
+    manual.assert_works()
+    again = manual.run(add)
+    assert again.returncode != 0
+    assert "is a member already" in again.stdout
 
 
 def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None:
@@ -206,29 +217,20 @@ def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None
         put(client, "a", b"1")
 
 
-@pytest.mark.parametrize("who", ["follower", "leader"])
-def test_removed_server_logs_it_and_does_not_disrupt_the_cluster(cluster: ServerCluster, who: str) -> None:
-    leader = cluster.leader()
-    leaving = leader if who == "leader" else cluster.followers()[0]
-    with cluster.client() as client:
-        put(client, "a", b"1")
-        cluster.operate(RemoveServersRequest((leaving.name,)))
-        wait_for(lambda: "event=removed" in leaving.log, "the removed server to say so")
+@pytest.mark.parametrize("leader", ["alpha", "beta"])
+def test_removed_server_logs_it_and_does_not_disrupt_the_cluster(manual: ManualCluster, leader: str) -> None:
+    leaving, remove = manual.named("beta"), snippet("cluster.md", "Remove a server")
+    manual.make_leader(manual.named(leader))
+    with steps.losing_no_write(manual):
+        assert "warning" in steps.change_members(manual, remove)
+        wait_for_log(leaving, "event=removed")
         log_at_removal = leaving.log
-        stay = [server for server in cluster.servers if server is not leaving]
-        wait_for(lambda: leads_among(cluster, stay), "a leader among those that stay")
-        wait_for(lambda: leaving.name not in cluster.members(), "the member list without it")
-        for number in range(20):
-            put(client, f"k{number}", b"2")
-        again = cluster.operate(RemoveServersRequest((leaving.name,)))
-        assert again.warnings == (f"{leaving.name} had already been removed",)
+        wait_for(lambda: "beta" not in manual.members(), "the member list without it")
+    manual.assert_works()
+    assert "beta had already been removed" in manual.shell(remove)
     assert leaving.running
     assert "event=candidate" not in leaving.log[len(log_at_removal) :]
     assert "event=leader" not in leaving.log[len(log_at_removal) :]
-
-
-def leads_among(cluster: ServerCluster, servers: list[ServerProcess]) -> bool:
-    return any((metrics := cluster.info(server)) and metrics["role"] == "leader" for server in servers)
 
 
 @pytest.mark.gate

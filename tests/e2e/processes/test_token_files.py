@@ -1,9 +1,7 @@
 """Programs and commands go on while their token is replaced and deleted. They have restricted tokens."""
 
 import asyncio
-import hashlib
 import inspect
-import itertools
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -13,10 +11,11 @@ from typing import Any
 import pytest
 
 from coordd.client import Client, KvGet, connect, connect_async
-from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.query import ListLocks
 from coordd.processes.children import clean_environment
-from coordd.testing import Cluster, LocalAgent
+from tests.e2e.manual import steps
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.pages import snippet
 from tests.support.launchers import python_command
 from tests.support.waiting import TIMEOUT_S, eventually, wait_for
 
@@ -26,19 +25,13 @@ RULES = '{"key_prefix": {"app/": "write"}, "lock_prefix": {"app/": "write"}, "se
 
 
 class Site:
-    def __init__(self, agent: LocalAgent, root: Client, file: Path) -> None:
-        self.agent, self.root, self.file = agent, root, file
-        self._names = (f"token-{number}" for number in itertools.count())
-        self._current = ""
-        self.rotate()
+    def __init__(self, manual: ManualCluster, root: Client) -> None:
+        self.agent, self.root, self.file = manual.agents[0], root, manual.report_token
+        self._manual = manual
 
     def rotate(self) -> None:
-        old, new = self._current, next(self._names)
-        self.root.write(AclPutToken(new, hashlib.sha256(f"secret-{new}".encode()).digest(), ("app",)))
-        self.file.write_text(f"secret-{new}\n")
-        if old:
-            self.root.write(AclDeleteToken(old))
-        self._current = new
+        old = steps.accessor_of(self._manual, self.file)
+        self._manual.shell(snippet("access.md", "Rotate a token").replace("OLD_ACCESSOR", old))
 
     def waiters(self, name: str) -> int:
         return sum(len(lock.waiters) for lock in self.root.read(ListLocks(name)).value.locks)
@@ -46,16 +39,11 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    directory = tmp_path_factory.mktemp("tokens")
-    (directory / "root").write_text("root")
-    with (
-        Cluster() as cluster,
-        cluster.client(token="root", timeout=TIMEOUT_S) as root,
-        cluster.agent(settings={"token_file": directory / "root"}) as agent,
-    ):
-        root.write(AclBootstrap("root", hashlib.sha256(b"root").digest()))
-        root.write(AclPutPolicy("app", RULES))
-        yield Site(agent, root, directory / "token")
+    with ManualCluster(tmp_path_factory.mktemp("tokens")) as manual:
+        manual.install()
+        manual.shell(f"coordctl acl policy write report '{RULES}'")
+        with manual.client() as root:
+            yield Site(manual, root)
 
 
 async def call(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
