@@ -59,7 +59,7 @@ def test_agent_outlives_a_move_and_a_rotation_and_reports_its_outdated_join(manu
     (agent,) = manual.agents
     move_cluster(manual)
     rotate_secret(manual)
-    wait_for(lambda: "join" in manual.shell("coordctl info problem", agent), "the outdated setting")
+    wait_for(lambda: "`join` is outdated" in manual.shell("coordctl info problem", agent), "the outdated setting")
 
     for server in manual.servers:
         server.edit(join=steps.join_list(*manual.servers))
