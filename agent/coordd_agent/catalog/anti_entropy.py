@@ -177,9 +177,9 @@ class AntiEntropy:
 
     def error_of(self, service_id: str) -> CoorddError | None:
         """Return the error with which the catalog rejects the service, one of its checks or its node."""
-        checks = self._registry.catalog_checks()
+        checks = filter(None, map(self._round_checks.get, self._refusals.check_ids))
         items: list[Item] = [self._node_item, ("service", service_id)]
-        items += [("check", key) for key, check in checks.items() if check.service_id == service_id]
+        items += [("check", check.id) for check in checks if check.service_id == service_id]
         return next(filter(None, map(self._refusals.error_of, items)), None)
 
     def refused_files(self) -> dict[str, str]:

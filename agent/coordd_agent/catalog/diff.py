@@ -348,6 +348,11 @@ class Refusals:
         return refusal.error if refusal is not None else None
 
     @property
+    def check_ids(self) -> list[str]:
+        """The ids of the rejected checks, including those being retried."""
+        return [key for kind, key in self._known | self._retrying if kind == "check"]
+
+    @property
     def errors(self) -> dict[Item, CoorddError]:
         return {item: refusal.error for item, refusal in self._known.items()}
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+from unittest import mock
 
 import msgspec
 import pytest
@@ -388,7 +389,8 @@ async def test_service_that_no_token_may_update_is_withdrawn_if_misleading(
         assert "denied" in (await anti_entropy.push(60)).problem
         assert "web" in services_in(cluster), "the denial may be temporary"
         await eventually(lambda: REFUSED_CHECK in checks_in(cluster))
-        assert "denied" in anti_entropy.refusal_of("web"), "`services list --local` names it"
+        with mock.patch.object(Registry, "catalog_checks", None):  # too slow for each TTL update
+            assert "denied" in anti_entropy.refusal_of("web"), "`services list --local` names it"
         if event == "warns":
             await asyncio.sleep(0.2)
         await eventually(lambda: ("web" in services_in(cluster)) == (event == "warns"))
