@@ -326,9 +326,7 @@ class AntiEntropy:
                 self._full_sync_at = now + self._settings.interval_s * self.slowdown * random.uniform(0.9, 1.1)  # noqa: S311
             if self._describe is not None:
                 self.node = await self._describe()
-            self._tokens = {key: value for key, value in self._tokens.items() if key in copy.services} | {
-                key: service.token for key, service in self._registry.services.items() if service.token
-            }
+            self._tokens = self._service_tokens(copy)
             skipped = self._refusals.begin_round(self._definition_of, now)
             if not self._is_claimed and self._node_item not in skipped:
                 await self._send(claim(self.node, copy.node), copy)
@@ -411,6 +409,16 @@ class AntiEntropy:
         self._unconfirmed.update(getattr(command, "removed_checks", ()))
         now = time.monotonic()
         self._output_sent |= {check.id: now for check in getattr(command, "checks", ())}
+
+    def _service_tokens(self, copy: CatalogCopy) -> dict[str, str]:
+        """Return each service's token. A service that reuses an id under another name inherits none."""
+        tokens = {key: token for key, token in self._tokens.items() if key in copy.services}
+        for key, service in self._registry.services.items():
+            if service.token:
+                tokens[key] = service.token
+            elif key in tokens and service.definition.name != copy.services[key].name:
+                del tokens[key]
+        return tokens
 
     async def _write_with_service_token(self, command: SyncCommand, copy: CatalogCopy) -> bool:
         """Send the command again with the token that registered the service, as Consul does.

@@ -59,3 +59,17 @@ def test_service_reports_that_the_catalog_refuses_it(site: tuple[Client, LocalAg
         assert "service:write" in str(service.error)
         root.write(AclPutToken("node", hashed("node"), ("node", "cart")))
         wait_for(lambda: ports(root) == [80] and service.error is None, "the instance")
+
+
+def test_saved_token_is_not_lent_to_another_service_with_the_same_id(site: tuple[Client, LocalAgent]) -> None:
+    root, agent = site
+    with Client(agent=str(agent.socket), token="root", timeout=TIMEOUT_S) as operator:
+        operator.request(RegisterService(ServiceDefinition("cart", "cart", port=80)))
+    wait_for(lambda: ports(root) == [80], "the instance")
+    with (
+        Client(agent=str(agent.socket), timeout=TIMEOUT_S) as client,
+        Service(client, "db", id="cart", ttl=3) as service,
+    ):
+        wait_for(lambda: service.error or root.instances("db"), "the catalog's response")
+        assert not root.instances("db")
+        assert isinstance(service.error, DeniedError)
