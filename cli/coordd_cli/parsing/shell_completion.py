@@ -15,7 +15,8 @@ class _TyperComplete(ShellComplete):
 
 
 class _Bash(_TyperComplete, BashWords):
-    pass
+    # typer offers nothing for a path, and relies on the shell's fallback to file names.
+    source_template = BashWords.source_template.replace("complete -o nosort", "complete -o default -o nosort")
 
 
 class _Zsh(_TyperComplete, ZshComplete):

@@ -154,7 +154,7 @@ def test_bash_gets_the_rest_of_a_word_that_it_has_split(
     assert completed(f"coordctl {pieces}", environment) == offered
 
 
-def test_names_with_colons_are_completed_at_a_terminal(
+def test_files_and_names_with_colons_are_completed_at_a_terminal(
     names: SmallCluster, environment: Environment, tmp_path: Path
 ) -> None:
     program, taken = tmp_path / "coordctl", tmp_path / "taken"
@@ -172,6 +172,7 @@ def test_names_with_colons_are_completed_at_a_terminal(
             "checks pass service\\:d\t",
             "kv get a=\t",
             "checks list --service=n:\t",
+            f"backup check {tmp_path}/tak\t",
         ):
             os.write(descriptor, f"coordctl {line}\n".encode())
         os.write(descriptor, b"exit\n")
@@ -186,4 +187,5 @@ def test_names_with_colons_are_completed_at_a_terminal(
         "checks pass service:db",
         "kv get a=bb@c",
         "checks list --service=n:1",
+        f"backup check {taken}",
     ]
