@@ -140,11 +140,15 @@ groups:
           description: "See its log, and how often its supervisor has started it."
           runbook_url: docs/troubleshooting.md#a-server-is-down
 
+      # If no agent reaches the leader, most voters must know it. A server that can't campaign remembers a lost leader.
       - alert: CoorddNoLeader
         expr: |
           group without (instance, name) (coordd_up)
           unless
           group without (instance, name) (coordd_up and on (job, cluster, instance, name) coordd_info{role="leader"})
+          unless
+          2 * count without (name) (max without (instance) (coordd_has_leader == 1 and coordd_voter == 1))
+            > count without (name) (max without (instance) (coordd_voter == 1))
         for: 30s
         keep_firing_for: 3m
         labels: {severity: critical}

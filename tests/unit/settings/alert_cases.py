@@ -131,7 +131,8 @@ CASES = {
         _NO_CLUSTER | on("d", {"coordd_up": 1, "coordd_info cluster_id=2 role=leader": 1}), ("CoorddClusterIdChanged",)
     ),
     "waiting-for-bootstrap": Case(
-        _NO_CLUSTER | on("abc", {"coordd_info role=follower": 1, "coordd_acl_enabled": 0}), ("CoorddNoLeader",)
+        _NO_CLUSTER | on("abc", {"coordd_info role=follower": 1, "coordd_acl_enabled": 0, "coordd_has_leader": 0}),
+        ("CoorddNoLeader",),
     ),
     "acl-disabled": Case(on("abc", {"coordd_acl_enabled": 0}), ("CoorddAclDisabled",)),
     "empty-server-without-acl": Case(on("d", {"coordd_up": 1, "coordd_acl_enabled": 0})),
@@ -149,6 +150,11 @@ CASES = {
     "quorum-lost": Case(
         down("ab") | on("c", {"coordd_has_leader": 0}),
         ("CoorddNoLeader", "CoorddServerDown name=a", "CoorddServerDown name=b"),
+    ),
+    "leader-not-scraped": Case(down("a"), ("CoorddServerDown name=a",)),
+    "standbys-remember-the-lost-leader": Case(
+        down("abc") | on("de", {"coordd_up": 1, "coordd_voter": 0, "coordd_has_leader": 1}),
+        ("CoorddNoLeader", *(f"CoorddServerDown name={name}" for name in "abc")),
     ),
     "all-down": Case(down("abc"), ("CoorddNoLeader", *(f"CoorddServerDown name={name}" for name in "abc"))),
     "server-cut-off": Case(
