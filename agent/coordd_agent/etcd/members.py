@@ -141,7 +141,7 @@ async def _hash_keys(caller: Caller, revision: Index) -> tuple[Message, int, Ind
     range read cannot cover all keys: the caller lacks permission, some keys are in other Raft
     groups, or the history is disabled.
     """
-    metrics = (await _info(caller)).figures
+    (await caller.authorizer()).require("operator", "", "read")
     history = await caller.read(GetHistory(), HistoryInfo)
     header = await caller.header(history.revision)
     try:
@@ -149,6 +149,7 @@ async def _hash_keys(caller: Caller, revision: Index) -> tuple[Message, int, Ind
     except (DeniedError, ConflictError, HistoryOffError):
         if revision:
             raise
+        metrics = (await _info(caller)).figures
         state_digest = hashlib.sha256(str(metrics["state_digest"]).encode()).digest()
         return header, int.from_bytes(state_digest[:4], "big"), history.compacted
     digest = 0

@@ -10,6 +10,7 @@ import pytest
 
 from coordd.access.sealing import hash_of
 from coordd.errors import NoLeaderError
+from coordd.messages.client import InfoRequest
 from coordd.messages.command import AclPutPolicy, AclPutToken
 from coordd_agent.etcd import health
 from coordd_agent.etcd.caller import Caller
@@ -151,6 +152,7 @@ async def test_hash_of_a_revision_does_not_change_with_later_writes(etcd: EtcdAp
     await etcd.call("Put", key=b"c", value=b"2")
     assert (await etcd.call("HashKV")).hash != first.hash
     assert (await etcd.call("HashKV", revision=first.header.revision)).hash == first.hash
+    assert InfoRequest() not in etcd.proxy.bodies, "followers don't forward it to an unreachable leader"
 
 
 async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: EtcdApi) -> None:
@@ -160,6 +162,14 @@ async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: EtcdApi) 
         await etcd.call("HashKV", revision=old)
     with pytest.raises(EtcdError, match="future revision"):
         await etcd.call("HashKV", revision=new + 100)
+
+
+async def test_hash_requires_the_operator_permission(etcd: EtcdApi) -> None:
+    await enable_auth(etcd)
+    etcd.state.done(AclPutPolicy("keys", '{"key_prefix": {"": "read"}}'))
+    etcd.state.done(AclPutToken("keys", hash_of("keys"), policies=("keys",)))
+    with pytest.raises(EtcdError, match="permission denied"):
+        await etcd.call("HashKV", "keys")
 
 
 async def test_operator_without_key_permissions_gets_only_the_current_hash(etcd: EtcdApi) -> None:
