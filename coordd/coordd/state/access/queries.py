@@ -153,7 +153,7 @@ def _token(rows: Rows, row: TokenRow, may_open: bool, clock: WallClock) -> q.Tok
             role_names=tuple(role.name for role in roles),
             local=bool(details.local),
             expires=details.expires,
-            created=clock(details.created),
+            created=clock(details.created or clock.start),
             method=details.method,
             sealed=details.sealed if may_open else "",
             key=details.key if may_open else "",

@@ -50,6 +50,11 @@ class WallClock:
     def __init__(self, rows: Rows | Sequence[ClockRow]) -> None:
         self._offsets = _offsets(rows) if isinstance(rows, Rows) else rows
 
+    @property
+    def start(self) -> int:
+        """The replicated time of the first leader, or 0. It dates a bootstrap's entries, which have no time."""
+        return self._offsets[0].since if self._offsets else 0
+
     def __call__(self, time: int) -> int:
         """Return the nanoseconds of the Unix epoch at this replicated time. 0 stays 0."""
         position = bisect_right(self._offsets, time, key=_since) if time else 0

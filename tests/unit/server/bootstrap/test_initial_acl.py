@@ -11,10 +11,11 @@ from coordd.access.new_secret import doubt_about, new_secret_in
 from coordd.errors import ConfigError
 from coordd.messages import client as wire
 from coordd.messages import levels
-from coordd.messages.command import Done
+from coordd.messages.command import Done, encode
 from coordd.messages.datacenter import DatacentersRequest
-from coordd.messages.entry import encode_configuration
-from coordd.messages.query import KvGet
+from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
+from coordd.messages.query import KvGet, ListTokens, Tokens
+from coordd.messages.timeline import NoteLeader
 from coordd.server.bootstrap.participant import initial_entries
 from coordd.server.members.initial_acl import InitialAcl, read_initial_acl
 from coordd.server.settings import InitialAclSettings, InitialToken
@@ -51,6 +52,13 @@ def test_first_entries_set_the_level_and_the_tokens(tmp_path: Path, default: str
     assert management[1].unrestricted
     assert agent[1].allows("node", "h1", "write")
     assert agent[1].allows("key", "a", "read") is anonymous[1].allows("key", "a", "write") is (default == "allow")
+
+    elected = 1_800_000_000 * 10**9
+    note = encode_command(CommandHeader(elected, 0, 0, 0), encode(NoteLeader(2, "s1")))
+    machine.apply(len(applied) + 1, [(2, note)])
+    tokens = expect(Tokens, machine.query(ListTokens(), management[1]).value).tokens
+    created = {token.description: token.details.created for token in tokens}
+    assert created["agent"] == created["Initial Management Token"] == elected
     machine.close()
 
 
