@@ -93,8 +93,10 @@ def test_old_server_that_hides_a_recovered_cluster_is_logged(accepted: set[str] 
     """After `operator recover`, a server returns with its old disk."""
     harness = Clusters(accepted, c="own", a="new", b="new")
     harness.leaderless = set() if has_leader else {"own"}
-    harness.run(8)
+    harness.run(1)
     assert not harness.core.warnings
+    harness.run(3)
+    assert bool(harness.core.warnings) is not has_leader, "long before a command's default timeout"
     assert harness.run(20) == {"c"}
     expected = (
         "the cluster own has no leader, and the cluster new at a is not used while c responds: "

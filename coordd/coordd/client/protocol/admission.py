@@ -22,8 +22,9 @@ from coordd.messages.client import ReplyBody, Servers, ServersRequest
 
 _ANSWER_S = 5.0
 """How long a held server may take to answer before it is asked again."""
-_LEADERLESS_S = 10.0
-"""How long the client's cluster may lack a leader beside another cluster before that is logged."""
+_LEADERLESS_S = 2.0
+"""How long the client's cluster may lack a leader beside another cluster before that is logged:
+longer than an election, and well within a command's default timeout."""
 
 Candidates = Mapping[str, Mapping[str, str]]
 """Other clusters by id, each with the servers that have reported it, as address → public key."""

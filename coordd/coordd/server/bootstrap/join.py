@@ -88,7 +88,7 @@ class JoinPort:
         *,
         join_request: Callable[[], JoinRequest],
         greeted: Callable[[JoinRequest], str],
-        on_servers: Callable[[Servers, float], None],
+        on_servers: Callable[[Servers, float, str], None],
         absent: Callable[[], Sequence[tuple[str, str]]] = list,
     ) -> None:
         """The listeners must include a join port and a secret.
@@ -97,7 +97,7 @@ class JoinPort:
         - `join_request` returns this server's join request.
         - `greeted` handles another server's join request, and returns why it is not admitted, or
           "".
-        - `on_servers` handles a server list received from another server.
+        - `on_servers` handles a server list, with the name or address of its sender.
         - `absent` returns the name and host of each server to which the cluster is announced.
         """
         assert listeners.meeting is not None
@@ -226,21 +226,21 @@ class JoinPort:
         sender = next((server for server in servers.servers if key in (server.public_key, server.next_key)), None)
         if sender is None or key == self._pair.public or servers.cluster_name != self._settings.cluster_name:
             return []
-        if self._links.cluster_id not in ("", servers.cluster_id):
-            self._on_servers(servers, now)
-            return [self._servers()]
         name = server_name(sender.id)
+        if self._links.cluster_id not in ("", servers.cluster_id):
+            self._on_servers(servers, now, name)
+            return [self._servers()]
         has_room = name in self._announcers or len(self._announcers) < _MAX_CONNECTIONS
         if has_room and SERVER_ADDRESS.find_error(announcement.join_address) is None:
             self._announcers[name] = announcement.join_address
-        self._handle_servers(servers, now)
+        self._handle_servers(servers, now, name)
         return []
 
-    def _handle_servers(self, servers: Servers, now: float) -> None:
+    def _handle_servers(self, servers: Servers, now: float, sender: str) -> None:
         is_newest = self._reported is None or servers.index >= self._reported.index
         if is_newest and servers.cluster_id and servers.cluster_name == self._settings.cluster_name:
             self._reported = servers
-        self._on_servers(servers, now)
+        self._on_servers(servers, now, sender)
 
     # --- calling ------------------------------------------------------------------------------------------------------
 
@@ -327,7 +327,8 @@ class JoinPort:
                 if any(server.leader for server in answer.servers):
                     self._leader_at = now
                     self._note_leader(answer, address)
-                self._handle_servers(answer, now)
+                listed = (name for name, seed in self._seeds if name and seed == call.seed)
+                self._handle_servers(answer, now, call.name or next(listed, address))
             elif isinstance(answer, JoinRejected):
                 # Another cluster's advice is not passed on: older versions tell this server to drop its data.
                 if self._links.cluster_id in ("", call.cluster_id):

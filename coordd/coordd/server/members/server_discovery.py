@@ -169,10 +169,11 @@ class ServerDiscovery:
     def _handle_reply(self, key: str, frame: bytes, now: float) -> None:
         reply = decode_reply(frame).body
         if isinstance(reply, Servers):
-            self.handle_servers(reply, now, key)
+            names = (server_name(server.id) for server in reply.servers if key in (server.public_key, server.next_key))
+            self.handle_servers(reply, now, next(names, self._roster.name_of(key)), key)
 
-    def handle_servers(self, reply: Servers, now: float, key: str = "") -> None:
-        """Handle a list of the cluster's servers from a trusted sender. Raises: ConfigError."""
+    def handle_servers(self, reply: Servers, now: float, sender: str, key: str = "") -> None:
+        """Handle a server list from a trusted `sender`, which is a name or an address. Raises: ConfigError."""
         if reply.cluster_id and reply.cluster_name != self._settings.cluster_name:
             if self._join is not None and key == self._join.public_key and not self._roster.configured:
                 raise ConfigError(
@@ -182,10 +183,7 @@ class ServerDiscovery:
             return
         if reply.cluster_id and reply.servers:
             self.on_cluster(reply)
-            # The list may still have the name of a server that lost its disk, and is in this cluster now.
-            ours = {member.name for member in self._node.members}
-            named = min(reply.servers, key=lambda server: (not server.leader, server_name(server.id) in ours))
-            sighting = Sighting(server_name(named.id), reply.state.applied if reply.state else 0, now)
+            sighting = Sighting(sender, reply.state.applied if reply.state else 0, now)
             self._foreign_clusters.record(self._links.cluster_id, reply.cluster_id, sighting)
         replica = self._node.raft.replica
         committed = replica.configuration_at(replica.log.commit)[0]

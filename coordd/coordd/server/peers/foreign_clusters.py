@@ -38,8 +38,9 @@ def describe_age(cluster_id: str, wall: float) -> str:
 
 class Sighting(NamedTuple):
     server: str
+    """The name of the server that was last in contact, or its address if the name is unknown."""
     last_index: Index
-    """How far that server's copy of the log has come; 0 if it is not reported."""
+    """The highest index that the cluster's servers have reported, or 0."""
     at: float
 
 
@@ -56,7 +57,7 @@ class ForeignClusters:
             return
         known = self._sightings.get(cluster_id)
         if known is not None and known.last_index > sighting.last_index:
-            self._sightings[cluster_id] = known._replace(at=sighting.at)
+            self._sightings[cluster_id] = sighting._replace(last_index=known.last_index)
         elif known is not None or len(self._sightings) < _MAX_CLUSTERS:
             self._sightings[cluster_id] = sighting
 

@@ -88,7 +88,7 @@ class JoiningServer:
             self.servers,
             join_request=lambda: JoinRequest(self.member, "", 1, 1),
             greeted=self._greet,
-            on_servers=lambda servers, now: self.server_lists.append(servers),
+            on_servers=lambda servers, now, sender: self.server_lists.append(servers),
         )
 
     def _greet(self, request: JoinRequest) -> str:

@@ -233,17 +233,17 @@ def without_this_servers_key(fixture: DiscoveryFixture, index: int) -> Servers:
 def test_list_that_only_names_the_leader_cannot_reject_this_servers_key(fixture: DiscoveryFixture, sender: str) -> None:
     """A follower knows the leader before it has the entry with the new key."""
     listing = without_this_servers_key(fixture, 9)
-    fixture.discovery.handle_servers(listing, fixture.harness.now, sender)
+    fixture.discovery.handle_servers(listing, fixture.harness.now, "s2", sender)
     assert fixture.roster.vouched
     with pytest.raises(ConfigError, match="the cluster knows s1 by"):
-        fixture.discovery.handle_servers(listing, fixture.harness.now, key("s2"))
+        fixture.discovery.handle_servers(listing, fixture.harness.now, "s2", key("s2"))
 
 
 def test_deposed_leader_cannot_reject_a_key_that_was_committed_later(fixture: DiscoveryFixture) -> None:
     fixture.receive_heartbeats(leader_commit=1, commit=1)
-    fixture.discovery.handle_servers(without_this_servers_key(fixture, 0), fixture.harness.now, key("s2"))
+    fixture.discovery.handle_servers(without_this_servers_key(fixture, 0), fixture.harness.now, "s2", key("s2"))
     with pytest.raises(ConfigError, match="the cluster knows s1 by"):
-        fixture.discovery.handle_servers(without_this_servers_key(fixture, 1), fixture.harness.now, key("s2"))
+        fixture.discovery.handle_servers(without_this_servers_key(fixture, 1), fixture.harness.now, "s2", key("s2"))
 
 
 def test_removed_server_cannot_vouch_for_itself_while_there_is_a_leader(fixture: DiscoveryFixture) -> None:
@@ -253,10 +253,11 @@ def test_removed_server_cannot_vouch_for_itself_while_there_is_a_leader(fixture:
     assert not fixture.roster.accepts(sid("s9"), key("s9"))
 
 
-def test_leaderless_cluster_is_reported_by_a_server_that_is_not_ours(fixture: DiscoveryFixture) -> None:
-    """A server that has bootstrapped again after losing its disk is still in the other cluster's list."""
-    fixture.discovery.handle_servers(servers(1, 4, 5, cluster="c2"), fixture.harness.now)
-    assert "server s4 belongs to c2" in fixture.foreign_clusters.reports("test", "c1", 1, 0.0)["c2"]
+def test_other_cluster_is_reported_with_the_server_that_answered(fixture: DiscoveryFixture) -> None:
+    """After a recovery, the old cluster's list has the same names as the new one's."""
+    fixture.round()
+    fixture.respond(servers(1, 2, 3, cluster="c2"), by="s2")
+    assert "server s2 belongs to c2" in fixture.foreign_clusters.reports("test", "c1", 1, 0.0)["c2"]
 
 
 def test_outdated_answers_are_ignored() -> None:

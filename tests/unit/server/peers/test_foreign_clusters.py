@@ -13,7 +13,7 @@ def test_report_compares_ids_ages_and_indexes_until_it_expires() -> None:
     clusters.record(own, other, Sighting("s2", 0, at=30.0))
     clusters.expire(80.0)
     (report,) = clusters.reports("main", own, 5000, NOW).values()
-    assert f"{own} (30 days old, index 5000), and server s1 belongs to {other} (90 s old, index 7)" in report
+    assert f"{own} (30 days old, index 5000), and server s2 belongs to {other} (90 s old, index 7)" in report
     clusters.expire(90.0)
     assert not clusters
 
