@@ -3,6 +3,7 @@
 import re
 import subprocess
 
+from tests.e2e.manual.hosts import Host
 from tests.support import fork_server
 from tests.support.cluster import ServerProcess
 from tests.support.waiting import TIMEOUT_S
@@ -10,7 +11,8 @@ from tests.support.waiting import TIMEOUT_S
 
 def recover(server: ServerProcess, *arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
     words = ["operator", "recover", "--config", str(server.config), *arguments]
-    return fork_server.run("coordctl", words, stdin=typed.encode(), timeout=3 * TIMEOUT_S)
+    first = server.preload if isinstance(server, Host) else ""
+    return fork_server.run("coordctl", words, stdin=typed.encode(), timeout=3 * TIMEOUT_S, first=first)
 
 
 def survivor(server: ServerProcess) -> str:

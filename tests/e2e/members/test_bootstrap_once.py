@@ -67,7 +67,7 @@ def assert_closed(cluster: ServerCluster) -> None:
         retry(lambda: client.kv_put("anonymous", b"1"))
 
 
-def test_cluster_waits_for_the_command_and_is_closed_after_all_disks_are_lost(tmp_path: Path) -> None:
+def test_cluster_waits_for_the_command_and_again_after_all_disks_are_lost(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         names, secret = share_secret(cluster, auto_bootstrap=False, initial_acl=initial_acl(tmp_path))
         first, second, third = cluster.servers
@@ -82,22 +82,18 @@ def test_cluster_waits_for_the_command_and_is_closed_after_all_disks_are_lost(tm
         assert cluster.metrics(first, TOKEN)["oldest_entry_age_s"] < 86_400, "the first entries have no time"
         assert "belongs to a cluster already" in bootstrap(cluster, names[0], secret).stderr
 
-        wipe(*cluster.servers)
-        cluster.start()
-        wait_for_log(first, "run `coordctl operator raft bootstrap`")
-        assert not bootstrapped_ids(cluster)
-        for server in cluster.servers:
-            server.kill()
-            edit(server, "auto_bootstrap = true")
-        cluster.start()
-        assert_closed(cluster)
-
         (tmp_path / "management.token").unlink()
         for server in cluster.servers:
             server.kill()
         cluster.start()
         with cluster.client(token=TOKEN) as client:
             put(client, "a", b"1")
+
+        wipe(*cluster.servers)
+        initial_acl(tmp_path)
+        cluster.start()
+        wait_for_log(first, "run `coordctl operator raft bootstrap`")
+        assert not bootstrapped_ids(cluster)
 
 
 def test_placeholder_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> None:

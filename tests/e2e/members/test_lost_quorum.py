@@ -1,17 +1,21 @@
 """Tests `coordctl operator recover` after two of three disks are lost."""
 
+import re
 import shlex
 import shutil
-from pathlib import Path
+import tomllib
 
 import pytest
 
 from coordd.client import Client
 from coordd.errors import ConflictError
 from coordd.messages.client import AddServerRequest
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.hosts import ServerHost
+from tests.e2e.manual.steps import change_members, logged_add_peer, wait_for_voter
 from tests.e2e.members.recovery import recover, survivor
 from tests.support.agents import AgentProcess
-from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, wait_for_log
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, retry, wait_for_log
 from tests.support.waiting import wait_for
 
 SWITCHED = "the cluster was bootstrapped again: switching"
@@ -24,15 +28,14 @@ def content(server: ServerProcess) -> dict[str, bytes]:
 
 
 @pytest.mark.gate
-def test_cluster_is_recovered_from_one_of_three_disks(cluster: ServerCluster, tmp_path: Path) -> None:
-    left, lost, away = cluster.servers
-    with cluster.client() as client:
+def test_cluster_is_recovered_from_one_of_three_disks(manual: ManualCluster) -> None:
+    lost, away, left = manual.servers
+    with manual.client() as client:
         put(client, "before", b"1")
-    cluster.converged()
+    manual.converged()
     assert "in use by another process" in recover(left).stderr
-    for server in cluster.servers:
+    for server in manual.servers:
         server.kill()
-    shutil.move(away.data, tmp_path / "old disk")
     shutil.rmtree(lost.data)
 
     before = content(left)
@@ -44,46 +47,51 @@ def test_cluster_is_recovered_from_one_of_three_disks(cluster: ServerCluster, tm
     refused = recover(left, survivor_id, "--write", typed="yes\n")
     assert refused.returncode == 2, refused
     assert content(left) == before, "nothing is written without a clear yes"
-    done = recover(left, survivor_id, "--write", typed="test\n")
+    done = recover(left, survivor_id, "--write", typed="prod\n")
     assert done.returncode == 0, done
     assert (left.data / "before-recovery" / "raft.db").read_bytes() == before[str(left.data / "raft.db")]
 
-    left.start()
-    with cluster.client(only=left) as client:
-        wait_for(lambda: cluster.info(left) and cluster.leader() is left, "the survivor to lead")
-        assert get_value(client, "before") == b"1"
-        put(client, "after", b"2")
-
-    shutil.move(tmp_path / "old disk", away.data)
-    away.start()
-    commands = [line for line in planned.stdout.splitlines() if "add-peer" in line]
-    again, first = (
-        parse_add_peer(line) for name in (away.name, lost.name) for line in commands if f"add-peer {name} " in line
-    )
-    with cluster.client(only=left) as client:
-        # The old disk must be refused, but its hello may take a while.
-        wait_for(lambda: "an earlier bootstrap" in refusal(client, again), "the reason")
-    away.kill()
-    shutil.rmtree(away.data)
-    for server, request in ((lost, first), (away, again)):
+    def rejoin(server: ServerHost) -> None:
+        (step,) = re.findall(rf"On {server.name}: .*start the server with an empty.*", planned.stdout)
+        server.edit(**tomllib.loads("\n".join(re.findall(r"`(\w+ = [^`]+)`", step))))
         server.start()
-        cluster.operate(request)
-        wait_for(lambda server=server: cluster.is_voter(server), f"{server.name} to vote")
-    cluster.converged()  # includes leaving the joint configuration
+        change_members(manual, logged_add_peer(server))
+        wait_for_voter(manual, server)
+
+    left.start()
+    with manual.client(only=left) as client:
+        assert retry(lambda: get_value(client, "before")) == b"1"
+        put(client, "after", b"2")
+    rejoin(lost)
+
+    # "Two clusters have the same name": a lost server boots with its old disk.
+    away.start()
+    manual.export_servers(left)
+    pattern = r"two clusters are named prod.* server (\S+) belongs to"
+    assert wait_for(lambda: re.findall(pattern, manual.run("coordctl operator autopilot").stdout), "the report") == [
+        away.name
+    ]
+    manual.shell("systemctl stop coordd", away)
+    away.data.rename(away.directory / "old disk")
+    rejoin(away)
+    manual.converged()  # includes leaving the joint configuration
     left.kill()
-    with cluster.client() as client:
+    with manual.client() as client:
         put(client, "by the others", b"3")
         assert {pair.key for pair in client.kv_list()} == {"before", "after", "by the others"}
+    manual.assert_works()
 
 
 @pytest.mark.parametrize("remedy", ["a server returns", "only the survivor is configured"])
 def test_agent_switches_to_the_recovered_cluster(cluster: ServerCluster, remedy: str) -> None:
+    """The servers have static keys, so the plan has complete `add-peer` commands."""
     left, lost, _ = cluster.servers
     with AgentProcess(cluster, "h1") as agent:
         agent.start()
         agent.stop()  # it saves the cluster id
         for server in cluster.servers:
             server.kill()
+        plan = recover(left, survivor(left)).stdout
         assert recover(left, survivor(left), "--write", typed="test\n").returncode == 0
         left.start()
         agent.start(registers=False)
@@ -91,9 +99,16 @@ def test_agent_switches_to_the_recovered_cluster(cluster: ServerCluster, remedy:
         assert SWITCHED not in agent.log
 
         if remedy == "a server returns":
+            (request,) = (parse_add_peer(line) for line in plan.splitlines() if f"add-peer {lost.name} " in line)
+            lost.start()
+            with cluster.client(only=left) as client:
+                # The old disk must be refused, but its hello may take a while.
+                wait_for(lambda: "an earlier bootstrap" in refusal(client, request), "the reason")
+            wait_for_log(agent, f"has replaced the cluster, stop {lost.client_address}")
+            lost.kill()
             shutil.rmtree(lost.data)
             lost.start()
-            cluster.operate(lost.add_request())
+            cluster.operate(request)
         else:
             cluster.servers[:] = [left]
             agent.stop()
