@@ -142,7 +142,7 @@ def test_data_returns_after_an_unwanted_bootstrap(manual: ManualCluster, left: s
         server.edit(auto_bootstrap=True)
     manual.start()
     wait_for_log(agent, SWITCHED)
-    wait_for_log(agent, "write a new join token")
+    wait_for_log(agent, "restore a backup instead")
     assert_dns_is_complete(manual)
     with Client(manual.seeds, timeout=TIMEOUT_S) as anonymous, pytest.raises(DeniedError):
         retry(lambda: anonymous.kv_put("anonymous", b""))
