@@ -208,6 +208,7 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
         (second,) = bootstrapped_ids(cluster) - {real}
         for server in cluster.servers:
             server.kill()
+            server.log_file.write_text("")  # a report from the moment of the bootstrap has no index yet
         edit(first, f'meeting_address = "{names[0].partition("=")[2]}"', f"join = {names}")
         for server in cluster.servers:  # without a quorum, s2 asks the second cluster's leader to admit it
             server.start()
