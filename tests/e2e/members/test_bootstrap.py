@@ -69,10 +69,11 @@ def test_rule_77_concurrent_bootstraps_with_kills_create_one_cluster(tmp_path: P
         assert len(bootstrapped_ids(cluster)) == 1
 
 
-def test_bootstrap_may_be_requested_at_another_server(tmp_path: Path) -> None:
+@pytest.mark.parametrize("listed", [1, 3])
+def test_bootstrap_with_static_keys_may_be_requested_at_any_server(tmp_path: Path, listed: int) -> None:
     with ServerCluster(tmp_path) as cluster:
         cluster.start()
-        with cluster.client(only=cluster.servers[2]) as client:
+        with Client([server.address for server in cluster.servers[-listed:]]) as client:
             client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         wait_for(lambda: all_know_a_leader(cluster), "all servers to know a leader")
         assert len(bootstrapped_ids(cluster)) == 1
