@@ -88,6 +88,9 @@ MEMBERS = core("server/bootstrap server/leader server/members") + cli("commands/
 BACKUPS = core("backups state/backups") + cli("backups commands/backups.py")
 GROUPS = core("server/groups") + cli("commands/groups")
 ACCESS = core("access state/access") + agent("access")
+IDENTITY = core("access/host_proofs.py state/access/enrolment.py") + agent(
+    "agent.py access catalog cluster/guard.py cluster/join_check.py services/identity.py services/persistence.py"
+)
 CONSUL = agent("consul httpserver")
 ETCD = agent("etcd") + core("state/keys")
 STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_settings.py") + agent("main.py")
@@ -271,7 +274,7 @@ JOBS = (
         "operator",
         "a simulated operator follows the manual and all advice",
         f"{SIM}.agents.operator --seeds 1..200 --jobs 2",
-        paths=MEMBERS + BACKUPS + tests("correctness/sim/agents/operator"),
+        paths=MEMBERS + BACKUPS + IDENTITY + tests("correctness/sim/agents/operator"),
     ),
     *(with_new_seed(name, paths) for name, paths in _NEW_SEEDS.items()),
     with_new_seed("others", (), ignore=sum(_NEW_SEEDS.values(), ())),

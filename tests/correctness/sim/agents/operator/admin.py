@@ -1,6 +1,7 @@
 """What all procedures need: typing commands, following advice, and waiting for the result."""
 
 import re
+import shutil
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -11,7 +12,7 @@ from coordd.messages.autopilot import AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.types import Member
 from tests.correctness.sim.agents.operator.coordctl import BlockingClient, Result, run_command
 from tests.correctness.sim.agents.operator.invariants import Invariants
-from tests.correctness.sim.agents.operator.site import AGENT_NAME, CLUSTER_NAME, Host, Settings, Site, ips_in
+from tests.correctness.sim.agents.operator.site import CLUSTER_NAME, AgentHost, Host, Settings, Site, ips_in
 
 SETTLE_S = 90.0
 """How long a procedure may take to reach its goal, while the operator follows all advice."""
@@ -29,6 +30,8 @@ class Advice(NamedTuple):
     host: Host | None
     """The server that logged it, or on which a plan's step is to be run."""
     match: re.Match[str]
+    agent: AgentHost | None
+    """The agent that reported it."""
 
 
 Reaction = Callable[["Admin", Advice], bool | None]
@@ -43,10 +46,13 @@ class Admin:
         self.invariants = invariants
         self.counts = counts
         self.rng = site.rng.branch("admin")
+        self.host_rng = site.rng.branch("hosts")
+        """Decides what happens to the agents' hosts."""
         self.settings: Settings = {}
         """The file that a new server gets."""
         self.overlooks_warning = False
-        """Whether the operator misses that a cluster which has grown should no longer have `expect = 1`."""
+        """Whether the operator misses warnings of outdated settings: `expect = 1` in a cluster that has grown,
+        and an agent's `join`."""
         self.unwanted: list[Host] = []
         """The servers that the operator has decided to remove."""
         self.old_voters = 0
@@ -56,6 +62,8 @@ class Admin:
         self.backup_file = site.directory / "backup.snap"
         self.backed_up: list[str] = []
         """The keys in that file."""
+        self.is_restore_pending = False
+        """Whether the servers have lost their data, and that file has yet to be restored."""
         self._reactions = reactions
         self._writes = 0
         self._has_led: set[object] = set()
@@ -92,7 +100,7 @@ class Admin:
         """Run a command with COORD_SERVERS set to one server, by default to any member."""
         site = self.site
         on = on or self.rng.choice([*filter(self.invariants.is_real, self.voters or site.hosts)] or site.hosts)
-        environ = {"COORD_SERVERS": site.join_address(on)}
+        environ = {"COORD_SERVERS": ",".join(site.join_addresses(on))}
         if self.token_file.exists():
             environ["COORD_TOKEN_FILE"] = str(self.token_file)
         site.record(on.name, f"$ {line}")
@@ -110,8 +118,8 @@ class Admin:
         self.follow_advice_until(lambda: self.attempt(line, on), f"`{line}` succeeds")
 
     def configure_autopilot(self, **changes: Any) -> None:
-        seeds = [self.site.join_address(host) for host in self.voters]
-        with BlockingClient(self.site.loop, seeds, token=self._token) as client:
+        seeds = [seed for host in self.voters for seed in self.site.join_addresses(host)]
+        with BlockingClient(self.site.loop, seeds, token=self.token) as client:
             info = client.read(GetAutopilot()).value
             assert isinstance(info, AutopilotInfo)
             client.write(SetAutopilot(msgspec.structs.replace(info.settings, **changes)))
@@ -121,7 +129,7 @@ class Admin:
         self.run(f"coordctl acl join-token --reusable --hours 24 --out {self.join_token_file}")
 
     @property
-    def _token(self) -> str:
+    def token(self) -> str:
         return self.token_file.read_text().strip()
 
     def restart(self, host: Host) -> None:
@@ -146,14 +154,39 @@ class Admin:
         members = filter(self.invariants.is_real, self.site.hosts)
         return ips_in(settings).isdisjoint(host.ip for host in members if host is not reader)
 
+    # --- agents -------------------------------------------------------------------------------------------------------
+
+    def install_agent(self, hostname: str) -> None:
+        """Set up a host with the last join token, which may have expired."""
+        site = self.site
+        agent = site.add_agent(
+            hostname, {"join": [host.ip for host in site.hosts], "cluster_key": site.cluster_keys[0]}
+        )
+        shutil.copy(self.join_token_file, agent.join_token_file)
+        site.start_agent(agent)
+
+    def restart_agent(self, agent: AgentHost) -> None:
+        self.site.stop_agent(agent)
+        self.site.start_agent(agent)
+
+    def point_at_servers(self, agent: AgentHost) -> None:
+        agent.settings["join"] = [host.ip for host in self.site.hosts]
+        self.restart_agent(agent)
+
+    def repair_clone(self, clone: AgentHost) -> None:
+        self.site.stop_agent(clone)
+        (clone.data_dir / "node-id").unlink()
+        clone.rename(self.site.new_hostname())
+        self.site.start_agent(clone)
+
     # --- advice -------------------------------------------------------------------------------------------------------
 
-    def follow(self, text: str, host: Host | None = None) -> bool:
+    def follow(self, text: str, host: Host | None = None, agent: AgentHost | None = None) -> bool:
         """React to a text. Return False if that has to be tried again later."""
         for pattern, reaction in self._reactions.items():
             if match := re.search(pattern, text, re.DOTALL):
                 self.counts[f"advice: {reaction.__name__}"] += 1
-                return reaction(self, Advice(text, host, match)) is not False
+                return reaction(self, Advice(text, host, match, agent)) is not False
         raise self.give_up("the operator", f"does not understand: {text}")
 
     def read_logs(self) -> None:
@@ -163,8 +196,11 @@ class Admin:
                 is_current = host.process is process and host in self.site.hosts
                 if is_current and not self.follow(line, host) and host.process is process:
                     host.unread.append(line)
-        while self.site.agent_unread:
-            self.follow(self.site.agent_unread.pop(0))
+        for agent in self.site.agents:
+            run, lines, agent.unread = agent.process, agent.unread, []
+            for line in lines:
+                if agent.process is run and not self.follow(line, agent=agent):
+                    agent.unread.append(line)
 
     def ask_autopilot(self) -> None:
         if self.leader and (result := self.type("coordctl operator autopilot --output json")).code == 0:
@@ -203,12 +239,37 @@ class Admin:
     # --- checks -------------------------------------------------------------------------------------------------------
 
     def verify(self, *, every_voter: bool = False) -> None:
-        """Check the agent under the leader, and under each voter that has not led since it started."""
+        """Check DNS. Check the agent under the leader, and under each voter that has not led since it started."""
+        self.check_dns()
         self.check_agent()
         for host in self.voters:
             if every_voter or host.process not in self._has_led:
                 self.follow_advice_until(lambda: self._make_leader(host), f"{host.name} leads")  # noqa: B023
                 self.check_agent()
+
+    def check_dns(self) -> None:
+        """Follow advice until every agent resolves the service of every host."""
+        site, deadline = self.site, self.site.now + SETTLE_S
+        while missing := self._missing_from_dns():
+            if site.now >= deadline:
+                raise self.give_up("DNS", f"lacks {', '.join(missing)}, although all advice was followed")
+            self.follow_advice_for(_READ_LOGS_S)
+        self.counts["checks of DNS"] += 1
+
+    def solve_problems(self) -> bool:
+        """Follow the advice of `coordctl info problem` on each host. Return whether there was none."""
+        problems = {agent: text for agent in self.site.agents if (text := self.site.ask_for_problem(agent))}
+        for agent, text in problems.items():
+            self.site.record(agent.name, f"problem: {text}")
+            self.follow(text, agent=agent)
+        return not problems
+
+    def _missing_from_dns(self) -> list[str]:
+        site = self.site
+        expected = {(agent.name.lower(), agent.port) for agent in site.agents}
+        return [
+            f"{node} at {agent.name}" for agent in site.agents for node, _ in sorted(expected - site.resolve(agent))
+        ]
 
     def _make_leader(self, host: Host) -> bool:
         if host is not self.leader and host in self.voters:
@@ -222,10 +283,10 @@ class Admin:
         site, key = self.site, f"acknowledged/{self._writes:04}"
         deadline = site.now + AGENT_S
         while problem := self._use_agent(key):
-            site.record(AGENT_NAME, problem)
+            site.record(site.agent.name, problem)
             if site.now >= deadline:
                 leader = self.leader.name if self.leader else "nobody"
-                raise self.give_up(f"the agent {AGENT_NAME}", f"fails while {leader} leads: {problem}")
+                raise self.give_up(f"the agent {site.agent.name}", f"fails while {leader} leads: {problem}")
             site.sleep(_READ_LOGS_S)
             self.read_logs()
         if self.leader is not None:
@@ -236,11 +297,11 @@ class Admin:
         """Return what went wrong, or "". No link is cut, so the agent must not need followers to forward."""
         site, acknowledged = self.site, self.invariants.acknowledged
         forwarded = site.forwarded_requests
-        if (response := site.http("PUT", f"/v1/kv/{key}", b"", self._token)).status != 200:
+        if (response := site.http("PUT", f"/v1/kv/{key}", b"", self.token)).status != 200:
             return response.text
         if key not in acknowledged:
             acknowledged.append(key)
-        if (response := site.http("GET", "/v1/kv/acknowledged/?keys", b"", self._token)).status != 200:
+        if (response := site.http("GET", "/v1/kv/acknowledged/?keys", b"", self.token)).status != 200:
             return response.text
         if missing := [each for each in acknowledged if each not in response.json]:
             raise self.give_up("acknowledged writes", f"are missing at the agent: {missing}")

@@ -5,10 +5,11 @@ must say here what an operator would do about it.
 """
 
 import re
+import shutil
 import tomllib
 
 from tests.correctness.sim.agents.operator.admin import Admin, Advice, Reaction
-from tests.correctness.sim.agents.operator.site import Host
+from tests.correctness.sim.agents.operator.site import AgentHost, Host
 
 _LOG_S = 20.0
 """How long the operator waits for a line that a plan says is in a log."""
@@ -98,9 +99,41 @@ def update_join(admin: Admin, advice: Advice) -> bool:
     return admin.leader is not None
 
 
-def write_join_token(admin: Admin, advice: Advice) -> None:
-    if admin.leader and admin.leader.process.node.machine.acl_enabled:
-        admin.create_join_token()
+# --- agents -----------------------------------------------------------------------------------------------------------
+
+
+def _agent(advice: Advice) -> AgentHost:
+    assert advice.agent is not None, advice.text
+    return advice.agent
+
+
+def write_join_token(admin: Admin, advice: Advice) -> bool:
+    if admin.is_restore_pending or admin.leader is None:
+        return False
+    admin.create_join_token()
+    shutil.copy(admin.join_token_file, _agent(advice).join_token_file)
+    return True
+
+
+def update_agent_join(admin: Admin, advice: Advice) -> None:
+    if not admin.overlooks_warning:
+        _agent(advice).settings["join"] = advice.match["hosts"].split(", ")
+        admin.restart_agent(_agent(advice))
+
+
+def free_name(admin: Admin, advice: Advice) -> bool:
+    """Run the commands that remove a node and its tokens."""
+    return all(admin.attempt(command) for command in re.findall("`(coordctl .*?)`", advice.text))
+
+
+def repair_clone(admin: Admin, advice: Advice) -> None:
+    """Repair the host that the advice names, unless that is done. The oldest host with a name is no clone."""
+    agents = [agent for agent in admin.site.agents if agent.name == advice.match["name"]]
+    for agent in agents:
+        if agent.ip == advice.match["ip"]:
+            if agent is agents[0]:
+                admin.invariants.violated("advice", f"takes {agent.name} for a clone: {advice.text}")
+            admin.repair_clone(agent)
 
 
 # --- the steps of a recovery plan -------------------------------------------------------------------------------------
@@ -148,7 +181,7 @@ REACTIONS: dict[str, Reaction] = {
     # Servers of 0.3 say this. The entry keeps that advice from returning unnoticed.
     r"server (?P<name>\w+) has the data of another cluster.*move its data directory away": empty_and_start,
     r"^(?P<name>\w+) would bootstrap a second cluster .* set expect = 0 in its file and list all": forbid_bootstrap,
-    r"^two clusters are named \w+: this one is (?P<own>\w+) \(.*index (?P<own_index>\d+)\), and server \w+ belongs to"
+    r"^two clusters are named \w+: this one is (?P<own>\w+) \(.*index (?P<own_index>\d+)\), and server \S+ belongs to"
     r" (?P<other>\w+) \(.*index (?P<other_index>\d+)\); keep all data directories": choose_cluster,
     r"(has the data of another cluster|^two clusters are named).*keep all data directories": nothing,
     r"If that server is permanently lost, type `(?P<command>coordctl operator raft remove-peer (?P<names>.*))`": remove_lost,
@@ -165,6 +198,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
     r"^dropped message: cluster id or incarnation differs": nothing,
     r"^this server has an empty log: .*no action is needed$": nothing,
+    r"^time of the cluster is wrong": nothing,  # `idle` steps the wall clocks
     # Autopilot.
     r"^[\w ]+ ago: transfer of leadership": nothing,
     r"^(standby )?\w+ has been silent for ": nothing,
@@ -186,8 +220,18 @@ REACTIONS: dict[str, Reaction] = {
     r"^coordctl: server \w+ is a member already; name it with --replaces": nothing,
     r"^coordctl: (no server \S+ in the configuration|server \w+ is already the leader)": nothing,
     r"^coordctl: (another membership change is under way|server \w+ is already being added)": try_again,
-    # The agent.
+    r"^coordctl: there is no (token with the accessor|node) ": nothing,
+    # Agents.
+    r"node '(?P<name>\w+)' belongs to .* the one at (?P<ip>\S+) has a copy of its data directory": repair_clone,
+    r"node name '\w+' is taken.*; if that host is gone, (deregister it|delete its token) first": free_name,
     r"write a new join token to \S+ \(`coordctl acl join-token`\)": write_join_token,
+    r"^`join` is outdated: .*set it to the current servers \((?P<hosts>.*)\), and restart the agent": update_agent_join,
+    r"on this host is running or has just stopped; retry once it counts as failed": nothing,
+    r"^(no token yet|the stored token can't be verified yet): no (server|leader|response)": nothing,
+    r"^the agent has no token: it is anonymous until it enrols": nothing,
+    r"^[\w ]+ has the address \S+ too": nothing,  # a renamed host's former node, until that fails
+    r"^subscription denied; answers continue from the cache": nothing,
+    r"^another agent has taken node \w+; reclaiming it": nothing,
     r"^the agent's token is not valid: .*answers continue from the cache": nothing,
     r"^refusing the cluster \w+, which .* or restore a backup directly at the new servers": nothing,
     r"^the leader at \S+ can't be reached: \S+ forwards requests to it": nothing,
@@ -195,5 +239,5 @@ REACTIONS: dict[str, Reaction] = {
     r"^the previous TLS files stay in use until this is fixed": nothing,
     r"^the cluster was bootstrapped again: switching to": nothing,
     r"^only servers of another cluster respond .*: start this cluster's servers, or": nothing,
-    r"^\[\[servers\]\] names a different cluster; discarding": nothing,
+    r"^all configured servers were replaced; discarding": nothing,
 }

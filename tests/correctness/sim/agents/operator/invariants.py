@@ -6,6 +6,7 @@
 - No advice destroys the last copy of an acknowledged write, or takes a real server for a stray one.
 
 `Admin.verify` checks that the agent works whichever voter leads, and that no write is lost.
+`Admin.check_dns` checks that each host's service is in the DNS of every agent, under the host's name.
 `procedures.py` checks that healthy standbys take the places of removed voters, and that the cluster
 serves after `can-stop` has allowed a stop.
 
@@ -27,7 +28,7 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.query import KvGet
 from tests.correctness.sim.agents.connections import VirtualConnection
 from tests.correctness.sim.agents.operator.daemon import ServerProcess
-from tests.correctness.sim.agents.operator.site import AGENT_NAME, Host, Site, ips_in
+from tests.correctness.sim.agents.operator.site import Host, Site, ips_in
 from tests.correctness.sim.agents.switch import CLIENT_PORT
 
 _ANONYMOUS_HOST = "203.0.113.2"
@@ -107,16 +108,21 @@ class Invariants:
 
     # --- closed -------------------------------------------------------------------------------------------------------
 
-    async def probe_agent(self) -> None:
+    def start_agent_probe(self) -> None:
+        self._agent_probe = self._site.loop.create_task(self._probe_agent())  # the loop's reference is weak
+
+    async def _probe_agent(self) -> None:
         """Send anonymous requests to the agent, until cancelled."""
         while True:
             for method, target in (("GET", "anonymous"), ("PUT", "anonymous"), ("GET", "anonymous?stale")):
                 await asyncio.sleep(_PROBE_AGENT_S)
-                assert self._site.agent is not None
+                agent = self._site.agent
+                if not agent.process.listeners:  # it is starting
+                    continue
                 with contextlib.suppress(ConnectionError):
-                    status = (await self._site.agent.http(method, f"/v1/kv/{target}")).status
+                    status = (await agent.process.http(method, f"/v1/kv/{target}")).status
                     if status in (200, 404):
-                        self.violated(f"the agent {AGENT_NAME}", f"answered an anonymous {method} {target}: {status}")
+                        self.violated(f"the agent {agent.name}", f"answered an anonymous {method} {target}: {status}")
 
     # --- data ---------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""The manual's procedures, and the accidents. Each begins and ends with a cluster that has settled."""
+"""The manual's procedures, and the accidents, for servers. Each begins and ends with a cluster that has settled."""
 
 import shlex
 from collections.abc import Callable, Sequence
@@ -37,8 +37,9 @@ def install(admin: Admin, *, servers: int, admit: bool, is_released: bool) -> No
         admin.invariants.is_closed = True
     admin.configure_autopilot(**_AUTOPILOT)
     admin.create_join_token()
-    site.start_agent(admin.join_token_file)
-    site.loop.create_task(admin.invariants.probe_agent())
+    for _ in range(2):
+        admin.install_agent(site.new_hostname())
+    admin.invariants.start_agent_probe()
 
 
 def _bootstrap(admin: Admin) -> None:
@@ -199,6 +200,7 @@ def back_up(admin: Admin) -> None:
 def restore(admin: Admin) -> None:
     admin.run(f"coordctl backup restore {admin.backup_file}")
     admin.invariants.acknowledged = list(admin.backed_up)
+    admin.is_restore_pending = False
 
 
 # --- accidents, and docs/troubleshooting.md ---------------------------------------------------------------------------
@@ -306,13 +308,14 @@ def recover(admin: Admin, survivors: Sequence[Host]) -> None:
         site.record(name, f"plan: {step}")
         admin.follow_advice_until(lambda: admin.follow(step, site.named(name)), f"this is done: {step}")  # noqa: B023
     admin.settle()
-    _point_agent_at_new_cluster(admin)
+    _point_agents_at_new_cluster(admin)
 
 
 def lose_all_disks(admin: Admin) -> None:
     """Lose every disk, bootstrap again, and restore the backup."""
     site, invariants = admin.site, admin.invariants
     _lose_disks(admin, site.hosts)
+    admin.is_restore_pending = True
     first = [host.seed for host in site.hosts[:3]]
     if any(host.settings["join"][: host.settings["expect"]] != first for host in site.hosts):
         admin.settings |= {"expect": len(first), "join": first}
@@ -324,19 +327,19 @@ def lose_all_disks(admin: Admin) -> None:
     restore(admin)
     admin.settle()
     invariants.exempt.clear()
-    _point_agent_at_new_cluster(admin)
+    _point_agents_at_new_cluster(admin)
 
 
-def _point_agent_at_new_cluster(admin: Admin) -> None:
-    """Restart the agent only where the manual says that it won't switch by itself."""
-    assert admin.site.agent is not None
-    seeds = admin.site.agent.settings.join
-    if (
-        2 * sum(host.ip in seeds for host in admin.site.hosts) <= len(seeds)
-        or 2 * len(admin.voters) <= admin.old_voters
-    ):
-        admin.counts["restarts of the agent"] += 1
-        admin.site.start_agent(admin.join_token_file)
+def _point_agents_at_new_cluster(admin: Admin) -> None:
+    """Restart an agent only where the manual says that it won't switch by itself."""
+    for agent in admin.site.agents:
+        seeds = agent.settings["join"]
+        if (
+            2 * sum(host.ip in seeds for host in admin.site.hosts) <= len(seeds)
+            or 2 * len(admin.voters) <= admin.old_voters
+        ):
+            admin.counts["agents pointed at a new cluster"] += 1
+            admin.point_at_servers(agent)
 
 
 def _can_lose_one(admin: Admin) -> bool:
@@ -344,8 +347,10 @@ def _can_lose_one(admin: Admin) -> bool:
 
 
 Procedure = Callable[[Admin], None]
+Procedures = dict[Procedure, tuple[int, Callable[[Admin], bool]]]
+"""The weight of each procedure, and when it is possible."""
 
-PROCEDURES: dict[Procedure, tuple[int, Callable[[Admin], bool]]] = {
+PROCEDURES: Procedures = {
     grow: (12, lambda admin: len(admin.voters) < 3),
     add: (4, lambda admin: len(admin.site.hosts) < MAX_SERVERS - 1),
     remove: (2, lambda admin: len(admin.site.hosts) > 2),
@@ -363,4 +368,3 @@ PROCEDURES: dict[Procedure, tuple[int, Callable[[Admin], bool]]] = {
     lose_oldest_voters: (6, lambda admin: _can_lose_one(admin) and len(admin.site.hosts) > 3),
     lose_all_disks: (1, lambda admin: True),
 }
-"""The weight of each procedure, and when it is possible."""

@@ -1,12 +1,15 @@
 """Everything that the simulation replaces in the product: sockets, threads, clocks, randomness and the
-host's interfaces. Nothing here decides anything about membership."""
+hosts' interfaces, names and ids. Nothing here decides anything about membership."""
 
 import contextlib
 import os
 import random
+import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -14,6 +17,7 @@ from unittest import mock
 import zmq
 from zmq.utils import z85
 
+from coordd.access import host_proofs
 from coordd.raft.core import Raft
 from coordd.server import daemon as product
 from coordd.server import listeners
@@ -39,6 +43,34 @@ class _Inert:
         pass
 
     start = step = tick = __init__
+
+
+@dataclass(eq=False)
+class Machine:
+    """What the operating system tells an agent about its host."""
+
+    hostname: str
+    machine_id: str
+    boot_id: str
+
+
+@contextlib.contextmanager
+def virtual_machines(current: Callable[[], Machine | None], wall_offset_s: Callable[[], int]) -> Iterator[None]:
+    """Give each agent its own machine, and add an offset to all wall clocks. Use this inside `virtual_system`."""
+    other, wall, wall_ns = Machine("operator", "", ""), time.time, time.time_ns
+
+    def read_id(path: Path, limit: object) -> bytes:
+        machine = current() or other
+        return (machine.boot_id if path == host_proofs.BOOT_ID else machine.machine_id).encode()
+
+    with (
+        mock.patch.multiple(socket, gethostname=lambda: (current() or other).hostname),
+        mock.patch.object(host_proofs, "read_file", read_id),
+        mock.patch.multiple(
+            time, time=lambda: wall() + wall_offset_s(), time_ns=lambda: wall_ns() + wall_offset_s() * 10**9
+        ),
+    ):
+        yield
 
 
 def _own_ip() -> str:

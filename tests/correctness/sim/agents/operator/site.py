@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import logging
 import shutil
@@ -19,7 +20,7 @@ from tests.correctness.sim.agents import http
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.operator.daemon import ServerProcess
-from tests.correctness.sim.agents.operator.seams import virtual_platform
+from tests.correctness.sim.agents.operator.seams import Machine, virtual_machines, virtual_platform
 from tests.correctness.sim.agents.switch import Switch
 from tests.correctness.sim.agents.system import virtual_system
 from tests.correctness.sim.randomness import SeededRandom
@@ -28,12 +29,12 @@ from tests.correctness.sim.virtual.network import Link, Network
 from tests.correctness.sim.virtual.partitions import between
 
 CLUSTER_NAME = "prod"
-AGENT_NAME = "h1"
+HEARTBEAT_TIMEOUT_S = 6
 _POLL_S = 0.1
-_TUNING = """
-raft = { heartbeat_ms = 400, election_ms = 1200 }
-clients = { heartbeat_interval_ms = 5000, heartbeat_timeout_ms = 15000 }
-storage = { reserve_mib = 0, scrub_interval_s = 3600, state_checkpoint_ms = 60000 }
+_TUNING = f"""
+raft = {{ heartbeat_ms = 400, election_ms = 1200 }}
+clients = {{ heartbeat_interval_ms = 2000, heartbeat_timeout_ms = {HEARTBEAT_TIMEOUT_S * 1000} }}
+storage = {{ reserve_mib = 0, scrub_interval_s = 3600, state_checkpoint_ms = 60000 }}
 """
 """Idle virtual time is most of a run's CPU time."""
 
@@ -81,6 +82,41 @@ class Host:
         return b"".join(path.read_bytes() for path in self.data_dir.glob("*") if path.is_file())
 
 
+@dataclass(eq=False)
+class AgentHost(Machine):
+    """An agent's machine, which runs one instance of the service `web`."""
+
+    ip: str
+    directory: Path
+    settings: Settings
+    """What the operator edits in its settings file, which is written at each start."""
+    port: int = 0
+    """The port of its service. Each start changes it, so an outdated catalog entry or cache can't pass a check."""
+    process: SimulatedHost = field(init=False)
+    unread: list[str] = field(default_factory=list)
+
+    @property
+    def name(self) -> str:
+        """Return the name that its node should have."""
+        return str(self.settings.get("node", self.hostname))
+
+    @property
+    def up(self) -> bool:
+        return hasattr(self, "process") and self.process.up
+
+    @property
+    def data_dir(self) -> Path:
+        return self.directory / "data"
+
+    @property
+    def join_token_file(self) -> Path:
+        return self.directory / "join.token"
+
+    def rename(self, hostname: str) -> None:
+        self.hostname = hostname
+        self.settings.pop("node", None)
+
+
 class Site:
     def __init__(self, loop: VirtualLoop, rng: SeededRandom, directory: Path, trace_file: TextIO | None) -> None:
         self.loop = loop
@@ -92,15 +128,21 @@ class Site:
         self.hosts: list[Host] = []
         """The machines that exist. Each is meant to be a member."""
         self.retired: list[Host] = []
-        self.agent: SimulatedHost | None = None
-        self.agent_unread: list[str] = []
+        self.agents: list[AgentHost] = []
+        self.wall_offset_s = 0
         self.errors: list[BaseException] = []
         self.on_start: Callable[[Host], None] = lambda host: None
         self._trace_file = trace_file
         self._machines = self._starts = 0
-        secret = rng.branch("secret").randbytes(32).hex()
-        self.cluster_key = ClusterSecret(secret).pair.public
-        self.secret_file = self.write_secret("cluster.secret", secret)
+        self._agent_numbers, self._hostnames, self._ports = (
+            itertools.count(1),
+            itertools.count(1),
+            itertools.count(8080),
+        )
+        self._secrets = rng.branch("secret")
+        self.cluster_keys: list[str] = []
+        """The public key of the secret, and during a rotation also that of the previous one."""
+        self.generate_secret()
 
     @property
     def now(self) -> float:
@@ -112,6 +154,10 @@ class Site:
 
     def sleep(self, seconds: float) -> None:
         self.schedule.run(self.now + seconds)
+
+    def step_wall_clock(self, seconds: int) -> None:
+        self.record("all", f"wall clocks advance by {seconds} s")
+        self.wall_offset_s += seconds
 
     def run_until(self, condition: Callable[[], object], seconds: float) -> bool:
         """Return True as soon as the condition holds, or False after `seconds`."""
@@ -127,6 +173,12 @@ class Site:
         path.touch(mode=0o600)
         path.write_text(text)
         return path
+
+    def generate_secret(self) -> None:
+        """Write a new cluster secret, which each server reads at its next start."""
+        secret = self._secrets.randbytes(32).hex()
+        self.cluster_keys.insert(0, ClusterSecret(secret).pair.public)
+        self.secret_file = self.write_secret(f"{secret[:8]}.secret", secret)
 
     # --- servers ------------------------------------------------------------------------------------------------------
 
@@ -196,50 +248,92 @@ class Site:
         self.network.cut(links)
         return links
 
-    def join_address(self, host: Host) -> str:
-        """Return the value of COORD_SERVERS for one server."""
-        return f"{host.ip}:{JOIN_PORT}@{self.cluster_key}"
+    def join_addresses(self, host: Host) -> list[str]:
+        """Return the entries of COORD_SERVERS for one server."""
+        return [f"{host.ip}:{JOIN_PORT}@{key}" for key in self.cluster_keys]
 
-    # --- the agent ----------------------------------------------------------------------------------------------------
+    # --- agents -------------------------------------------------------------------------------------------------------
 
-    def start_agent(self, join_token_file: Path) -> None:
-        """Start the agent, or restart it, with all servers in its `join`."""
-        self.record(AGENT_NAME, f"starts with {[host.ip for host in self.hosts]}")
-        config = self.directory / "agent.toml"
-        own = {"node": AGENT_NAME, "address": "198.51.100.1", "http": {"address": "127.0.0.1:8500"}}
-        files = {"data_dir": self.directory / AGENT_NAME, "local_socket": self.directory / "agent.sock"}
-        cluster = {"join": [host.ip for host in self.hosts], "cluster_key": self.cluster_key}
-        config.write_text(_toml({**own, **files, **cluster, "join_token_file": join_token_file}))
+    @property
+    def agent(self) -> AgentHost:
+        """Return the oldest agent, through which keys are written and read."""
+        return self.agents[0]
+
+    def current_agent(self) -> AgentHost | None:
+        """Return the agent whose code is running."""
+        loop = asyncio._get_running_loop()
+        return next((agent for agent in self.agents if agent.up and agent.process.loop is loop), None)
+
+    def new_hostname(self) -> str:
+        return f"h{next(self._hostnames)}"
+
+    def _new_id(self) -> str:
+        return self._secrets.randbytes(16).hex()
+
+    def add_agent(self, hostname: str, settings: Settings) -> AgentHost:
+        ip = f"198.51.100.{next(self._agent_numbers)}"
+        agent = AgentHost(hostname, self._new_id(), self._new_id(), ip, self.directory / ip, dict(settings))
+        (agent.directory / "services.d").mkdir(parents=True)
+        self.agents.append(agent)
+        return agent
+
+    def start_agent(self, agent: AgentHost) -> None:
+        """Start an agent with the files of docs/install.md, plus its address and paths."""
+        assert not agent.up
+        self.record(agent.name, f"starts at {agent.ip} with {agent.settings}")
+        manual = {"join_token_file": "join.token", "services_dir": "services.d", "http": {"address": "127.0.0.1:8500"}}
+        own = {"address": agent.ip, "data_dir": agent.data_dir, "local_socket": agent.directory / "agent.sock"}
+        config = agent.directory / "agent.toml"
+        config.write_text(_toml(agent.settings | manual | own))
+        self._write_service(agent)
         settings = load_settings(AgentSettings, config, AGENT, {})
-        if self.agent is None:
-            self.agent = SimulatedHost(settings, self.switch, self.rng.branch(AGENT_NAME), self.errors.append)
-        else:
-            self.loop.run_until_complete(self.agent.stop())
-            self.agent.settings = settings
-        self.agent_unread.clear()
-        self.loop.run_until_complete(self.agent.start())
+        agent.process = SimulatedHost(settings, self.switch, self.rng.branch(f"agent/{agent.port}"), self.errors.append)
+        agent.process.name = agent.ip  # the host on the network, whatever its node is called
+        self.loop.run_until_complete(agent.process.start())
+
+    def stop_agent(self, agent: AgentHost, *, power_cut: bool = False) -> None:
+        if agent.up:
+            self.record(agent.name, "loses power" if power_cut else "stops")
+            self.loop.run_until_complete(agent.process.kill() if power_cut else agent.process.stop())
+        if power_cut:
+            agent.boot_id = self._new_id()
+        agent.unread.clear()
+
+    def redeploy(self, agent: AgentHost) -> None:
+        """Move the host's service to another port, and reload the agent."""
+        self._write_service(agent)
+        agent.process.loop.call_soon(agent.process.agent.reload)
+
+    def _write_service(self, agent: AgentHost) -> None:
+        agent.port = next(self._ports)
+        (agent.directory / "services.d/web.toml").write_text(f'[[services]]\nname = "web"\nport = {agent.port}\n')
+
+    def resolve(self, agent: AgentHost) -> set[tuple[str, int]]:
+        """Return the node and port of each instance in an agent's DNS."""
+        try:
+            records = self.loop.run_until_complete(agent.process.dns("web.service.coord", "SRV")).rr
+        except (ConnectionError, TimeoutError):  # an agent reopens its listeners when it gets a new id
+            return set()
+        return {(str(record.rdata.target).partition(".")[0].lower(), record.rdata.port) for record in records}
 
     def http(self, method: str, target: str, body: object = b"", token: str = "") -> http.Response:
-        assert self.agent is not None
-        return self.loop.run_until_complete(self.agent.http(method, target, body, token=token))
+        return self.loop.run_until_complete(self.agent.process.http(method, target, body, token=token))
 
-    def ask_agent_for_problem(self) -> str:
+    def ask_for_problem(self, agent: AgentHost) -> str:
         """Return what `coordctl info problem` prints."""
-        assert self.agent is not None
-        with contextlib.closing(self.agent.client()) as client:
+        with contextlib.closing(agent.process.client()) as client:
             return str(self.loop.run_until_complete(client.info()).figures["problem"])
 
     @property
     def forwarded_requests(self) -> int:
         """Count the agent's requests that a follower has answered on behalf of its leader."""
-        assert self.agent is not None
-        return self.agent.agent._client.forwarded_requests
+        return self.agent.process.agent._client.forwarded_requests
 
     def close(self) -> None:
         for host in self.running:
             host.process.discard()
-        if self.agent is not None:
-            self.loop.run_until_complete(self.agent.close())
+        for agent in self.agents:
+            self.stop_agent(agent, power_cut=True)
         while tasks := asyncio.all_tasks(self.loop):
             for task in sorted(tasks, key=hash):
                 task.cancel()
@@ -253,10 +347,10 @@ class _AgentLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         site, line = self._site, _log_line(record.getMessage(), getattr(record, "facts", {}))
-        is_agent = site.agent is not None and asyncio._get_running_loop() is site.agent.loop
-        site.record(AGENT_NAME if is_agent else "coordctl", f"warning: {line}")
-        if is_agent:
-            site.agent_unread.append(line)
+        agent = site.current_agent()
+        site.record(agent.name if agent else "coordctl", f"warning: {line}")
+        if agent:
+            agent.unread.append(line)
 
 
 @contextlib.contextmanager
@@ -268,7 +362,8 @@ def open_site(rng: SeededRandom, trace_file: TextIO | None = None) -> Iterator[S
         handler = _AgentLog(site)
         logging.getLogger().addHandler(handler)
         try:
-            with virtual_platform(loop, site.switch), contextlib.closing(site):
+            machines = virtual_machines(site.current_agent, lambda: site.wall_offset_s)
+            with virtual_platform(loop, site.switch), machines, contextlib.closing(site):
                 yield site
         finally:
             logging.getLogger().removeHandler(handler)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.correctness.sim.agents.operator import procedures
+from tests.correctness.sim.agents.operator import host_procedures, procedures
 from tests.correctness.sim.agents.operator.admin import Admin, StuckError
 from tests.correctness.sim.agents.operator.advice import REACTIONS
 from tests.correctness.sim.agents.operator.invariants import Invariants
@@ -53,6 +53,22 @@ def test_anonymous_access_is_detected(admin: Admin, violations: dict[str, str]) 
     admin.run("coordctl acl default allow")
     admin.site.sleep(15)
     assert violations.keys() == {"a server", "the agent h1"}
+
+
+def test_service_missing_from_dns_is_detected(admin: Admin, violations: dict[str, str]) -> None:
+    assert admin.site.http("PUT", "/v1/agent/maintenance?enable=true", token=admin.token).status == 200
+    admin.site.sleep(1)
+    with pytest.raises(StuckError):
+        admin.check_dns()
+    assert "lacks h1 at h1, h1 at h2," in violations["DNS"]
+
+
+def test_join_token_expires_while_idle(admin: Admin) -> None:
+    while admin.site.wall_offset_s < 24 * 3600:
+        host_procedures.idle(admin)
+    admin.install_agent("late")
+    admin.check_dns()
+    assert admin.counts["advice: write_join_token"] == 1
 
 
 def test_advice_that_loses_data_and_bootstraps_again_is_detected(admin: Admin, violations: dict[str, str]) -> None:

@@ -1,0 +1,125 @@
+"""The manual's procedures and the accidents for agents' hosts, secrets and tokens.
+
+Each takes only the steps that the manual names. `Admin.check_dns` then follows the advice in the logs.
+"""
+
+import shutil
+
+from tests.correctness.sim.agents.operator.admin import Admin
+from tests.correctness.sim.agents.operator.procedures import Procedures, restart_one_by_one
+from tests.correctness.sim.agents.operator.site import HEARTBEAT_TIMEOUT_S, AgentHost
+
+MAX_AGENTS = 3
+
+
+def _stop_any(admin: Admin) -> AgentHost:
+    """Stop an agent, or cut its host's power."""
+    agent = admin.host_rng.choice(admin.site.agents)
+    admin.site.stop_agent(agent, power_cut=admin.host_rng.happens(0.3))
+    return agent
+
+
+# --- docs/agents.md ---------------------------------------------------------------------------------------------------
+
+
+def rename_host(admin: Admin) -> None:
+    """Change the host name or `node`: to a new name, or only in case."""
+    agent, rng = _stop_any(admin), admin.host_rng
+    name = agent.name.swapcase() if rng.happens(0.15) else admin.site.new_hostname()
+    if "node" in agent.settings or rng.happens(0.3):
+        agent.settings["node"] = name
+    else:
+        agent.hostname = name
+    admin.site.start_agent(agent)
+
+
+def clone_host(admin: Admin) -> None:
+    """Copy a running host with all its files. The clone is repaired before its first start, only
+    renamed, or left as it is. It may keep the machine id."""
+    site, rng = admin.site, admin.host_rng
+    original = rng.choice(site.agents)
+    clone = site.add_agent(original.hostname, original.settings)
+    shutil.copytree(original.directory, clone.directory, dirs_exist_ok=True)
+    if rng.happens(0.5):
+        clone.machine_id = original.machine_id
+    if rng.happens(0.4):
+        admin.repair_clone(clone)
+    else:
+        if rng.happens(0.5):
+            clone.rename(site.new_hostname())
+        site.start_agent(clone)
+
+
+def replace_host(admin: Admin) -> None:
+    """Install another machine under the name of one that is gone."""
+    old = _stop_any(admin)
+    admin.site.agents.remove(old)
+    admin.install_agent(old.name)
+
+
+def lose_agent_data(admin: Admin) -> None:
+    """Lose a data directory. The learned servers go with it, so an outdated `join` must be updated."""
+    agent = _stop_any(admin)
+    shutil.rmtree(agent.data_dir)
+    if admin.is_outdated(agent.settings):
+        admin.point_at_servers(agent)
+    else:
+        admin.site.start_agent(agent)
+
+
+def edit_join(admin: Admin) -> None:
+    """List all servers or one, drop an address, or add one at which no server runs."""
+    site, rng, agent = admin.site, admin.host_rng, _stop_any(admin)
+    old, current = agent.settings["join"], [host.ip for host in site.hosts]
+    agent.settings["join"] = rng.choice((current, [rng.choice(current)], old[1:] or old, [site.new_ip(), *old]))
+    site.start_agent(agent)
+
+
+# --- docs/cluster.md and docs/access.md -------------------------------------------------------------------------------
+
+
+def rotate_secret(admin: Admin) -> None:
+    site = admin.site
+    site.generate_secret()
+    restart_one_by_one(admin)
+    for agent in site.agents:
+        agent.settings["cluster_key"] = site.cluster_keys[0]
+        admin.restart_agent(agent)
+    del site.cluster_keys[1:]
+
+
+def rotate_tokens(admin: Admin) -> None:
+    """Delete the join tokens and most of the agents' tokens. Some hosts get the next join token beforehand."""
+    site, rng = admin.site, admin.host_rng
+    old = admin.type("coordctl acl token list --output json").json
+    admin.create_join_token()
+    for agent in site.agents:
+        if rng.happens(0.5):
+            shutil.copy(admin.join_token_file, agent.join_token_file)
+    for token in old:
+        if not token["management"] and ("join" in token["description"].lower() or rng.happens(0.7)):
+            admin.run(f"coordctl acl token delete {token['accessor']}")
+    for agent in site.agents:
+        site.redeploy(agent)
+
+
+def idle(admin: Admin) -> None:
+    """Let hours pass, often more than a join token's 24.
+
+    Only the wall clocks advance that far, all in one step. The processes run for one heartbeat timeout,
+    so timers of minutes or hours on the monotonic clock don't fire. The leader distrusts such a step:
+    expired tokens are refused, but not deleted.
+    """
+    admin.site.step_wall_clock(admin.host_rng.choice((2, 30, 100)) * 3600)
+    admin.site.sleep(HEARTBEAT_TIMEOUT_S + 1)
+
+
+PROCEDURES: Procedures = {
+    rename_host: (4, lambda admin: True),
+    clone_host: (4, lambda admin: len(admin.site.agents) < MAX_AGENTS),
+    replace_host: (2, lambda admin: True),
+    lose_agent_data: (2, lambda admin: True),
+    edit_join: (3, lambda admin: True),
+    rotate_secret: (4, lambda admin: True),
+    rotate_tokens: (2, lambda admin: True),
+}
