@@ -229,7 +229,7 @@ REACTIONS: dict[str, Reaction] = {
     r"on this host is running or has just stopped; retry once it counts as failed": nothing,
     r"^(no token yet|the stored token can't be verified yet): no (server|leader|response)": nothing,
     r"^the agent has no token: it is anonymous until it enrols": nothing,
-    r"^[\w ]+ has the address \S+ too": nothing,  # a renamed host's former node, until that fails
+    r"^[\w ]+ has the address \S+ too": nothing,  # an earlier node of the same host, until that fails
     r"^subscription denied; answers continue from the cache": nothing,
     r"^another agent has taken node \w+; reclaiming it": nothing,
     r"^the agent's token is not valid: .*answers continue from the cache": nothing,
