@@ -22,12 +22,12 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
+from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import CURRENT_AGAIN, STALE_S, WARN_S, stale_warning
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoLeaderError, NoPathError, RequestError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules
 from coordd.types import Index
-from coordd_cli.watching import visibility
 from coordd_cli.watching.batches import Planner, datacenter_of, divide, in_datacenter, is_batch, local_part
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery
 from coordd_cli.watching.topology import TopologyQuery

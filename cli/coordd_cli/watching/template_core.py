@@ -39,9 +39,9 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from coordd import limits
+from coordd.client.protocol import visibility
 from coordd.errors import CoorddError
 from coordd.messages.query import QueryResult
-from coordd_cli.watching import visibility
 from coordd_cli.watching.batches import local_part, reads_keys
 from coordd_cli.watching.handler import CommandTimer, retry_backoff
 from coordd_cli.watching.latest import Action, Latest, Note, Result

@@ -7,11 +7,11 @@ import pytest
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.rules import parse_rules
+from coordd.client.protocol.visibility import classify
 from coordd.errors import BusyError, DeniedError, NoLeaderError, NoPathError
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd_cli.watching.remote import RemoteQuery
-from coordd_cli.watching.visibility import classify
 from tests.unit.cli.watching.driver import Driver
 
 WEB = '{{range service "web"}}{{.Node}};{{end}}'

@@ -11,7 +11,6 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages import query as q
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import QueryResult
-from coordd_cli.watching.remote import AnyQuery
 
 
 def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
@@ -50,7 +49,7 @@ def needs_rules(before: QueryResult | None, result: QueryResult) -> bool:
     return _is_empty(result) or bool(_gone(before, result))
 
 
-def _allows_some(authorizer: Authorizer, query: AnyQuery) -> bool:
+def _allows_some(authorizer: Authorizer, query: object) -> bool:
     """Return whether the token may read any row that the query could ever return."""
 
     def allows(resource: str, name: str = "") -> bool:
@@ -73,7 +72,7 @@ def _allows_some(authorizer: Authorizer, query: AnyQuery) -> bool:
 
 
 def classify(
-    authorizer: Authorizer, query: AnyQuery, before: QueryResult | None, result: QueryResult
+    authorizer: Authorizer, query: object, before: QueryResult | None, result: QueryResult
 ) -> Literal["valid", "lost", "hidden"]:
     """Classify a filtered result. `before` is the query's last valid result.
 
@@ -90,7 +89,7 @@ def classify(
     return "valid" if is_readable else "lost"
 
 
-def describe(query: AnyQuery) -> str:
+def describe(query: object) -> str:
     match query:
         case q.ServiceHealth(service=name):
             return f"service {name!r}"
