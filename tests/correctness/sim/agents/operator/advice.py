@@ -238,6 +238,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^(catalog not up to date|heartbeat rejected|client registration|subscriptions (may be|are current))": nothing,
     r"^the previous TLS files stay in use until this is fixed": nothing,
     r"^the cluster was bootstrapped again: switching to": nothing,
+    r"^the cluster \w+ has no leader, and the cluster .* is not used while .*: restore the quorum or": nothing,
     r"^only servers of another cluster respond .*: start this cluster's servers, or": nothing,
     r"^all configured servers were replaced; discarding": nothing,
 }
