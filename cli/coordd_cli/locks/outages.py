@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 
 from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
+from coordd.client._sync.renewer import LOSS_MESSAGE
 from coordd.client.settings import clock
 from coordd.errors import NoAnswerError, NoLeaderError, TransportError
 from coordd_cli.call import Call
@@ -68,6 +69,7 @@ def _write(line: str) -> None:
 def warnings_printed() -> Iterator[None]:
     """Print the library's warnings, such as that of a failed renewal, to standard error."""
     logger, handler = logging.getLogger("coordd.client"), _Warnings(logging.WARNING)
+    handler.addFilter(lambda record: record.msg != LOSS_MESSAGE)  # the final error reports a loss
     logger.addHandler(handler)
     try:
         yield

@@ -12,7 +12,7 @@ from coordd.messages.keyspace import LEASE
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.locks.lock import PASS_EXIT, TTL, warn_if_like_verb
+from coordd_cli.commands.locks.lock import PASS_EXIT, TTL, warn_if_consul_differs, warn_if_like_verb
 from coordd_cli.documents import Document, text_or_base64
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.values import duration
@@ -53,6 +53,7 @@ def elect(
     from coordd_cli.locks.locked_run import run_locked
 
     warn_if_like_verb(call, "elect", name, arguments[0])
+    warn_if_consul_differs(call, name)
 
     def create(left: float | None) -> "Election":
         proclaimed, purpose = value or f"{socket.gethostname()}:{os.getpid()}", value[:512] or "leads"

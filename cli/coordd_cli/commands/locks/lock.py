@@ -6,6 +6,7 @@ A name such as `list` may be a verb or a lock. If the line has a `--`, the word 
     coordctl lock list -- COMMAND   run a command while holding the lock "list"
 """
 
+import posixpath
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
@@ -59,6 +60,18 @@ def warn_if_like_verb(call: Call, noun: str, name: str, program: str) -> None:
             f"warning: {name!r} is not a subcommand here: this takes the lock {name!r} and runs {program!r}",
             f"put -- before the command if you mean that; otherwise see: {shell_command('coordctl {} --help', noun)}",
         )
+
+
+def warn_if_consul_differs(call: Call, *names: str) -> None:
+    """Warn of names that `consul lock` cleans like paths. Cleaning them here would split the lock
+    between versions of coordctl."""
+    for name in names:
+        if (cleaned := posixpath.normpath(name.lstrip("/"))) not in (name, "."):
+            call.render.note(
+                f"warning: `{shell_command('consul lock {}', name)}` takes the lock {cleaned!r}, "
+                f"which does not exclude a holder of {name!r}",
+                f"to share the lock, change the name to {cleaned!r} on all hosts at once",
+            )
 
 
 class _Locks(Noun):
@@ -156,6 +169,7 @@ def run(
     from coordd_cli.locks.locked_run import run_locked
 
     warn_if_like_verb(call, "lock", name, arguments[0])
+    warn_if_consul_differs(call, name, *(also or ()))
     purpose = purpose or (once or "")[:512]
 
     def create(left: float | None) -> "Lock":

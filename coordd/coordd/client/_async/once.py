@@ -7,6 +7,7 @@
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from coordd.client._async.lock import AsyncLock, release_or_log
@@ -17,6 +18,7 @@ from coordd.client.arguments import as_callable, as_function, as_str
 from coordd.client.background import TaskStatus
 from coordd.client.recipes import runs
 from coordd.errors import CoorddError, DeniedError
+from coordd.messages.query import ResolveToken, TokenRules
 
 _log = logging.getLogger(__name__)
 
@@ -64,8 +66,18 @@ async def done_turns_of(client: AsyncRequests, lock: AsyncLock) -> tuple[str, ..
     except CoorddError:
         lock.check()
         raise
+    await _warn_if_unrecordable(client, lock.name)
     lock.check()
     return done
+
+
+async def _warn_if_unrecordable(client: AsyncRequests, name: str) -> None:
+    from coordd.access.authorizer import authorizer_of
+
+    with suppress(CoorddError):
+        rules, key = (await client.read(ResolveToken())).value, runs.last_key(name)
+        if isinstance(rules, TokenRules) and not authorizer_of(rules).allows("key", key, "write"):
+            _log.warning("runs can't be recorded, so every host repeats them: the token may not write the key %r", key)
 
 
 async def done_turns(client: AsyncRequests, name: str) -> tuple[str, ...]:

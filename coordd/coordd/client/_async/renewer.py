@@ -27,6 +27,7 @@ _MAX_SLEEP_S = 1.0
 often."""
 _TASK = "renewing the sessions of locks"
 _log = logging.getLogger("coordd.client")
+LOSS_MESSAGE = "lock %r was lost: %s"
 
 
 class AsyncRenewer:
@@ -151,4 +152,4 @@ class AsyncRenewer:
 
 def _log_losses(holds: list[Hold]) -> None:
     for hold in holds:
-        _log.warning("lock %r was lost: %s", hold.settings.name, hold.guard.why)
+        _log.warning(LOSS_MESSAGE, hold.settings.name, hold.guard.why)

@@ -106,6 +106,16 @@ def test_lock_may_be_named_list(cli: Cli) -> None:
     assert (bare.returncode, "coordctl lock a -- COMMAND" in bare.stderr) == (2, True)
 
 
+def test_name_that_consul_would_clean_is_kept_with_a_warning(cli: Cli) -> None:
+    names = {"/b": "b", "c//d": "c/d", "./e": "e", "x/../f": "f"}
+    also = [f"--also={name}" for name in (*names, "g/.h", "/")]
+    done = cli.run("lock", "a/", "--ttl", "1h", *also, "--", "sh", "-c", "echo $COORD_LOCK_NAME")
+    assert (done.returncode, done.stdout, done.stderr.count("warning")) == (0, "a/\n", 5), done.stderr
+    for name, cleaned in (names | {"a/": "a"}).items():
+        assert f"`consul lock {name}` takes the lock {cleaned!r}" in done.stderr
+    assert "takes the lock 'a'" in cli("elect", "a/", "--ttl", "1h", "--", "true")
+
+
 def test_options_after_the_separator_belong_to_the_command(cli: Cli) -> None:
     done = cli.run("lock", "a", "--ttl", "1h", "--", "echo", "--ttl", "--", "--output")
     assert done.stdout == "--ttl -- --output\n"
@@ -208,7 +218,8 @@ def test_destroyed_session_terminates_the_command(cli: Cli, start: Start) -> Non
     pid = int(first_line(process))
     session = locks(cli)["a"]
     assert cli.run("session", "destroy", session).returncode == 0
-    assert process.wait(TIMEOUT_S) == 6
+    _, errors = process.communicate(timeout=TIMEOUT_S)
+    assert (process.returncode, errors.count("was lost")) == (6, 1), errors
     assert has_ended(pid)
 
 
