@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coordd import limits
+from coordd.client.recipes import runs
 from coordd.errors import ConfigError
 from coordd.limits.limit import Limit
 from coordd.limits.nesting import check_depth
@@ -25,8 +26,11 @@ class Source(NamedTuple):
     empty_directories: Set[str]
 
     def skips(self, name: str) -> bool:
-        """Return whether a file for this key would be skipped as hidden."""
-        return self.is_directory and "/." in f"/{name}"
+        """Return whether the key is neither synced nor pruned. A directory skips all hidden names. A
+        file can define such keys, so it skips only the records of `lock --once`."""
+        if self.is_directory:
+            return "/." in f"/{name}"
+        return name not in self.values and f"/{name}".endswith((runs.last_key(""), runs.turns_key("")))
 
     def empty_directory_above(self, name: str) -> str:
         """Return the empty directory in which this key's file would be, or ""."""

@@ -117,4 +117,7 @@ def test_prune_keeps_hidden_names_only_for_a_directory(cli: Cli, server: SmallCl
     assert json.loads(done.stdout)["kept"] == hidden
     assert "hidden names" in done.stderr
     assert "session" not in done.stderr
-    assert json.loads(cli(*sync, str(tmp_path / "repo/a.json"), ".app"))["kept"] == []
+    completed_runs = [".app/.done", ".app/report/.done", ".app/report/.done/turns"]
+    for key in (*completed_runs, ".app/not.done"):
+        server.seed(KvPut(key, b"1"))
+    assert json.loads(cli.stdout(*sync, str(tmp_path / "repo/a.json"), ".app"))["kept"] == completed_runs
