@@ -112,6 +112,7 @@ class LocalRequests:
     async def _answer(self, body: LocalBody, authorize: PermissionCheck, budget_s: float, token: str) -> ReplyBody:
         change: Change
         target_id = ""
+        notes: list[str] = []
         match body:
             case ListLocalServices(with_owners=True):
                 return ReadResult(1, self._registered())
@@ -134,7 +135,8 @@ class LocalRequests:
                 await self.control.leave()
                 return Ok()
             case RegisterService(service=service):
-                target_id, change = service.id, partial(self.runner.holders.register, request=body, token=token)
+                target_id = service.id
+                change = partial(self.runner.holders.register, request=body, token=token, warn=notes.append)
             case DeregisterService(service_id=target_id):
                 change = partial(self.runner.holders.deregister, request=body)
             case UpdateTtlCheck(check_id=check_id, status=status, output=output, holder=holder):
@@ -146,8 +148,9 @@ class LocalRequests:
                 change = partial(set_maintenance, service_id=target_id, reason=reason)
         await self.registrar.change(authorized(authorize, change))
         pushed = await self.anti_entropy.push(budget_s * _PUSH_FRACTION, target_id)
-        is_drained = isinstance(body, RegisterService) and target_id in self.registered.maintenance
-        return self._reply(pushed, target_id, (_maintenance_warning(target_id),) if is_drained else ())
+        if isinstance(body, RegisterService) and target_id in self.registered.maintenance:
+            notes.append(_maintenance_warning(target_id))
+        return self._reply(pushed, target_id, tuple(notes))
 
     def _reply(self, pushed: Pushed, service_id: str, warnings: tuple[str, ...] = ()) -> Ok:
         error = self.anti_entropy.error_of(service_id) if pushed.problem else None

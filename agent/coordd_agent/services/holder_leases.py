@@ -45,7 +45,9 @@ class HolderLeases:
 
     # --- changes of the registrations, which the registrar applies ------------------------------------------------------
 
-    def register(self, known: Registrations, request: RegisterService, token: str = "") -> Registrations:
+    def register(
+        self, known: Registrations, request: RegisterService, token: str, warn: Callable[[str], None]
+    ) -> Registrations:
         """Return the registrations after the request. Raises: InvalidError, ConflictError, BusyError."""
         service_id = request.service.id
         if not request.holder:
@@ -54,6 +56,8 @@ class HolderLeases:
                 self._extend(service_id, _ANONYMOUS, changed.checks[holder_check(service_id)].spec.ttl_ms / 1000)
             return changed
         changed = holders.join(known, request, self._lapsed(service_id), _now_ms(), token)
+        if warning := holders.address_warning(known, request, self._lapsed(service_id)):
+            warn(warning)
         if request.holder in self._leases.get(service_id, ()):  # or the next change could take it for dead
             self._extend(service_id, request.holder, changed.services[service_id].holders[request.holder].ttl_ms / 1000)
         elif service_id not in self._leases and self._registry.is_ttl(check_id := holder_check(service_id)):

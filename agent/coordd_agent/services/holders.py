@@ -66,6 +66,19 @@ def join(
     return _with_service(redefined, service)
 
 
+def address_warning(known: Registrations, request: RegisterService, lapsed: Set[str]) -> str:
+    """Return a warning if another living holder has registered a different address or port, or ""."""
+    new, service = request.service, known.services.get(request.service.id)
+    if service is None or (service.definition.address, service.definition.port) == (new.address, new.port):
+        return ""
+    if all(holder.digest != service.digest for holder in _remaining(service, lapsed | {request.holder}).values()):
+        return ""
+    return (
+        f"service {new.id} is also registered with address {service.definition.address!r} and port "
+        f"{service.definition.port}, and only the newest registration is listed: give each instance its own id"
+    )
+
+
 def leave(known: Registrations, service_id: str, holder: str, lapsed: Set[str], *, is_shared: bool) -> Registrations:
     """Remove a holder, and the service if no other one lives. `is_shared` says that an anonymous
     holder lives. An unknown holder changes nothing: the service may be somebody else's by now."""

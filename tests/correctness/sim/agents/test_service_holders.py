@@ -105,6 +105,16 @@ async def test_instance_stays_until_its_last_process_leaves(app: Application) ->
     assert await app.status() == "gone"
 
 
+async def test_second_address_for_one_instance_is_reported(app: Application, caplog: pytest.LogCaptureFixture) -> None:
+    await app.start(address="10.0.0.1")
+    await app.start(address="10.0.0.1", tags=["new"])
+    other = await app.start(address="10.0.0.2")
+    await other.leave()
+    await asyncio.sleep(TTL)  # the first address is registered again
+    (warning,) = (message for message in caplog.messages if "its own id" in message)
+    assert "'10.0.0.1'" in warning
+
+
 async def test_instance_fails_when_its_last_process_is_killed(app: Application) -> None:
     first, second = await app.start(), await app.start()
     async with app.unchanged():
