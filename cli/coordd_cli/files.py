@@ -6,21 +6,25 @@ be replaced, and are written in place.
 """
 
 import errno
+import filecmp
 import grp
 import os
 import pwd
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from io import BytesIO
 from pathlib import Path
+from typing import BinaryIO
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists, is_replaceable
 from coordd.processes.terminal import for_stdout
 
 _NEW_FILE_MODE = 0o644
+_ACL = "system.posix_acl_access"
 _IN_PLACE = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
 """Rename errors that cause a fallback to writing in place: the file is mounted, or its directory is
 not writable."""
@@ -88,17 +92,57 @@ def require_writable(path: Path) -> None:
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Replace a file's content, and keep its mode and owner. Raises: CoorddError."""
+    """Replace a file's content, and keep its mode, owner, group and ACL. Raises: CoorddError."""
+    with _reported(path), _staged(path, BytesIO(for_stdout(content) if is_output(path) else content)) as temporary:
+        replace_with(temporary, path)
+
+
+def replace_files(contents: Mapping[Path, bytes]) -> None:
+    """Replace all of these regular files, or none. Raises: CoorddError.
+
+    The new contents and copies of the old ones are written first, so a rollback needs no disk space.
+    """
+    with ExitStack() as temporaries, ExitStack() as rollback:
+        new, old = {}, {}
+        for path, content in contents.items():
+            with _reported(path):
+                new[path] = temporaries.enter_context(_staged(path, BytesIO(content)))
+                if exists(path):
+                    with path.open("rb") as file:
+                        old[path] = temporaries.enter_context(_staged(path, file))
+        for path, temporary in new.items():
+            rollback.callback(_restore, path, old.get(path))  # first, since a write in place can fail halfway
+            with _reported(path):
+                replace_with(temporary, path)
+        rollback.pop_all()
+
+
+def _restore(path: Path, copy: Path | None) -> None:
+    with _reported(path, "restored after a failed write"):
+        if copy is None:
+            path.resolve().unlink(missing_ok=True)
+        elif not filecmp.cmp(copy, path, shallow=False):
+            replace_with(copy, path)
+
+
+@contextmanager
+def _staged(path: Path, source: BinaryIO) -> Iterator[Path]:
+    """Yield a synced temporary file with the content of `source` and the permissions of `path`."""
+    with temporary_for(path) as temporary:
+        with temporary.open("wb") as file:
+            shutil.copyfileobj(source, file)
+            _take_over_permissions(file.fileno(), path)
+            file.flush()
+            os.fsync(file.fileno())
+        yield temporary
+
+
+@contextmanager
+def _reported(path: Path, action: str = "written") -> Iterator[None]:
     try:
-        with temporary_for(path) as temporary:
-            with temporary.open("wb") as file:
-                file.write(for_stdout(content) if is_output(path) else content)
-                _take_over_permissions(file.fileno(), path)
-                file.flush()
-                os.fsync(file.fileno())
-            replace_with(temporary, path)
+        yield
     except OSError as error:
-        raise CoorddError(f"{path} can't be written: {error.strerror or error}") from error
+        raise CoorddError(f"{path} can't be {action}: {error.strerror or error}") from error
 
 
 def give_to_service(*paths: Path) -> None:
@@ -124,9 +168,21 @@ def _take_over_permissions(descriptor: int, target: Path) -> None:
     except FileNotFoundError:
         os.fchmod(descriptor, _NEW_FILE_MODE & ~_umask())
         return
-    with suppress(PermissionError):  # only root may give files away
-        os.fchown(descriptor, before.st_uid, before.st_gid)
+    for owner, group in ((-1, before.st_gid), (before.st_uid, -1)):
+        with suppress(PermissionError):  # any member may set the group, but only root the owner
+            os.fchown(descriptor, owner, group)
+    _copy_acl(descriptor, target)
     os.fchmod(descriptor, before.st_mode & 0o7777)
+
+
+def _copy_acl(descriptor: int, target: Path) -> None:
+    """Copy a POSIX ACL, if there is one and this user, namespace and file system can set it."""
+    try:
+        if hasattr(os, "getxattr"):  # only on Linux
+            os.setxattr(descriptor, _ACL, os.getxattr(target, _ACL))
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
+            raise
 
 
 def _umask() -> int:

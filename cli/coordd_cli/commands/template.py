@@ -20,13 +20,13 @@ from coordd.processes.advice import arguments_of, shell_command
 from coordd.processes.file_access import exists, is_replaceable
 from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.files import replace_file, require_writable
+from coordd_cli.files import replace_file, replace_files, require_writable
 from coordd_cli.parsing.values import duration
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import print_when_possible, retry_backoff, run_handler
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from coordd_cli.watching.template_core import File
 
@@ -44,6 +44,9 @@ def template(
     more: Annotated[
         list[str] | None, typer.Option("--also", metavar="IN:OUT", help="An additional template. May be repeated.")
     ] = None,
+    atomic: Annotated[
+        bool, typer.Option("--atomic", help="Write no file unless all can be rendered and written.")
+    ] = False,
     consul: Annotated[bool, typer.Option("--consul", help="Use consul-template's syntax (Go templates).")] = False,
     once: Annotated[bool, typer.Option("--once", help="Render the files, run the command, and exit.")] = False,
     settle: Annotated[int, duration("How long to batch changes before rendering.")] = 0,
@@ -62,9 +65,15 @@ def template(
     reload = reload_on_sighup()
     about_agent = cache(partial(_about_agent, call, once)) if consul else None
     targets = [_Target(each, about_agent) for each in (files, *(more or ()))]
-    _Run(call, targets, arguments or [], once=once, settle_s=settle / 1000, timeout_s=command_timeout / 1000).run(
-        reload
-    )
+    _Run(
+        call,
+        targets,
+        arguments or [],
+        once=once,
+        atomic=atomic,
+        settle_s=settle / 1000,
+        timeout_s=command_timeout / 1000,
+    ).run(reload)
 
 
 def _agent_metrics(call: Call, metric: str) -> "Mapping[str, object]":
@@ -117,10 +126,10 @@ class _Target:
         self.path = None if target == "-" else Path(target)
         if self.path is not None:
             require_writable(self.path)
-        self._replaceable = self.path is not None and is_replaceable(self.path)
+        self.regular_file = self.path if self.path and is_replaceable(self.path) else None
         self._written: bytes | None = None
         """What was last written to an output that can't be read again, such as a pipe."""
-        real = self.path.resolve() if self.path and self._replaceable else None
+        real = self.regular_file.resolve() if self.regular_file else None
         self._due = real.with_name(f".{real.name}.due") if real else None
         """A file that exists from before the target changes until the command has succeeded. The
         next start of coordctl finds it."""
@@ -140,26 +149,31 @@ class _Target:
                 self._due.unlink()
 
     def write(self, content: bytes, show: "Callable[[bytes], None]", hidden: str = "") -> bool:
-        """Write the content, unless the file has it already. Returns whether it was written.
+        """Write the content, unless the output has it already. Return whether it was written."""
+        if self.regular_file:
+            if is_changed := self.prepare(content, hidden):
+                replace_file(self.regular_file, content)
+            return is_changed
+        if content == self._written:
+            return False
+        if self.path is None:
+            show(content)
+        else:
+            replace_file(self.path, content)
+        self._written = content
+        return True
+
+    def prepare(self, content: bytes, hidden: str = "") -> bool:
+        """Return whether the regular file must be replaced, and if so mark the command as due.
         Raises: DeniedError for an existing file if the token may see nothing of what `hidden` names."""
-        if self.path is None or not self._replaceable:
-            if content == self._written:
-                return False
-            if self.path is None:
-                show(content)
-            else:
-                replace_file(self.path, content)
-            self._written = content
-            return True
         with suppress(OSError):
-            if has_content(self.path, content):
+            if self.regular_file and has_content(self.regular_file, content):
                 return False
             if hidden:
                 raise DeniedError(f"the token may not read all of {hidden}, so {self.path} stays as it is")
         if self._due is not None:
             with suppress(OSError):  # `replace_file` reports it if nothing can be written
                 self._due.touch()
-        replace_file(self.path, content)
         return True
 
 
@@ -167,12 +181,21 @@ class _Run:
     """Performs what `TemplateCore` decides."""
 
     def __init__(
-        self, call: Call, targets: list[_Target], arguments: list[str], *, once: bool, settle_s: float, timeout_s: float
+        self,
+        call: Call,
+        targets: list[_Target],
+        arguments: list[str],
+        *,
+        once: bool,
+        atomic: bool,
+        settle_s: float,
+        timeout_s: float,
     ) -> None:
         self._call = call
         self._targets = targets
         self._arguments = arguments
         self._once = once
+        self._atomic = atomic
         self._settle_s = settle_s
         self._timeout_s = timeout_s
         self._connect(any(target.due for target in targets))
@@ -186,6 +209,7 @@ class _Run:
             [target.template.render for target in self._targets],
             self._subscriber.latest,
             once=self._once,
+            atomic=self._atomic,
             settle_s=self._settle_s,
             is_due=is_due,
             command=next(iter(self._arguments), ""),
@@ -210,7 +234,7 @@ class _Run:
 
         for action in self._core.step(self._subscriber.deliver()):
             if isinstance(action, WriteFiles):
-                self._write(action.files)
+                (self._write_all if self._atomic else self._write_each)(action.files)
             elif isinstance(action, RunCommand):
                 self._run_command()
             else:
@@ -226,18 +250,47 @@ class _Run:
         self._subscriber.close()
         self._connect(self._core.is_due)
 
-    def _write(self, files: "Iterable[File]") -> None:
+    def _write_all(self, files: "Sequence[File]") -> None:
+        """Replace all regular files or none. Pipes and devices come last, since they have no rollback."""
+        outputs = [(self._targets[file.template], file.content) for file in files]
+        contents = {
+            target.regular_file: content
+            for target, content in outputs
+            if target.regular_file and target.prepare(content)
+        }
         changed = failed = False
-        for file in files:
-            try:
-                changed |= self._targets[file.template].write(file.content, self._show, file.hidden)
-            except CoorddError as error:
-                if self._once:
-                    raise
-                is_retried = not isinstance(error, DeniedError)
-                self._call.render.note(f"{error}; this will be tried again" if is_retried else str(error))
-                failed |= is_retried
+        try:
+            replace_files(contents)
+            changed = bool(contents)
+            for target, content in outputs:
+                if not target.regular_file:
+                    changed |= target.write(content, self._show)
+        except CoorddError as error:
+            failed = self._report(error)
         self._core.files_written(self._subscriber.now(), changed=changed, failed=failed)
+
+    def _write_each(self, files: "Sequence[File]") -> None:
+        changed = failed = False
+        current = 0
+        try:
+            for file in files:
+                try:
+                    changed |= self._targets[file.template].write(file.content, self._show, file.hidden)
+                    current += not file.is_outdated
+                except CoorddError as error:
+                    failed |= self._report(error)
+        finally:
+            if changed and 0 < current < len(self._targets):
+                self._call.render.note("warning: only some of the files were updated; --atomic writes all or none")
+        self._core.files_written(self._subscriber.now(), changed=changed, failed=failed)
+
+    def _report(self, error: CoorddError) -> bool:
+        """Report a failed write, and return whether it is retried. Raises: `error`, with --once."""
+        if self._once:
+            raise error
+        is_retried = not isinstance(error, DeniedError)
+        self._call.render.note(f"{error}; this will be tried again" if is_retried else str(error))
+        return is_retried
 
     def _show(self, content: bytes) -> None:
         if self._once:

@@ -107,9 +107,8 @@ class _Cluster:
         entries = answer.entries if answer else ()
         if not entries and parsed["name"].lower() == SERVERS:
             entries = self._servers(parsed["datacenter"])
-        instances = [
-            _instance(entry) for entry in entries if not parsed["tag"] or parsed["tag"] in entry.service.service.tags
-        ]
+        tag = (parsed["tag"] or "").lower()
+        instances = [_instance(entry) for entry in entries if tag in ("", *map(str.lower, entry.service.service.tags))]
         fitting = [
             instance for instance in instances if "any" in wanted or instance["Status"] in (wanted or ("passing",))
         ]

@@ -89,6 +89,8 @@ class Result:
     """Results with the same origin are from one state."""
     is_hidden: bool = False
     """Whether the value is empty because the token may read nothing that the query covers."""
+    is_outdated: bool = False
+    """Whether the value is kept from before the token lost a permission."""
 
 
 class _Arrival(NamedTuple):
@@ -394,7 +396,7 @@ class Latest:
             self.version += query not in self.errors
             self.errors[query] = verdict
         elif verdict == "lost" and before is not None:
-            self.results[query] = replace(before, origin=result.origin)
+            self.results[query] = replace(before, origin=result.origin, is_outdated=True)
             text = (
                 f"the token may no longer read all of this {self._about_token}: keeping the last result "
                 "until access is restored, or this command is restarted"
@@ -404,7 +406,11 @@ class Latest:
             self._reported.add(("lost", query))
         else:
             self.results[query] = result = replace(result, is_hidden=verdict == "hidden")
-            self.version += before is None or (before.value, before.is_hidden) != (result.value, result.is_hidden)
+            self.version += (
+                before is None
+                or before.is_outdated
+                or (before.value, before.is_hidden) != (result.value, result.is_hidden)
+            )
             self.errors.pop(query, None)
             self._reported.discard(("lost", query))
 

@@ -7,6 +7,8 @@ The contract, beyond that of `latest.py`:
   transaction can't read them, that is reported once.
 - The command runs after a file has changed, and is retried until it succeeds. No file is written
   while it runs. A command that runs for more than `WARN_S` is reported.
+- With `atomic`, no file is written and the command does not run while any template fails, or uses
+  data that is hidden from the token.
 - A query's error ends the run only if a template needs the query. While results are missing, a
   template may ask for names that it has built from empty values.
 
@@ -35,12 +37,12 @@ The contract, beyond that of `latest.py`:
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from coordd import limits
 from coordd.client.protocol import visibility
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, DeniedError
 from coordd.messages.query import QueryResult
 from coordd_cli.watching.batches import local_part, reads_keys
 from coordd_cli.watching.handler import CommandTimer, retry_backoff
@@ -61,6 +63,8 @@ class File(NamedTuple):
     content: bytes
     hidden: str = ""
     """Describes data of which the token may read nothing. An existing file must then be kept."""
+    is_outdated: bool = False
+    """Whether the content has data from before the token lost a permission."""
 
 
 class WriteFiles(NamedTuple):
@@ -91,6 +95,7 @@ class TemplateCore:
         latest: Latest,
         *,
         once: bool = False,
+        atomic: bool = False,
         settle_s: float = 0.0,
         is_due: bool = False,
         command: str = "the command",
@@ -101,7 +106,8 @@ class TemplateCore:
         """Whether a file has changed since the command last succeeded."""
         self.renderings: list[Rendering] = []
         self._templates, self._latest, self._once, self._settle_s = templates, latest, once, settle_s
-        self._command = command
+        self._command, self._atomic = command, atomic
+        self._warnings: set[str] = set()
         self._timer: CommandTimer | None = None
         """Set while the command runs."""
         self._attempts = 0
@@ -205,15 +211,24 @@ class TemplateCore:
         self._write(results)
 
     def _write(self, results: dict[AnyQuery, Result]) -> None:
+        warnings = {warning for rendering in self.renderings for warning in rendering.warnings}
+        self._actions += map(Note, sorted(warnings - self._warnings))
+        self._warnings = warnings
         files = []
+        consequence = "; no file is written (--atomic)" if self._atomic else ""
         for number, rendering in enumerate(self.renderings):
-            if rendering.fault and not self._once:
-                self._actions.append(Note(rendering.fault))
-            elif rendering.fault:
-                raise CoorddError(rendering.fault)
+            hidden = _describe(query for query in rendering.queries if results[query].is_hidden)
+            outdated = _describe(query for query in rendering.queries if results[query].is_outdated)
+            if rendering.fault:
+                self._fail(CoorddError(rendering.fault), consequence)
+            elif self._atomic and (hidden or outdated):
+                self._fail(DeniedError(f"the token may not read all of {hidden or outdated}"), consequence)
             else:
-                hidden = (
-                    visibility.describe(local_part(query)) for query in rendering.queries if results[query].is_hidden
-                )
-                files.append(File(number, rendering.text.encode(errors="surrogateescape"), min(hidden, default="")))
-        self._actions.append(WriteFiles(tuple(files)))
+                files.append(File(number, rendering.text.encode(errors="surrogateescape"), hidden, bool(outdated)))
+        if not self._atomic or len(files) == len(self.renderings):
+            self._actions.append(WriteFiles(tuple(files)))
+
+
+def _describe(queries: Iterable[AnyQuery]) -> str:
+    """Describe one of the queries, or return "" if there is none."""
+    return min((visibility.describe(local_part(query)) for query in queries), default="")

@@ -52,6 +52,7 @@ class Rendering(NamedTuple):
     """Why there is no text."""
     files: Mapping[Path, "Stamp | None"] = {}
     """The files that were read, with their stamps from before. None: there was no such file."""
+    warnings: frozenset[str] = frozenset()
 
 
 class Stamp(NamedTuple):
@@ -150,6 +151,7 @@ class _Dependencies:
         self._lookup = lookup
         self.queries: set[AnyQuery] = set()
         self.files: dict[Path, Stamp | None] = {}
+        self.warnings: set[str] = set()
         self.whole = True
 
     def ask(self, query: AnyQuery) -> QueryResult | None:
@@ -173,7 +175,7 @@ class _Dependencies:
             text = render()
         except Exception as error:  # a template may call any method of any value
             fault = f"{path} can't be rendered: {_describe_error(error)}"
-        return Rendering(text, frozenset(self.queries), self.whole, fault, self.files)
+        return Rendering(text, frozenset(self.queries), self.whole, fault, self.files, frozenset(self.warnings))
 
 
 class _Functions:
@@ -198,13 +200,13 @@ class _Functions:
         return [
             instance
             for instance in instances
-            if tag in ("", *instance["tags"]) and status in ("any", instance["status"])
+            if str(tag).lower() in ("", *map(str.lower, instance["tags"])) and status in ("any", instance["status"])
         ]
 
     def services(self) -> list[Document]:
         return self._ask(q.ListServices())
 
-    def key(self, name: str, default: str | None = None) -> str:
+    def key(self, name: str, default: object = None) -> object:
         pairs = self._ask(q.KvGet(name))
         if pairs:
             value = pairs[0]["value"]
@@ -213,7 +215,7 @@ class _Functions:
             return str(value)
         if default is None and self._dependencies.whole:
             raise CoorddError(f"there is no key {name!r}")
-        return default or ""
+        return "" if default is None else default
 
     def keys(self, prefix: str, required: bool = False) -> list[Document]:
         """Return all keys that begin with a prefix. `name` in each is what follows the prefix. With
@@ -221,6 +223,10 @@ class _Functions:
         pairs = self._ask(q.KvList(prefix))
         if required and not pairs and self._dependencies.whole:
             raise CoorddError(f"there are no keys that begin with {prefix!r}")
+        if binary := next((pair["key"] for pair in pairs if pair["value"] is None), None):
+            self._dependencies.warnings.add(
+                f"warning: key {binary!r} is not UTF-8, so its `value` in keys({prefix!r}) is None; use `value_base64`"
+            )
         return [pair | {"name": pair["key"].removeprefix(prefix)} for pair in pairs]
 
     def node(self, name: str) -> Document | None:

@@ -64,6 +64,36 @@ def test_reloads_get_whole_transactions_and_empty_lists(site: Site, tmp_path: Pa
         wait_for(lambda: content(made) == ".", "the empty list")
 
 
+def test_atomic_writes_all_files_or_none_and_its_absence_warns(site: Site, tmp_path: Path) -> None:
+    (tmp_path / "key.j2").write_text('{{key("app/version")}}')
+    (tmp_path / "cert.j2").write_text('{{key("app/version")}}{{key("app/chain")}}')
+
+    def rotate(version: bytes, *, has_chain: bool = True) -> None:
+        chain = c.KvPut("app/chain", b";") if has_chain else c.KvDelete("app/chain")
+        site.root.write(c.Transaction((c.Step(change=c.KvPut("app/version", version)), c.Step(change=chain))))
+
+    atomic, plain = tmp_path / "atomic", tmp_path / "plain"
+    rotate(b"1")
+    with ExitStack() as stack:
+        for directory, options in ((atomic, ["--atomic"]), (plain, [])):
+            (directory / "certs").mkdir(parents=True)
+            key, cert = f"{directory}/key", f"{directory}/certs/cert"
+            files = (f"{tmp_path}/key.j2:{key}", "--also", f"{tmp_path}/cert.j2:{cert}")
+            stack.enter_context(running(site.http, directory, "template", *files, *options, "--", "cat", key, cert))
+        wait_for(lambda: content(atomic / "out") == content(plain / "out") == "11;", "the first pair")
+        assert "--atomic" not in content(plain / "stderr")
+        rotate(b"2", has_chain=False)
+        wait_for(lambda: content(plain / "out") == "11;21;", "the mixed pair")
+        assert "--atomic" in content(plain / "stderr")
+        wait_for(lambda: "no file is written" in content(atomic / "stderr"), "the failed rendering")
+        (atomic / "certs").rename(atomic / "moved")
+        rotate(b"3")
+        wait_for(lambda: "cert can't be written" in content(atomic / "stderr"), "the failed write")
+        assert content(atomic / "key") == "1"
+        (atomic / "moved").rename(atomic / "certs")
+        wait_for(lambda: content(atomic / "out") == "11;33;", "the next complete pair")
+
+
 @pytest.mark.extended
 def test_hanging_commands_are_killed_and_retried(site: Site, tmp_path: Path) -> None:
     (source := tmp_path / "in").write_text('{{key("app/x", "")}}')

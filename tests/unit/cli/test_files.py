@@ -1,8 +1,10 @@
 """Files that coordctl writes: replaced atomically where possible, and otherwise written in place."""
 
+import errno
 import grp
 import os
 import pwd
+import struct
 import subprocess
 import sys
 import threading
@@ -10,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from coordd.errors import ConfigError
+from coordd.errors import ConfigError, CoorddError
+from coordd_cli import files
 from coordd_cli.commands.access.certificates import create_authority
 from coordd_cli.files import replace_file
 from tests.support.mounts import OWN_MOUNTS
@@ -120,3 +123,51 @@ def test_ca_creation_overwrites_no_existing_file(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match=f"{there} can't be made: File exists"):
             create_authority(directory, "ours", 1)
         assert ((directory / there).read_text(), (directory / other).exists()) == ("old", False)
+
+
+@pytest.mark.processes
+@pytest.mark.needs("root", "setpriv")
+def test_group_is_kept_by_a_member_who_cannot_keep_the_owner(tmp_path: Path) -> None:
+    (path := tmp_path / "file").touch()
+    os.chown(path, 1, 33)
+    code = "from coordd_cli.files import Path, replace_file; replace_file(Path('file'), b'new')"
+    command = ["setpriv", "--bounding-set=-chown", "--groups=33", sys.executable, "-c", code]
+    subprocess.run(command, check=True, timeout=TIMEOUT_S, cwd=tmp_path)
+    assert (path.stat().st_uid, path.stat().st_gid, path.read_text()) == (0, 33, "new")
+
+
+def test_posix_acl_is_kept(tmp_path: Path) -> None:
+    """The ACL is user::rw-, user:UID:r--, group::---, mask::r--, other::---."""
+    entries = ((1, 6, -1), (2, 4, os.getuid()), (4, 0, -1), (16, 4, -1), (32, 0, -1))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    (path := tmp_path / "file").touch()
+    os.setxattr(path, "system.posix_acl_access", acl)
+    replace_file(path, b"new")
+    assert os.getxattr(path, "system.posix_acl_access") == acl
+
+
+@pytest.mark.parametrize(("call", "count"), [("fsync", 5), ("replace", 3)])
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "I/O error"), SystemExit()], ids=["error", "sigterm"])
+def test_failure_at_any_step_replaces_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, count: int, error: BaseException
+) -> None:
+    real, calls_left = getattr(os, call), 0
+
+    def fail_once(*arguments: object) -> None:
+        nonlocal calls_left
+        calls_left -= 1
+        if calls_left == 0:
+            raise error
+        real(*arguments)
+
+    monkeypatch.setattr(os, call, fail_once)
+    for name in "ac":
+        (tmp_path / name).write_text("old")
+    contents = {tmp_path / name: b"new" for name in "abc"}
+    for step in range(count):
+        calls_left = step + 1
+        with pytest.raises((CoorddError, SystemExit)):
+            files.replace_files(contents)
+        assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"a": "old", "c": "old"}
+    files.replace_files(contents)
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == contents

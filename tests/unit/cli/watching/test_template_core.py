@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from coordd.errors import ConflictError, CoorddError
+from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd_cli.consul import cluster_functions
@@ -37,6 +37,51 @@ def test_keys_of_one_round_are_from_one_state(driver: Driver, consul: bool, text
         driver.settle() if number else driver.start(*texts, consul=consul)
     assert driver.outputs == [f"{number} {number}" for number in range(5)]
     assert (len(driver.subscriptions), driver.runs, driver.notes, driver.now) == (1, 5, [], 0)
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["hidden", "lost"])
+def test_atomic_round_waits_for_unreadable_data(driver: Driver, is_lost: bool) -> None:
+    both, one = '{"key_prefix": {"app/": "read", "tls/": "read"}}', '{"key_prefix": {"app/": "read"}}'
+    driver.put({"tls/cert": "cert", "app/key": 1})
+    driver.allow(both if is_lost else one)
+    driver.start('{{range ls "tls/"}}{{.Value}}{{end}}', '{{key "app/key"}}', atomic=True)
+    driver.allow(one)
+    driver.put({"app/key": 2})
+    driver.advance(6)
+    assert (driver.outputs, driver.runs) == (["cert 1"] * is_lost, is_lost)
+    assert any("'tls/'; no file is written" in note for note in driver.notes)
+    driver.allow(both)
+    driver.advance(6)
+    assert driver.outputs[is_lost:] == ["cert 2"]
+
+
+def test_single_atomic_round_fails_for_hidden_data(driver: Driver) -> None:
+    driver.put({"tls/cert": "cert"})
+    with pytest.raises(DeniedError, match="tls/"):
+        driver.start("text", '{{ls "tls/"}}', atomic=True, once=True)
+    assert not driver.written
+
+
+def test_default_is_returned_unconverted(driver: Driver) -> None:
+    driver.start('{{key("app/x", 0)}} {{key("app/x", false)}} {{key("app/x", 5) + 1}}', consul=False)
+    assert driver.outputs == ["0 False 6"]
+
+
+@pytest.mark.parametrize("text", ['{{len (service "primarY.pg")}}', '{{service("pg", tag="primarY")|length}}'])
+def test_tags_match_in_any_case(driver: Driver, text: str) -> None:
+    services = tuple(c.ServiceDefinition(tag, "pg", (tag,)) for tag in ("Primary", "replica"))
+    driver.write(c.Register("n", "10.0.0.1", services=services))
+    driver.start(text, consul="len " in text)
+    assert driver.outputs == ["1"]
+
+
+def test_listed_value_that_is_not_text_is_reported_once(driver: Driver) -> None:
+    driver.write(c.KvPut("app/a", b"\xe9"))
+    driver.start('{% for pair in keys("app/") %}{{pair.value or pair.value_base64}}{% endfor %}', consul=False)
+    driver.put({"app/b": 1})
+    driver.settle()
+    assert driver.outputs == ["6Q==", "6Q==1"]
+    assert ["'app/a' is not UTF-8" in note for note in driver.notes] == [True]
 
 
 def test_name_built_from_a_missing_result_is_no_error(driver: Driver) -> None:
