@@ -181,8 +181,7 @@ def run(
         )
 
     wait_s = None if wait is None else wait / 1000
-    status = run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or "")
-    if status:
+    if status := run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or ""):
         raise typer.Exit(status if pass_exit else 1)
 
 

@@ -7,7 +7,6 @@
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 
 from coordd.client._async.lock import AsyncLock, release_or_log
@@ -74,8 +73,11 @@ async def done_turns_of(client: AsyncRequests, lock: AsyncLock) -> tuple[str, ..
 async def _warn_if_unrecordable(client: AsyncRequests, name: str) -> None:
     from coordd.access.authorizer import authorizer_of
 
-    with suppress(CoorddError):
+    try:
         rules, key = (await client.read(ResolveToken())).value, runs.last_key(name)
+    except CoorddError as error:
+        _log.warning("can't check whether the token may record runs of %r: %s", name, error)
+    else:
         if isinstance(rules, TokenRules) and not authorizer_of(rules).allows("key", key, "write"):
             _log.warning("runs can't be recorded, so every host repeats them: the token may not write the key %r", key)
 
