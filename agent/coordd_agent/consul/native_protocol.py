@@ -5,6 +5,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from coordd.client.connections.http_base import KEEP_ALIVE_HEADER
 from coordd.client.protocol.calls import is_unnumbered_write
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import (
@@ -61,7 +62,11 @@ async def _request(request: Request) -> Answer:
                 request.cluster.is_idle_poll = reply.view.unchanged and reply.view.held_ms >= _MIN_IDLE_MS
     except CoorddError as error:
         reply = error_reply(error)
-    return Answer(encode_reply(Reply(payload.id, reply)), content_type="application/octet-stream")
+    return Answer(
+        encode_reply(Reply(payload.id, reply)),
+        content_type="application/octet-stream",
+        headers={KEEP_ALIVE_HEADER: "1"},
+    )
 
 
 async def _reply(request: Request, call: LocalRequest) -> ReplyBody:

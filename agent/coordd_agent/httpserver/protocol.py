@@ -31,7 +31,7 @@ from coordd.quotas import OverShareError
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.eager_task import EagerTask
 from coordd_agent.future import Future
-from coordd_agent.httpserver.paths import path_of, with_ascii_line
+from coordd_agent.httpserver.paths import NATIVE_PATH, path_of, with_ascii_line
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import LazyReply, PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
@@ -50,6 +50,7 @@ WRITE_S = 60.0
 HALF_CLOSED_S = 2.0
 """Time allowed for answering a client that has half-closed the connection. A client that has
 disconnected looks the same."""
+_NATIVE_PATH = NATIVE_PATH.encode()
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _SINGLE_HEADERS = frozenset({"host", "transfer-encoding"})
 """Headers that must not be repeated, because a proxy and this agent might each use a different
@@ -131,6 +132,8 @@ class Connection(asyncio.Protocol):
         self.address = ""
         self.crowded: Reply | None = None
         """The value of `Incoming.crowded` for all requests of this connection."""
+        self.on_pooled: Callable[[Connection], None] = lambda connection: None
+        """Called after each reply to `coordd.client`, which loses no call if its idle connection is closed."""
         self._answers = answers
         self._idle_s = idle_s
         self._on_begin = on_begin
@@ -172,6 +175,12 @@ class Connection(asyncio.Protocol):
         self._writable: asyncio.Event | None = None
         """Exists while the write buffer is full (backpressure), and is set once the buffer
         drains."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Return whether no request is being received or answered, and the last reply is sent."""
+        is_busy = self._answering is not None or self._ready or self._head_bytes or not self._between
+        return not is_busy and self._transport is not None and not self._transport.get_write_buffer_size()
 
     # --- asyncio ------------------------------------------------------------------------------------------------------
 
@@ -491,6 +500,8 @@ class Connection(asyncio.Protocol):
         self._send(reply.packed(connection=connection, body=incoming.method != "HEAD"))
         if not incoming.keep_alive:
             self.close()
+        elif incoming.path == _NATIVE_PATH:
+            self.on_pooled(self)
 
     def _send(self, data: bytes) -> None:
         if self._transport is not None:

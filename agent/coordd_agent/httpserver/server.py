@@ -1,5 +1,7 @@
 """The HTTP server: accepts connections, limits their number and enforces their timeouts.
 
+At a limit, a new connection replaces an idle one from the pool of a `coordd.client`, if there is one.
+
 Up to 64 connections over the limits are accepted, but only requests with a management token are
 answered on them (`crowded`), so that an operator can still diagnose an overload.
 
@@ -217,6 +219,8 @@ class HttpServer:
         """Ordered, so that a simulated run closes them in the same order each time."""
         self._crowded: set[Counted] = set()
         """The surplus connections. They are in `_connections` too."""
+        self._pooled: dict[str, dict[Connection, None]] = {}
+        """The candidates for eviction by address, least recently used first. Some may be busy again."""
         self._counts = counts or ConnectionCounts()
         self._descriptors = descriptors_for_connections()
         self._retry: asyncio.TimerHandle | None = None
@@ -254,6 +258,8 @@ class HttpServer:
         def begun(connection: Counted) -> None:
             self._unregister(handshake)
             self._register(connection, is_recorded=handshake.crowded is not None)
+            if isinstance(connection, Connection):
+                connection.on_pooled = self._add_pooled
 
         return self._protocol_factory(self._answers, self._settings.idle_s, begun, self._unregister, self.memory)
 
@@ -274,8 +280,43 @@ class HttpServer:
                 return
             client.setblocking(False)
             handshake = Handshake(client, str(peer[0]), self._tls)
+            has_evicted = self._make_room(handshake.address)
             self._register(handshake)
             handshake.begin(partial(self._connection, handshake), partial(self._unregister, handshake))
+            if has_evicted:
+                return  # the evicted descriptor is closed in the loop's next iteration
+
+    def _make_room(self, address: str) -> bool:
+        """Evict an idle connection if one more from this address would exceed a limit. Return whether one was."""
+        if (limit := self._reached_limit(address)) is None:
+            return False
+        servers = (
+            server for server in _LISTENERS if server._counts is self._counts or limit.name == "file_descriptors"
+        )
+        return any(server._evict(address if limit.name == "connections_per_address" else None) for server in servers)
+
+    def _evict(self, address: str | None) -> bool:
+        """Close an idle pooled connection of this address, or of any. Return whether there was one."""
+        while candidates := self._pooled.get(address or next(iter(self._pooled), "")):
+            self._remove_pooled(connection := next(iter(candidates)))
+            if connection.is_idle:
+                self._unregister(connection)
+                connection.abort()
+                return True
+        return False
+
+    def _add_pooled(self, connection: Connection) -> None:
+        if connection in self._crowded:
+            connection.close()  # the reserve for management tokens is not for idle connections
+        elif connection in self._connections:
+            self._remove_pooled(connection)
+            self._pooled.setdefault(connection.address, {})[connection] = None
+
+    def _remove_pooled(self, connection: Connection) -> None:
+        if (candidates := self._pooled.get(connection.address)) is not None:
+            candidates.pop(connection, None)
+            if not candidates:
+                del self._pooled[connection.address]
 
     def _register(self, connection: Counted, *, is_recorded: bool = False) -> None:
         """Count a connection. `is_recorded` means that the metrics already include its
@@ -313,6 +354,8 @@ class HttpServer:
         if connection not in self._connections:
             return
         del self._connections[connection]
+        if isinstance(connection, Connection):
+            self._remove_pooled(connection)
         if connection in self._crowded:
             self._crowded.discard(connection)
         else:

@@ -2,22 +2,21 @@
 socket. `http_base.py` lists the differences to `AsyncClient`."""
 
 import asyncio
-import http.client
-import io
-import re
 import socket
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
-from typing import Any, Self, TypeAlias, TypeVar, cast
-from urllib.parse import urlsplit
+import ssl
+from collections.abc import AsyncGenerator, Callable
+from contextlib import ExitStack, aclosing, closing
+from functools import partial
+from typing import Any, Self, TypeVar
 
-from coordd import limits
 from coordd.client import request_types, settings
 from coordd.client._async.following import views
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
 from coordd.client.connections import forks
-from coordd.client.connections.http_base import ANSWER_S, Attempts, HttpAgent, Tls
+from coordd.client.connections.http_base import Attempts, HttpAgent, Tls
+from coordd.client.connections.http_exchange import RECEIVE_BYTES, Exchange
+from coordd.client.connections.pool import Connection, Pool
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog
 from coordd.client.recipes.renewals import watched
@@ -28,23 +27,18 @@ from coordd.errors import (
     BusyError,
     ConflictError,
     CoorddError,
-    NoLeaderError,
     RequestError,
     TransportError,
 )
-from coordd.messages.client import Error, Read, ReadResult, ReplyBody, View
+from coordd.messages.client import Error, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
 from coordd.messages.reasons import error_of
 
 T = TypeVar("T")
 
-_Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
 _MAX_CONNECTIONS = 32
 """Further requests wait for a connection. Renewals and blocking requests don't count."""
-_BLANK_LINE = b"\r\n\r\n"
-_CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*(\d{1,18})", re.IGNORECASE)
 
 
 class AsyncHttpClient(AsyncRequests):
@@ -70,9 +64,9 @@ class AsyncHttpClient(AsyncRequests):
         self._datacenter = datacenter
         self._loop: asyncio.AbstractEventLoop | None = None
         self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
-        self._writers: set[asyncio.StreamWriter] = set()
-        self._kept: list[_Streams] = []
-        """The connection of a poll that found no change. The next poll takes it in the same step of its task."""
+        self._pool = Pool()
+        self._exchanges: dict[Exchange, None] = {}
+        """The requests in progress."""
         self._connected: frozenset[str] = frozenset()
         self._query_log = QueryLog()
         self._closed = self._is_inherited = False
@@ -95,10 +89,11 @@ class AsyncHttpClient(AsyncRequests):
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError."""
-        if not self._closed and self._loop is not None and not self._loop.is_closed():
-            for writer in self._writers:
-                writer.transport.abort()
         self._closed = True
+        self._pool.close()
+        for exchange in self._exchanges.copy():
+            if exchange.connection is not None:
+                exchange.connection.interrupt()
 
     def after_fork(self) -> None:
         """Refuse all requests in this child process if the parent's event loop uses the client."""
@@ -156,7 +151,7 @@ class AsyncHttpClient(AsyncRequests):
         if loop is not self._loop:
             if self._loop is not None and not self._loop.is_closed():
                 raise TransportError("this client belongs to another event loop: create one client per loop")
-            self._loop, self._slots, self._writers = loop, asyncio.Semaphore(_MAX_CONNECTIONS), set()
+            self._loop, self._slots = loop, asyncio.Semaphore(_MAX_CONNECTIONS)
             self.renewer.resume()
         return loop
 
@@ -169,99 +164,99 @@ class AsyncHttpClient(AsyncRequests):
         return watched(ask, self.renewer.refused).result(reply)
 
     async def _post(self, ask: ClientRequest[Any], seconds_left: float) -> ReplyBody:
-        deadline = self._begin().time() + seconds_left + ANSWER_S
-        is_poll = type(ask.body) is Read and ask.body.seen is not None
-        message = _http_request(self._http, *self._http.encode(ask, seconds_left), keep_alive=is_poll)
-        try:
-            if is_poll and self._kept:
-                try:
-                    return await self._exchange(self._kept.pop(), ask, message, deadline)
-                except NoLeaderError as error:  # a proxy may close a persistent connection
-                    if isinstance(error.__cause__, TimeoutError):
-                        raise
+        self._begin()
+        with closing(Exchange(self._http, self._pool, ask, seconds_left)) as exchange:
+            self._exchanges[exchange] = None
             try:
-                async with asyncio.timeout_at(deadline):
-                    streams = await _open_connection(self._http)
+                reply = await self._run(exchange)
+            except CoorddError as error:
+                self._connected = frozenset((self.address,) if isinstance(error, ConflictError) else ())
+                raise
+            finally:
+                del self._exchanges[exchange]
+        self._connected = frozenset((self.address,))
+        return reply
+
+    async def _run(self, exchange: Exchange) -> ReplyBody:
+        while True:
+            connection = exchange.connection or await self._connect(exchange)
+            self._require_open()
+            try:
+                for part in exchange.parts():
+                    async with asyncio.timeout(exchange.timeout):
+                        await _send(connection, part)
+                        while not exchange.receive(await _receive(connection)):
+                            pass
             except OSError as error:
-                raise self._http.connect_error(error) from error
-            return await self._exchange(streams, ask, message, deadline)
-        except CoorddError as error:
-            self._connected = frozenset((self.address,) if isinstance(error, ConflictError) else ())
-            raise
-
-    async def _exchange(self, streams: _Streams, ask: ClientRequest[Any], message: bytes, deadline: float) -> ReplyBody:
-        reader, writer = streams
-        self._writers.add(writer)
-        is_kept = False
-        try:
-            self._require_open()
-            writer.write(message)
-            async with asyncio.timeout_at(deadline):
-                status, content, stays_open = await _read_response(reader)
-            reply = self._http.decode(ask, status, content)
-            self._connected = frozenset((self.address,))
-            is_kept = stays_open and type(reply) is ReadResult and reply.view is not None and reply.view.unchanged
-            return reply
-        except (OSError, http.client.HTTPException) as error:
-            self._require_open()
-            raise self._http.response_error(ask, error) from error
-        finally:
-            if is_kept:
-                self._kept.append(streams)
+                self._require_open()
+                exchange.retry_or_raise(error)
             else:
-                self._writers.discard(writer)
-                writer.transport.abort()
+                return exchange.reply()
+
+    async def _connect(self, exchange: Exchange) -> Connection:
+        agent = self._http
+        try:
+            async with asyncio.timeout(exchange.timeout):
+                connection = exchange.connection = Connection(await _open_socket(agent.host, agent.port))
+                if agent.context is not None:
+                    await _when_ready(connection, connection.start_tls(agent.context, agent.server_name).do_handshake)
+        except OSError as error:
+            self._require_open()
+            raise exchange.connect_error(error) from error
+        return connection
 
 
-async def _open_connection(agent: HttpAgent) -> _Streams:
-    url = urlsplit(agent.address)
-    if agent.context is None:
-        return await asyncio.open_connection(url.hostname, url.port or http.client.HTTP_PORT)
-    name = agent.tls.server_name or url.hostname
-    port = url.port or http.client.HTTPS_PORT
-    return await asyncio.open_connection(url.hostname, port, ssl=agent.context, server_hostname=name)
+async def _open_socket(host: str, port: int) -> socket.socket:
+    """Return a non-blocking socket. Unlike a transport of asyncio, it can outlive the event loop."""
+    loop = asyncio.get_running_loop()
+    try:
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    failure = OSError(f"{host} has no address")
+    for family, kind, protocol, _, address in addresses:
+        try:
+            with ExitStack() as on_failure:
+                sock = on_failure.enter_context(socket.socket(family, kind, protocol))
+                sock.setblocking(False)
+                await loop.sock_connect(sock, address)
+                on_failure.pop_all()
+                return sock
+        except OSError as error:
+            failure = error
+    raise failure
 
 
-def _http_request(agent: HttpAgent, headers: dict[str, str], body: bytes, *, keep_alive: bool = False) -> bytes:
-    host = agent.netloc if agent.netloc.isascii() else agent.netloc.encode("idna").decode()
-    connection = "keep-alive" if keep_alive else "close"
-    fields = {"Host": host, "Connection": connection, "Content-Length": str(len(body)), **headers}
-    lines = [f"POST {agent.path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items()), "", ""]
-    return "\r\n".join(lines).encode("latin-1") + body
+async def _send(connection: Connection, data: bytes) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[await _when_ready(connection, partial(connection.socket.send, rest), writes=True) :]
 
 
-class _Received(io.BytesIO):
-    """Received bytes, in place of the socket from which `HTTPResponse` reads."""
-
-    def makefile(self, mode: str) -> Self:
-        return self
+async def _receive(connection: Connection) -> bytes:
+    await _wait_ready(connection, writes=False)  # other tasks run even if the data has arrived
+    return await _when_ready(connection, partial(connection.socket.recv, RECEIVE_BYTES))
 
 
-async def _read_response(reader: asyncio.StreamReader) -> tuple[int, bytes, bool]:
-    """Return the status, the body, and whether the connection stays open. Raises: OSError,
-    HTTPException."""
-    received, size = bytearray(), 0
-    while chunk := await reader.read(1 << 16):
-        received += chunk
-        if len(received) > limits.AGENT_RESPONSE.size:
-            raise http.client.HTTPException(limits.AGENT_RESPONSE.too_large)
-        if not size and _BLANK_LINE in received:
-            size = _announced_size(received)
-        if 0 < size <= len(received) or (size < 0 and received.endswith(_BLANK_LINE)):
-            with suppress(http.client.IncompleteRead):  # a chunk may end like the last
-                if (response := _parse(received))[2] or size > 0:
-                    return response
-    return *_parse(received)[:2], False
+async def _when_ready(connection: Connection, operation: Callable[[], T], *, writes: bool = False) -> T:
+    """Repeat an operation on the socket until it does not block."""
+    while True:
+        try:
+            return operation()
+        except BlockingIOError:
+            wants_write = writes
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+            wants_write = isinstance(error, ssl.SSLWantWriteError)
+        await _wait_ready(connection, writes=wants_write)
 
 
-def _announced_size(received: bytearray) -> int:
-    """Return the bytes of a response with its headers, or -1 if they don't say."""
-    head = received[: received.index(_BLANK_LINE) + len(_BLANK_LINE)]
-    length = _CONTENT_LENGTH.search(head)
-    return len(head) + int(length[1]) if length else -1
-
-
-def _parse(received: bytearray) -> tuple[int, bytes, bool]:
-    with http.client.HTTPResponse(cast(socket.socket, _Received(received))) as response:
-        response.begin()
-        return response.status, response.read(), not response.will_close
+async def _wait_ready(connection: Connection, *, writes: bool) -> None:
+    loop, descriptor, ready = asyncio.get_running_loop(), connection.socket.fileno(), asyncio.Event()
+    (loop.add_writer if writes else loop.add_reader)(descriptor, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        if not connection.is_inherited:  # a child shares the parent's epoll instance
+            (loop.remove_writer if writes else loop.remove_reader)(descriptor)
+    if connection.is_inherited:
+        raise forks.inherited_error()

@@ -42,11 +42,13 @@ from coordd.messages.codec import decode_reply, encode_request, wrap_for_forward
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 
 PATH = "/v1/coordd/request"
+KEEP_ALIVE_HEADER = "X-Coordd-Keep-Alive"
+"""Marks the responses of an agent that closes idle connections when it reaches a connection limit."""
 WAIT_S = blocking_query.WAIT_S
 """Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
-_MIN_REPEAT_S = 0.001
+MIN_REPEAT_S = 0.001
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
 
 
@@ -121,7 +123,7 @@ class Attempts:
         if (token := self._rotation.after_denial(self._tokens, reply, now)) is None:
             return False
         self._tokens += (token,)
-        self.ask, self.timeout = replace(self.ask, token=token), max(_MIN_REPEAT_S, self._deadline - now)
+        self.ask, self.timeout = replace(self.ask, token=token), max(MIN_REPEAT_S, self._deadline - now)
         return True
 
 
@@ -138,9 +140,15 @@ class HttpAgent:
         self.address, self.netloc, self.path, own_auth = _parts(address)
         self.tls = tls or Tls()
         self.context = self.tls.context() if self.address.startswith("https:") else None
+        url = urlsplit(self.address)
+        default_port = 80 if self.context is None else 443
+        self.host, self.port = url.hostname or "", url.port or default_port
+        netloc = self.netloc.removesuffix(f":{default_port}")
+        self.host_header = netloc if netloc.isascii() else netloc.encode("idna").decode()
+        self.server_name = self.tls.server_name or self.host
         self._token = token
         self._datacenter = datacenter
-        self._headers = {"Content-Type": "application/octet-stream"}
+        self._headers = {"Accept-Encoding": "identity", "Content-Type": "application/octet-stream"}
         if auth or own_auth:
             self._headers["Authorization"] = f"Basic {base64.b64encode((auth or own_auth).encode()).decode()}"
 

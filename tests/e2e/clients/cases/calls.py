@@ -15,6 +15,7 @@ from coordd.messages.query import ListSessions, Transacted
 from tests.e2e.clients.deployment import PREFIX
 from tests.e2e.clients.differences import Situation
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
+from tests.support.counting_proxy import CountingProxy
 from tests.support.waiting import TIMEOUT_S
 
 
@@ -42,6 +43,20 @@ async def _assert_raises_as_listed(t: Trial, situation: Situation, call: Awaitab
     except CoorddError as error:
         raised.add(type(error).__name__)
     assert raised == t.listed_errors(situation)
+
+
+async def calls_share_a_connection(t: Trial) -> None:
+    await t.read(lambda: t.client.kv_get(t.name))
+    if not t.variant.is_http:
+        return
+    async with CountingProxy(t.url) as proxy:
+        client = t.library.connect(t.environment | {"COORD_HTTP": proxy.url}, timeout=TIMEOUT_S)
+        async with client:
+            for _ in range(10):
+                await client.kv_get(t.name)
+            # An older agent gets no idle connections. On a busy machine, a probe may time out.
+            assert proxy.accepted == 10 if t.variant.route == "released_agent" else proxy.accepted <= 3
+        await t.until(lambda: not proxy.open, "the connections to close")
 
 
 async def put_is_applied_once(t: Trial) -> None:

@@ -365,6 +365,21 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: in
         writer.close()
 
 
+async def test_host_at_its_limit_evicts_only_an_idle_pooled_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "other_host", lambda address: address)
+    head = b"POST /v1/coordd/request HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n"
+    async with serving(HttpSettings(connections_per_address=1)) as (server, _):
+        reader, writer = await connect(server)
+        writer.write(head + b"\r\nx" + head + b"Expect: 100-continue\r\n\r\n")
+        await reader.readuntil(b" 100 ")
+        assert (await talk(server)).startswith(b"HTTP/1.1 429 ")
+        writer.write(b"x")
+        await reader.readuntil(b" 200 ")
+        assert (await talk(server, b"GET /a HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200 ")
+        await eventually(lambda: not len(server))
+        writer.close()
+
+
 def test_surplus_connection_that_expires_before_its_protocol_starts_gets_429() -> None:
     client, accepted = socket.socketpair()
     with client, accepted:

@@ -21,7 +21,9 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, NamedTuple
 from unittest import mock
 
+from coordd.client import async_http_client
 from coordd.client.background import subscription_log
+from coordd.client.connections import pool
 from tests.correctness.sim.agents.applications.threads import ThreadGroup, Waiters, current_thread, virtual_threading
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -122,8 +124,8 @@ class _WarningHandler(logging.Handler):
             process.print(record.getMessage())
 
 
-class _BlockingSocket(asyncio.Protocol):
-    """A connected socket, with the methods that `http.client` calls."""
+class _Socket(asyncio.Protocol):
+    """A connected socket, with the methods that the HTTP clients call."""
 
     def __init__(self, address: tuple[str, int], timeout: float | None = None, *source: object) -> None:
         process = _require_process()
@@ -131,32 +133,44 @@ class _BlockingSocket(asyncio.Protocol):
         self._received = bytearray()
         self._is_at_end = False
         self._waiters = Waiters()
-        self._users = 1
-        """A real socket stays open until it and its files are all closed."""
+        self._changed = asyncio.Event()
         self._stream = process.host.listener(*address).open(process.loop, self)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
+        self._changed.set()
         self._waiters.wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_at_end = True
+        self._changed.set()
         self._waiters.wake()
 
-    def recv_into(self, buffer: Any) -> int:
-        if not self._waiters.wait_until(lambda: self._received or self._is_at_end, self._timeout):
+    def _is_readable(self) -> bool:
+        return bool(self._received) or self._is_at_end
+
+    async def wait_readable(self) -> None:
+        while not self._is_readable():
+            self._changed.clear()
+            await self._changed.wait()
+
+    def recv(self, size: int) -> bytes:
+        if not self._is_readable() and self._timeout == 0:
+            raise BlockingIOError
+        if not self._is_readable() and not self._waiters.wait_until(self._is_readable, self._timeout):
             raise TimeoutError("timed out")
-        size = min(len(buffer), len(self._received))
-        buffer[:size] = self._received[:size]
+        data = bytes(self._received[:size])
         del self._received[:size]
-        return size
+        return data
 
-    def sendall(self, data: bytes) -> None:
-        self._stream.write(data)
+    def send(self, data: bytes) -> int:
+        self._stream.write(bytes(data))
+        return len(data)
 
-    def makefile(self, mode: str) -> io.BufferedReader:
-        self._users += 1
-        return io.BufferedReader(socket.SocketIO(self, mode))
+    sendall = send
+
+    def fileno(self) -> int:
+        return -1
 
     def settimeout(self, timeout: float | None) -> None:
         self._timeout = timeout
@@ -168,18 +182,16 @@ class _BlockingSocket(asyncio.Protocol):
         self._stream.close()
 
     def close(self) -> None:
-        self._users -= 1
-        if not self._users:
-            self._stream.close()
-
-    _decref_socketios = close
+        self._stream.close()
 
 
-async def _open_connection(host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    loop, reader = running_loop(), asyncio.StreamReader()
-    protocol = asyncio.StreamReaderProtocol(reader)
-    stream = _require_process().host.listener(host, port).open(loop, protocol)
-    return reader, asyncio.StreamWriter(stream, protocol, reader, loop)
+async def _open_socket(host: str, port: int) -> _Socket:
+    return _Socket((host, port))
+
+
+async def _wait_ready(connection: Any, *, writes: bool) -> None:
+    assert not writes, "a simulated socket is always writable"
+    await connection.socket.wait_readable()
 
 
 class Command:
@@ -233,9 +245,10 @@ def virtual_processes() -> Iterator[None]:
         with (
             virtual_threading(running_loop()),
             mock.patch.object(subscription_log, "disabled", False),
-            mock.patch.object(socket, "create_connection", _BlockingSocket),
-            mock.patch.object(socket.socket, "shutdown", _BlockingSocket.shutdown),
-            mock.patch.object(asyncio, "open_connection", _open_connection),
+            mock.patch.object(socket, "create_connection", _Socket),
+            mock.patch.object(socket.socket, "shutdown", _Socket.shutdown),
+            mock.patch.multiple(async_http_client, _open_socket=_open_socket, _wait_ready=_wait_ready),
+            mock.patch.object(pool, "_idle", {}),
             mock.patch.object(subprocess, "Popen", Command),
             mock.patch.object(os, "kill", _kill),
             mock.patch.object(signal, "signal"),
