@@ -114,7 +114,7 @@ class _ConsulProcess(NamedTuple):
 
 
 @contextmanager
-def _consul_process(name: str, **settings: object) -> Iterator[_ConsulProcess]:
+def _consul_process(name: str, https_port: int = -1, **settings: object) -> Iterator[_ConsulProcess]:
     names = ("http", "dns", "server", "serf_lan")
     ports = dict(zip(names, own_ports(len(names)), strict=True))
     with tempfile.TemporaryDirectory() as directory:
@@ -123,7 +123,7 @@ def _consul_process(name: str, **settings: object) -> Iterator[_ConsulProcess]:
             "data_dir": f"{directory}/data",
             "bind_addr": "127.0.0.1",
             "client_addr": "127.0.0.1",
-            "ports": ports | {"serf_wan": -1},
+            "ports": ports | {"serf_wan": -1, "https": https_port},
             "disable_update_check": True,
         }
         file = Path(directory) / "config.json"
@@ -140,7 +140,7 @@ def _consul_process(name: str, **settings: object) -> Iterator[_ConsulProcess]:
 
 
 @contextmanager
-def consul_agent() -> Iterator[Deployment]:
+def consul_agent(**agent_settings: Any) -> Iterator[Deployment]:
     """Run a client agent of Consul 1.8 with three servers, in the setup that is fastest for Consul.
 
     A client agent sends all requests to one server, and a follower would forward them. So the agent joins while the
@@ -152,7 +152,9 @@ def consul_agent() -> Iterator[Deployment]:
         autopilot = {"server_stabilization_time": "0s"}
         leader = stack.enter_context(_consul_process("s1", server=True, bootstrap=True, autopilot=autopilot))
         join = [f"127.0.0.1:{leader.ports['serf_lan']}"]
-        agent = stack.enter_context(_consul_process("a", retry_join=join, dns_config={"use_cache": True}))
+        agent = stack.enter_context(
+            _consul_process("a", retry_join=join, dns_config={"use_cache": True}, **agent_settings)
+        )
         servers = [leader]
         servers += [stack.enter_context(_consul_process(name, server=True, retry_join=join)) for name in ("s2", "s3")]
 
