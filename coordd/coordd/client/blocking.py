@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from coordd.client import request_types, settings
@@ -66,6 +67,8 @@ class Subscribed:
         None."""
         if self.ended:
             return self._final_error
+        if self._client._process != os.getpid():
+            return forks.inherited_error()
         if self.state is not None and self.state.refusals and self._client.connected:
             return self.state.refusal
         if not is_overdue(self.freshness):
@@ -126,15 +129,20 @@ class Client(AnyClient):
         self.timeout = settings.seconds(timeout, "timeout")
         settings.require_strings(agent=agent, datacenter=datacenter)
         servers = settings.server_list(servers)
+        seeds, rotation = settings.seeds(servers, agent), settings.token_rotation(token, token_file)
+        self._create = partial(
+            Client, servers, agent=agent, token=token, token_file=rotation, name=name, datacenter=datacenter
+        )
+        self._process = os.getpid()
         core = ClientCore(
-            settings.seeds(servers, agent),
+            seeds,
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
             name=as_label(name),
             other_keys=settings.shadowed_keys(servers),
             datacenter=datacenter,
-            rotation=settings.token_rotation(token, token_file),
+            rotation=rotation,
         )
         self._core = CoreWithGroups(core)
         self.agent = agent
@@ -171,6 +179,9 @@ class Client(AnyClient):
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError."""
+        if self._process != os.getpid():  # the connections and threads are the parent's
+            self._closing = True
+            return
         for request in self._core.unregister_requests() if not self._closing and self._thread.is_alive() else []:
             with suppress(CoorddError):
                 self.ask(request)
@@ -185,6 +196,10 @@ class Client(AnyClient):
 
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
+
+    def _reopen(self) -> "Client":
+        """Return a new client with the same settings, for a forked child."""
+        return self._create(timeout=self.timeout)
 
     def start(self, ask: ClientRequest[T]) -> "Future[T]":
         """Start a request and return its future, which completes by the request's deadline. A
@@ -270,7 +285,7 @@ class Client(AnyClient):
     def _hand_over(self, work: Callable[[float], None]) -> None:
         """Let the background thread call `work` with the current time. Raises: TransportError if
         that thread does not run."""
-        if not self._thread.is_alive() and not self._closing:
+        if self._process != os.getpid() or not (self._thread.is_alive() or self._closing):
             raise TransportError("this client's thread is not running: create the client after a fork, not before")
         with self._lock:
             if self._closing:

@@ -19,7 +19,7 @@ from tests.support.released import unpack
 ROOT_TOKEN = "root"
 PREFIX = "app-"
 """The application's token may use only names with this prefix."""
-_POLICIES = {
+POLICIES = {
     "app": {
         "key_prefix": {PREFIX: "write"},
         "lock_prefix": {PREFIX: "write"},
@@ -44,7 +44,7 @@ class Deployment:
         self._stack = stack
         admin.write(AclBootstrap(ROOT_TOKEN, _hash(ROOT_TOKEN)))
         admin.write(SetHistory(first_use=True))
-        for name, rules in _POLICIES.items():
+        for name, rules in POLICIES.items():
             admin.write(AclPutPolicy(name, json.dumps(rules)))
         self.token_file = cluster.directory / "app.token"
         self.token_file.write_text(self.create_token())

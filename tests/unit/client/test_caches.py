@@ -5,11 +5,14 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.client import AsyncHttpClient, AsyncKvCache, Freshness, HttpClient, KvCache, KvList, KvPair, KvPairs, View
 from coordd.client._sync.shell import begin
 from coordd.client.settings import clock
-from coordd.errors import CoorddError, DeniedError, NoAnswerError, NoLeaderError, TransportError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError, TransportError
+from coordd.messages.client import ReadResult
+from coordd.messages.query import Query, ResolveToken, TokenRules
 from tests.support.waiting import eventually, wait_for
 
 
@@ -41,6 +44,25 @@ class Client:
         if self.first:
             begin(callback, self.first.pop(0))
         return subscription
+
+
+class RestrictedClient(Client):
+    """Also answers reads: of the keys with `stored`, and of the rules with the `readable` prefix."""
+
+    readable = "app/"
+    stored: View | CoorddError = view()
+    reads = 0
+
+    def read(self, query: Query, timeout: float | None = None) -> ReadResult:
+        if isinstance(query, ResolveToken):
+            return ReadResult(1, RULES)
+        self.reads += 1
+        if isinstance(self.stored, CoorddError):
+            raise self.stored
+        return ReadResult(1, self.stored.value)
+
+    def send_filtered(self, **values: bytes) -> None:
+        self.subscriptions[-1].send(replace(view(**values), filtered=True))
 
 
 class AsyncClient:
@@ -80,6 +102,49 @@ def test_denied_cache_keeps_its_values_reports_the_error_and_subscribes_again(ca
         assert caplog.messages == ["following prefix 'app/' failed: token not found"]
         client.subscriptions[1].send(view(limit=b"20"))
         assert (cache.values, cache.error, cache.freshness.age()) == ({"limit": "20"}, None, 0)
+
+
+def test_cache_follows_a_partial_loss_and_a_real_deletion(caplog: pytest.LogCaptureFixture) -> None:
+    client = RestrictedClient(view(limit=b"10", secret=b"x"))
+    with KvCache(client, "app/") as cache:
+        client.readable = "app/limit"
+        client.send_filtered(limit=b"20")
+        assert cache.values == {"limit": "20"}
+        wait_for(lambda: caplog.messages)
+        client.send_filtered()
+        wait_for(lambda: not cache.values)
+        assert (cache.error, cache.freshness.age()) == (None, 0)
+    assert caplog.messages == ["the token may no longer read all of prefix 'app/': following the rest"]
+
+
+def test_view_from_rules_that_were_restored_does_not_empty_the_cache() -> None:
+    client = RestrictedClient(view(limit=b"10"))
+    client.stored = view(limit=b"10")
+    with KvCache(client, "app/") as cache:
+        client.send_filtered()
+        wait_for(lambda: client.reads > 1)
+        assert cache.values == {"limit": "10"}
+
+
+def test_denied_cache_subscribes_again_only_when_a_read_succeeds() -> None:
+    """Each denied subscription would log a warning."""
+    client = RestrictedClient(view(limit=b"10"), view(limit=b"20"))
+    client.stored = DeniedError("token not found")
+    with KvCache(client, "app/") as cache:
+        client.subscriptions[0].send(client.stored)
+        wait_for(lambda: client.reads > 1)
+        assert len(client.subscriptions) == 1
+        client.stored = view()
+        wait_for(lambda: cache.values == {"limit": "20"})
+
+
+def test_cache_that_was_never_entered_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
+    cache = KvCache(Client(view(limit=b"10")), "app/")
+    assert cache.values == {}
+    assert isinstance(cache.error, InvalidError)
+    with cache:
+        assert cache.error is None
+    assert caplog.messages == ["the cache of prefix 'app/' was never entered: use `with`"]
 
 
 @pytest.mark.parametrize("error", [DeniedError("no"), TransportError("closed"), None])

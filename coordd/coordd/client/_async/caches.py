@@ -4,28 +4,50 @@
         instance = random.choice(stock.instances)
         limit = int(settings.values.get("limit", "10"))
 
-Reading a cache costs no request, and works during an outage.
+Reading a cache costs no request, and works during an outage. In a forked child, the first read of a
+blocking cache subscribes again. An at-fork hook would miss uWSGI, and would start threads in children
+that never use the cache.
 """
 
+import logging
+import math
 import os
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Self
+from typing import NamedTuple, Self
 
-from coordd.backoff import RetryPolicy
+from coordd.backoff import MAX_RETRY_S, RetryPolicy
 from coordd.client import request_types
+from coordd.client._async.permissions import read_rules
 from coordd.client._async.requests import AsyncRequests, as_client, healthy_instances
-from coordd.client._async.shell import Event, Worker, start, subscribe, wait
+from coordd.client._async.shell import IS_ASYNC, Event, Worker, start, subscribe, wait
 from coordd.client.arguments import as_seconds, as_str, optional
 from coordd.client.background import TaskStatus
+from coordd.client.connections import forks
 from coordd.client.freshness import Freshness
-from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
+from coordd.client.protocol import visibility
+from coordd.client.protocol.progress import STALE_S, UNCONFIRMED, is_overdue
+from coordd.client.settings import clock
 from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError
 from coordd.messages.client import View
-from coordd.messages.query import HealthEntry, KvList, KvPairs, Query, ServiceHealth
+from coordd.messages.query import HealthEntry, KvList, KvPairs, Query, QueryResult, ServiceHealth
+
+_RECHECK_EMPTY_S = 30.0
+"""How often the rules are read while a filtered view is empty. A revocation does not change that view."""
+_log = logging.getLogger("coordd.client")
 
 
+class _Unverified(NamedTuple):
+    """A filtered view that missing permissions could explain."""
+
+    view: View
+    freshness: Freshness
+    before: QueryResult | None
+
+
+@forks.checked_attribute("freshness")
 class _AsyncCache(ABC):
     """Follows a query during one `with` block."""
 
@@ -36,28 +58,34 @@ class _AsyncCache(ABC):
         self._status = TaskStatus(f"following {subject}")
         self._retry = RetryPolicy(DeniedError)  # an operator may yet replace the token
         self._is_filled = False
-        self._answered, self._interrupted, self._closed = Event(), Event(), Event()
+        self._is_closed = False
+        self._result: QueryResult | None = None
+        self._resumes_by = -math.inf
         self._worker: Worker | None = None
         self._process = 0
-        self.freshness = Freshness()
+        self._reset()
+        self._freshness = Freshness()
+        self.freshness = self._freshness
         """`freshness.age()` is 0 while the cache is current, and otherwise the seconds for which it
         may have missed changes."""
 
     @property
     def error(self) -> CoorddError | None:
         """Return the error that has stopped the updates, or a NoLeaderError in an outage, or None.
-        After a DeniedError the cache keeps its content, and subscribes again until the token is accepted."""
-        if self._status.error is None and self._is_filled and not self._closed.is_set() and is_overdue(self.freshness):
+        A DeniedError means that the token is unknown, or may read nothing that the cache covers. The cache
+        then keeps its content until access is restored."""
+        self._check_process()
+        if self._status.error is None and self._is_filled and not self._is_closed and is_overdue(self._freshness):
             return NoLeaderError(UNCONFIRMED)
         return self._status.error
 
     async def __aenter__(self) -> Self:
         """Wait for the first result. Raises: NoAnswerError after `wait` seconds; a permanent
-        error, such as DeniedError."""
+        error, such as DeniedError for an unknown token. A missing permission only sets `error`."""
         if self._worker is not None:
             raise InvalidError(f"the cache of {self._subject} was already used: create a new one")
-        self._process = os.getpid()
-        self._worker = start(self._follow, "coordd-cache")
+        self._process, self._status.error = os.getpid(), None
+        self._worker = start(self._follow, "coordd-cache", self._status)
         try:
             if self._wait is None:
                 await self._answered.wait()
@@ -71,49 +99,158 @@ class _AsyncCache(ABC):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        if self._process == os.getpid():  # a forked child has no worker
-            self._close()
+        self._close()
 
     @abstractmethod
     def _store(self, view: View) -> None: ...
 
+    def _reset(self) -> None:
+        """Create the state that a forked child can't share with its parent's threads."""
+        self._answered, self._interrupted = Event(), Event()
+        self._mutex = threading.RLock()
+        self._unverified: _Unverified | None = None
+        self._final_error: CoorddError | None = None
+        """The error that has ended the current subscription."""
+
     def _close(self) -> None:
-        self._closed.set()
-        self._interrupted.set()
-        self.freshness = _lapsed(self.freshness)
-
-    async def _follow(self) -> None:
-        while not self._closed.is_set():
-            unsubscribe = subscribe(self._client, self._query, self._receive)
-            try:
-                await self._interrupted.wait()
-            finally:
-                unsubscribe()
-            self._interrupted.clear()
-            if (error := self._status.error) is None or not self._retry.retries(error):
-                return
-            await wait(self._closed, self._retry.delay_after(error))
-
-    def _receive(self, view: View | CoorddError, freshness: Freshness) -> None:
-        if self._closed.is_set():
-            return
-        if isinstance(view, View):
-            self._store(view)
-            self.freshness, self._is_filled = freshness, True
-            self._status.succeeded()
-            self._retry.reset()
-        else:
-            self.freshness = _lapsed(self.freshness)
-            self._status.failed(view)
+        self._is_closed = True
+        self._lapse()
+        if self._process == os.getpid():
             self._interrupted.set()
+
+    def _lapse(self) -> None:
+        """Age from the last confirmation on, whatever the subscription still reports."""
+        self.freshness = self._freshness = Freshness(self._freshness.current_at)
+
+    def _fail(self, error: CoorddError) -> None:
+        self._lapse()
+        self._status.failed(error)
         self._answered.set()
 
+    # --- forks -------------------------------------------------------------------------------------------------------
 
-def _lapsed(freshness: Freshness) -> Freshness:
-    """Return a copy that ages from the last confirmation on, whatever its subscription still reports."""
-    return Freshness(freshness.current_at)
+    def _check_process(self) -> None:
+        """Resume the updates after a fork, or report why this process gets none."""
+        if not self._process:
+            if self._status.error is None:  # set before logging, because a log filter may read the cache
+                self._status.error = InvalidError(f"the cache of {self._subject} was never entered: use `with`")
+                _log.warning("%s", self._status.error)
+        elif self._process != os.getpid() and not self._is_closed:
+            with forks.mutex():
+                if self._process != os.getpid():
+                    self._resume()
+        answered: object = self._answered
+        if isinstance(answered, threading.Event) and not (answered.is_set() or self._is_closed):
+            answered.wait(max(0.0, self._resumes_by - clock()))
+
+    def _resume(self) -> None:
+        forks.detect()
+        self._reset()
+        self._lapse()
+        self._resumes_by, self._process = clock() + STALE_S, os.getpid()
+        if IS_ASYNC:
+            self._fail(forks.inherited_error())
+        else:
+            self._worker = start(self._follow_in_child, "coordd-cache", self._status)
+
+    async def _follow_in_child(self) -> None:
+        if (reopen := getattr(self._client, "_reopen", None)) is None:  # a wrapper of a client
+            await self._follow()
+        else:
+            async with reopen() as self._client:
+                await self._follow()
+
+    # --- updates -----------------------------------------------------------------------------------------------------
+
+    async def _follow(self) -> None:
+        while not self._is_closed:
+            self._final_error = None
+            unsubscribe = subscribe(self._client, self._query, self._receive)
+            try:
+                error = await self._verify_views()
+            finally:
+                unsubscribe()
+            while error is not None and not self._is_closed:
+                if not self._retry.retries(error):
+                    return
+                await wait(self._interrupted, self._retry.delay_after(error))
+                self._interrupted.clear()
+                error = await self._probe()
+
+    async def _probe(self) -> CoorddError | None:
+        """Return the denial that a new subscription would get. Unlike a subscription, a read does not log it."""
+        try:
+            if not self._is_closed and hasattr(self._client, "read"):  # a test double may only subscribe
+                await self._client.read(self._query)
+        except CoorddError as error:
+            return error if isinstance(error, DeniedError) else None
+        return None
+
+    def _receive(self, view: View | CoorddError, freshness: Freshness) -> None:
+        with self._mutex:
+            if self._is_closed:
+                return
+            before = self._unverified.before if self._unverified else self._result
+            self._unverified = None
+            if not isinstance(view, View):
+                self._final_error = view
+                self._fail(view)
+                self._interrupted.set()
+                return
+            if not (view.filtered and visibility.is_empty(view.value)):
+                self._accept(view, freshness)
+            if view.filtered and visibility.needs_rules(before, view.value):
+                self._unverified, self._is_filled = _Unverified(view, freshness, before), True
+                self._interrupted.set()
+
+    def _accept(self, view: View, freshness: Freshness) -> None:
+        self._store(view)
+        self._result, self._is_filled = view.value, True
+        self.freshness = self._freshness = freshness
+        self._status.succeeded()
+        self._retry.reset()
+        self._answered.set()
+
+    async def _verify_views(self) -> CoorddError | None:
+        """Verify views until the block or the subscription ends, and return the subscription's error."""
+        while True:
+            self._interrupted.clear()
+            if self._is_closed or self._final_error is not None:
+                return self._final_error
+            if (unverified := self._unverified) is None:
+                await self._interrupted.wait()
+            else:
+                await wait(self._interrupted, await self._verify(unverified))
+
+    async def _verify(self, unverified: _Unverified) -> float:
+        """Check a view against the token's rules, and return the seconds until the next check."""
+        view, freshness, before = unverified
+        is_empty = visibility.is_empty(view.value)
+        try:
+            rules = await read_rules(self._client, None if self._answered.is_set() else STALE_S)
+            if visibility.is_hidden(rules, self._query, view.value):
+                raise visibility.hidden_error(self._query)
+            # The view may stem from stricter rules, which have been replaced since.
+            is_doubtful = is_empty and (self._status.error is not None or self._result not in (None, view.value))
+            if is_doubtful and not visibility.is_empty((await self._client.read(self._query)).value):
+                return MAX_RETRY_S
+        except CoorddError as error:
+            with self._mutex:
+                if is_empty and self._unverified is unverified and not self._is_closed:
+                    self._fail(error)
+            return MAX_RETRY_S if error.retryable else visibility.RECHECK_RULES_S
+        with self._mutex:
+            if self._unverified is unverified and not self._is_closed:
+                if visibility.classify(rules, self._query, before, view.value) == "lost":
+                    _log.warning("the token may no longer read all of %s: following the rest", self._subject)
+                self._unverified = None
+                if is_empty:
+                    self._accept(view, freshness)
+                    self._unverified = _Unverified(view, freshness, view.value)
+        return _RECHECK_EMPTY_S
 
 
+@forks.checked_attribute("instances")
 class AsyncServiceCache(_AsyncCache):
     """The healthy instances of a service, kept current during a `with` block.
 
@@ -131,6 +268,7 @@ class AsyncServiceCache(_AsyncCache):
         self.instances = healthy_instances(view.value)
 
 
+@forks.checked_attribute("values")
 class AsyncKvCache(_AsyncCache):
     """The keys below a prefix, kept current during a `with` block.
 

@@ -25,6 +25,7 @@ from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, join, shielded, start, wait
 from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple
 from coordd.client.background import TaskStatus
+from coordd.client.connections import forks
 from coordd.client.recipes.locks import MIN_TTL_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
@@ -81,6 +82,8 @@ class _AsyncEphemeral(ABC):
     @property
     def error(self) -> CoorddError | None:
         """Return why the last attempt to create, renew or remove it failed, or None after a success."""
+        if any(block.process != os.getpid() for block, _ in self._blocks[-1:]):
+            return forks.inherited_error("this registration")
         return self._status.error
 
     @abstractmethod

@@ -81,6 +81,7 @@ class AsyncLock(LockState):
         self._on_lost = as_function("on_lost", on_lost) if on_lost or callable(on_lost) else None
         self._watcher: Worker | None = None
         self._watching = TaskStatus(f"watching the keys of lock {self.name!r}")
+        self._checking = TaskStatus(f"checking lock {self.name!r}")
         self._step = TaskStatus(f"acquiring lock {self.name!r}")
         """The status of the latest step, such as acquiring or releasing."""
 
@@ -91,9 +92,18 @@ class AsyncLock(LockState):
         hold = self._hold
         if hold is None:
             return None
+        if self._is_inherited and hold.tokens:
+            return LockLostError(f"lock {self.name!r} belongs to the parent process, which may release it at any time")
         if self.lost.is_set() or (hold.tokens and hold.guard.lost):
             return LockLostError(f"lock {self.name!r} was lost: {hold.guard.why}")
         return self._step.error or (None if hold.releasing else hold.renewal_error or self._watching.error)
+
+    def check(self) -> None:
+        """Raise LockLostError, with the reason, unless the lock is certain to be held now. A forked child
+        knows only the state at the fork, and logs a warning."""
+        if self._is_inherited and (error := self.error):
+            self._checking.failed(error)
+        super().check()
 
     async def acquire(self) -> None:
         """Take the lock. Each instance can be taken once. Raises: ConflictError if the lock is not

@@ -9,6 +9,7 @@ from functools import partial
 
 from coordd.client import request_types
 from coordd.client._async.lock import AsyncLock, release_or_log
+from coordd.client._async.permissions import AsyncAccessMonitor
 from coordd.client._async.requests import AsyncRequests, timeout_of
 from coordd.client._async.retrying import for_timeout, retry
 from coordd.client._async.shell import run_to_completion
@@ -34,10 +35,13 @@ class AsyncMembers:
         self._index: Index = 0
         self.status = TaskStatus(f"following the members of {self.lock.name!r}")
         """For the loop that calls `watch`."""
+        self._access = AsyncAccessMonitor(
+            client, ListLocks(self.lock.name), f"listing the members of {self.lock.name!r}"
+        )
 
     @property
     def error(self) -> CoorddError | None:
-        return self.lock.error or self.status.error
+        return self.lock.error or self.status.error or self._access.status.error
 
     @property
     def me(self) -> str:
@@ -73,6 +77,7 @@ class AsyncMembers:
             ListLocks(self.lock.name), index=self._index, wait=wait if self._index else 0.0
         )
         self._index = result.index
+        await self._access.check(result)
         return (holder for lock in request_types.expect(result.value, Locks).locks for holder in lock.holders)
 
     def _members(self, holders: Iterable[LockHolder]) -> tuple[str, ...]:

@@ -49,7 +49,7 @@ class AsyncRateLimit:
     async def __aenter__(self) -> Self:
         """Join the group. Raises: as `AsyncLock.acquire`; ConflictError if others have given
         another rate."""
-        self.members = len(await self._group.join())
+        self.members = max(1, len(await self._group.join()))
         self._worker = start(self._follow, "coordd-rate", self._group.status)
         return self
 
@@ -76,7 +76,8 @@ class AsyncRateLimit:
         while group.lock.left:
             try:
                 # After a failure, a read that does not wait shows at once that the cluster is back.
-                self.members = max(1, len(await group.watch(0.0 if group.status.error else _WATCH_S)))
+                members = await group.watch(0.0 if group.status.error else _WATCH_S)
+                self.members = len(members) or self.members  # a hidden list must not raise this process's rate
                 group.status.succeeded()
                 retry.reset()
             except CoorddError as error:

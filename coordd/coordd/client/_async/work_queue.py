@@ -18,11 +18,13 @@ from typing import Self
 
 from coordd.client import request_types
 from coordd.client._async.lock import AsyncLock, release_or_log
+from coordd.client._async.permissions import AsyncAccessMonitor
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
-from coordd.client._async.retrying import for_timeout, for_wait, record, retry
+from coordd.client._async.retrying import Limit, for_seconds, for_timeout, for_wait, record, retry
 from coordd.client._async.shell import run_to_completion
 from coordd.client.arguments import as_instance, as_number, as_str
 from coordd.client.background import TaskStatus
+from coordd.client.protocol.blocking_query import SLOW_WAIT_S
 from coordd.client.recipes import jobs
 from coordd.client.settings import clock
 from coordd.client.transactions import if_key
@@ -111,11 +113,12 @@ class AsyncWorkQueue:
         self._tries = tries
         self._backoff = backoff
         self._status = TaskStatus(f"taking or postponing a job of queue {name!r}")
+        self._access = AsyncAccessMonitor(client, KvList(f"{name}/"), f"waiting for a job of queue {name!r}")
 
     @property
     def error(self) -> CoorddError | None:
         """Return why the last attempt to take or postpone a job failed, or None if it succeeded."""
-        return self._status.error
+        return self._status.error or self._access.status.error
 
     @property
     def failed(self) -> "AsyncWorkQueue":
@@ -138,8 +141,9 @@ class AsyncWorkQueue:
         while True:
             left = _MAX_WAIT_S if deadline is None else deadline - clock()
             longest = max(min(left, delay, _MAX_WAIT_S), _MIN_WAIT_S) if index else 0.0
-            read = partial(self._read_keys, index, clock() + longest)
-            result = await retry(self._status, for_wait(deadline, timeout + longest), read)
+            read = partial(self._read_keys, index, clock() + min(longest, SLOW_WAIT_S))
+            result = await retry(self._status, _read_limit(deadline, timeout, longest), read)
+            await self._access.check(result)
             free, delay = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
             for key in _shuffled(free):
                 if job := await retry(self._status, for_wait(deadline, timeout), partial(self._try, key)):
@@ -151,7 +155,7 @@ class AsyncWorkQueue:
     async def _read_keys(self, index: Index, until: float) -> ReadResult:
         wait = max(until - clock(), _MIN_WAIT_S) if index else 0.0
         # After a failure, a read that does not wait shows at once that the cluster is back.
-        query, index = KvList(f"{self.name}/", keys_only=True), 0 if self.error else index
+        query, index = KvList(f"{self.name}/", keys_only=True), 0 if self._status.error else index
         return await self._client.read(query, index=index, wait=wait)
 
     async def put_back(self, job: AsyncJob) -> None:
@@ -192,6 +196,12 @@ class AsyncWorkQueue:
             await release_or_log(lock)
             return None
         return AsyncJob(self._client, lock, pair.value or b"", pair.flags, self)
+
+
+def _read_limit(deadline: float | None, timeout: float, longest: float) -> Limit:
+    """Retry as long as one read that blocks for `longest` seconds. Shorter reads report an outage sooner."""
+    blocking, waiting = for_seconds(longest), for_wait(deadline, timeout + longest)
+    return lambda error: max(blocking(error), waiting(error))
 
 
 def _shuffled(keys: list[str]) -> list[str]:

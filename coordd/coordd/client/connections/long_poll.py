@@ -1,5 +1,6 @@
 """Runs a blocking query on a thread of its own, as a subscription for HTTP and remote datacenters."""
 
+import os
 import threading
 from collections.abc import Callable
 from typing import Self
@@ -7,6 +8,7 @@ from typing import Self
 from coordd.backoff import MAX_RETRY_S
 from coordd.client import settings
 from coordd.client.blocking import show
+from coordd.client.connections import forks
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.blocking_query import BlockingQuery, RepeatedRead
 from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
@@ -66,6 +68,7 @@ class LongPoll:
         release: Callable[[], None],
     ) -> None:
         self._state = state
+        self._process = os.getpid()
         self._callback = callback
         self._release = release
         self._ended = threading.Event()
@@ -80,6 +83,8 @@ class LongPoll:
     def error(self) -> CoorddError | None:
         """Return the error that has ended the subscription, or why its view is not confirmed, or
         None."""
+        if self._process != os.getpid() and not self.ended:
+            return forks.inherited_error("this subscription")
         error = self._state.error
         if error is None and not self.ended and is_overdue(self.freshness):  # the read is still pending
             return NoLeaderError(UNCONFIRMED)

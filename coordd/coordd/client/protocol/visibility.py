@@ -8,9 +8,13 @@ from collections.abc import Iterator
 from typing import Literal
 
 from coordd.access.authorizer import Authorizer
+from coordd.errors import DeniedError
 from coordd.messages import query as q
-from coordd.messages.keyspace import prefix_end
+from coordd.messages.keyspace import KvEvents, prefix_end
 from coordd.messages.query import QueryResult
+
+RECHECK_RULES_S = 5.0
+"""How often the rules are read while they hide a result. A grant need not change that result."""
 
 
 def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
@@ -18,6 +22,10 @@ def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
     match result:
         case q.KvPairs(pairs):
             yield from (("key", pair.key) for pair in pairs)
+        case q.Keys(keys):
+            yield from (("key", key) for key in keys)
+        case KvEvents(events=events):
+            yield from (("key", event.pair.key) for event in events)
         case q.Health(entries):
             for entry in entries:
                 yield from (("node", entry.node.node), ("service", entry.service.service.name))
@@ -36,7 +44,7 @@ def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
             yield from (("lock", lock.name) for lock in locks)
 
 
-def _is_empty(result: QueryResult) -> bool:
+def is_empty(result: QueryResult) -> bool:
     return next(_subjects(result), None) is None
 
 
@@ -46,7 +54,7 @@ def _gone(before: QueryResult | None, result: QueryResult) -> set[tuple[str, str
 
 def needs_rules(before: QueryResult | None, result: QueryResult) -> bool:
     """Return whether missing permissions could explain this filtered result."""
-    return _is_empty(result) or bool(_gone(before, result))
+    return is_empty(result) or bool(_gone(before, result))
 
 
 def _allows_some(authorizer: Authorizer, query: object) -> bool:
@@ -71,6 +79,16 @@ def _allows_some(authorizer: Authorizer, query: object) -> bool:
     return True
 
 
+def is_hidden(authorizer: Authorizer, query: object, result: QueryResult) -> bool:
+    """Return whether a filtered result is empty because the token may read nothing that the query covers."""
+    return is_empty(result) and not _allows_some(authorizer, query)
+
+
+def hidden_error(query: object) -> DeniedError:
+    nodes = " or its nodes" if isinstance(query, q.ServiceHealth) else ""
+    return DeniedError(f"the token may not read {describe(query)}{nodes}: check the token and its policies")
+
+
 def classify(
     authorizer: Authorizer, query: object, before: QueryResult | None, result: QueryResult
 ) -> Literal["valid", "lost", "hidden"]:
@@ -81,9 +99,9 @@ def classify(
 
     Raises: DeniedError for a single key that the token may not read, as a server would.
     """
-    if isinstance(query, q.KvGet) and _is_empty(result):
+    if isinstance(query, q.KvGet) and is_empty(result):
         authorizer.require("key", query.key, "read")
-    if _is_empty(result) and not _allows_some(authorizer, query):
+    if is_hidden(authorizer, query, result):
         return "hidden" if before is None else "lost"
     is_readable = all(authorizer.allows(resource, name, "read") for resource, name in _gone(before, result))
     return "valid" if is_readable else "lost"
@@ -101,4 +119,6 @@ def describe(query: object) -> str:
             return "the nodes"
         case q.KvList(prefix=prefix):
             return f"the keys below {prefix!r}"
+        case q.ListLocks(name) if name:
+            return f"lock {name!r}"
     return "what it asks for"

@@ -1,0 +1,46 @@
+"""Reads the token's rules to explain a filtered result. `protocol/visibility.py` decides."""
+
+import math
+from typing import Protocol
+
+from coordd.access.authorizer import Authorizer, authorizer_of
+from coordd.client import request_types
+from coordd.client.background import TaskStatus
+from coordd.client.protocol import visibility
+from coordd.client.protocol.progress import STALE_S
+from coordd.client.settings import clock
+from coordd.errors import CoorddError
+from coordd.messages.client import ReadResult
+from coordd.messages.query import Query, ResolveToken, TokenRules
+
+
+class _Reader(Protocol):
+    async def read(self, query: Query, *, timeout: float | None) -> ReadResult: ...  # noqa: ASYNC109
+
+
+async def read_rules(client: _Reader, seconds: float | None = STALE_S) -> Authorizer:
+    result = await client.read(ResolveToken(), timeout=seconds)
+    return authorizer_of(request_types.expect(result.value, TokenRules))
+
+
+class AsyncAccessMonitor:
+    """Reports in `status` and in the log that a loop waits for rows that its token may not read."""
+
+    def __init__(self, client: _Reader, query: Query, task: str) -> None:
+        self._client, self._query = client, query
+        self.status = TaskStatus(task)
+        self._due_at = -math.inf
+
+    async def check(self, result: ReadResult) -> None:
+        if not (result.filtered and visibility.is_empty(result.value)):
+            self.status.succeeded()
+        elif clock() >= self._due_at:
+            self._due_at = clock() + visibility.RECHECK_RULES_S
+            try:
+                rules = await read_rules(self._client)
+            except CoorddError:
+                return  # the loop's next read reports the outage or the deleted token
+            if visibility.is_hidden(rules, self._query, result.value):
+                self.status.failed(visibility.hidden_error(self._query))
+            else:
+                self.status.succeeded()
