@@ -83,7 +83,7 @@ async def lock(t: Trial) -> Subject:
 
 
 async def semaphore(t: Trial) -> Subject:
-    return Subject(await _enter(t, t.client.lock(t.name, places=2, ttl=LONG_TTL_S)))
+    return Subject(await _enter(t, t.client.lock(t.name, limit=2, ttl=LONG_TTL_S)))
 
 
 async def election(t: Trial) -> Subject:

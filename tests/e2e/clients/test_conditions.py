@@ -170,7 +170,9 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Cond
 
 @pytest.mark.parametrize("subject", SUBJECTS)
 @pytest.mark.parametrize("variant", CLIENTS, ids=lambda variant: variant.name)
-@pytest.mark.parametrize("condition", [missing_permission, lost_permission, pytest.param(fork, marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    "condition", [missing_permission, lost_permission, pytest.param(fork, marks=pytest.mark.extended)]
+)
 def test_condition(
     results: Callable[[Condition], Trials], condition: Condition, variant: Variant, subject: Open
 ) -> None:

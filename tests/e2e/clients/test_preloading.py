@@ -9,7 +9,6 @@ from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
-
 from tests.e2e.manual.cluster import ManualCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -31,7 +30,9 @@ def application(environ, start_response):
 
 def test_preloaded_caches_are_current_in_each_worker(manual: ManualCluster, tmp_path: Path) -> None:
     agent, (port,) = manual.agents[0], own_ports(1)
-    (tmp_path / "app.py").write_text(APP.format(http=agent.http, socket=str(agent.socket), token=str(manual.report_token)))
+    (tmp_path / "app.py").write_text(
+        APP.format(http=agent.http, socket=str(agent.socket), token=str(manual.report_token))
+    )
     command = [sys.executable, "-m", "gunicorn", "app", "--preload", "-w2", "-t0", "--bind", f"127.0.0.1:{port}"]
     seen: dict[int, list[str]] = {}
 
@@ -48,7 +49,9 @@ def test_preloaded_caches_are_current_in_each_worker(manual: ManualCluster, tmp_
 
     with manual.http_client() as client:
         client.kv_put("report/color", "red")
-        master = subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"HOME": str(tmp_path)}, start_new_session=True)
+        master = subprocess.Popen(
+            command, cwd=tmp_path, env=os.environ | {"HOME": str(tmp_path)}, start_new_session=True
+        )
         try:
             for color in ("red", "green", "blue"):
                 client.kv_put("report/color", color)

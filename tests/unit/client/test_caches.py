@@ -1,6 +1,7 @@
 """Tests `KvCache` and `ServiceCache` with a client whose subscriptions the test controls."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
@@ -55,7 +56,7 @@ class RestrictedClient(Client):
 
     def read(self, query: Query, timeout: float | None = None) -> ReadResult:
         if isinstance(query, ResolveToken):
-            return ReadResult(1, RULES)
+            return ReadResult(1, TokenRules("a", True, False, (json.dumps({"key_prefix": {self.readable: "read"}}),)))
         self.reads += 1
         if isinstance(self.stored, CoorddError):
             raise self.stored

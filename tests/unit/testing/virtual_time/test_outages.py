@@ -247,6 +247,23 @@ async def test_upgrade_and_downgrade_survive_a_restart(client: LikeHttp, other: 
             lock.check()
 
 
+async def test_waiting_worker_reports_a_lost_quorum_before_it_gives_up(other: AsyncClient) -> None:
+    async def read(query: Any, *, index: int, wait: float) -> Any:
+        if not index and queue.error is None:
+            return await other.read(query)
+        await asyncio.sleep(wait + 10)
+        raise NoLeaderError("no quorum")
+
+    queue = AsyncWorkQueue(SimpleNamespace(read=read, lock=other.lock, timeout=10), "mails")
+    taking = asyncio.create_task(queue.take())
+    await asyncio.sleep(16)
+    assert isinstance(queue.error, NoLeaderError)
+    await asyncio.sleep(14)
+    assert not taking.done()
+    with pytest.raises(NoLeaderError):
+        await taking
+
+
 @pytest.mark.parametrize("wait", [None, 100])
 async def test_worker_waits_for_a_job_through_a_restart(client: LikeHttp, other: AsyncClient, wait: Any) -> None:
     queue = AsyncWorkQueue(client, "mails", ttl=TTL)
