@@ -12,6 +12,7 @@ that never use the cache.
 import logging
 import math
 import os
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -152,6 +153,8 @@ class _AsyncCache(ABC):
             self._fail(forks.inherited_error())
         else:
             self._worker = start(self._follow_in_child, "coordd-cache", self._status)
+        if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+            _log.warning("the cache of %s can't stay current: start uWSGI with --enable-threads", self._subject)
 
     async def _follow_in_child(self) -> None:
         if (reopen := getattr(self._client, "_reopen", None)) is None:  # a wrapper of a client
