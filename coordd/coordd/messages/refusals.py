@@ -34,16 +34,18 @@ class Refused(Exception):  # noqa: N818  # a normal outcome, not an error of the
     """A command or query is rejected. Raise it before anything is changed.
 
     `Invalid.RELAYED` passes on a text from elsewhere, with any `code`. That text is stored as it
-    is, so it must either come from the log entry or never change.
+    is, so it must either come from the log entry or never change. `text` replaces the reason's
+    wording in the first reply, and is not stored.
     """
 
-    def __init__(self, reason: Reason, *arguments: object, code: str | None = None) -> None:
+    def __init__(self, reason: Reason, *arguments: object, code: str | None = None, text: str = "") -> None:
+        self._text = text
         self.reason = reason
         self.arguments = arguments
         self.code = _CODES[type(reason)] if code is None else code
 
     def __str__(self) -> str:
-        return str(self.reason.value.format(*self.arguments))
+        return self._text or str(self.reason.value.format(*self.arguments))
 
     @property
     def name(self) -> str:

@@ -34,6 +34,11 @@ _MAX_BYTES = MAX_FRAME_BYTES // 4
 _ROW_BYTES = 64
 
 
+class UnfinishedStepError(Exception):
+    """A step needs more than one entry. All feature levels roll back and store this as
+    `Internal.BUG`, so only the reply has this error's text."""
+
+
 class _Reads:
     """Collects the rows that a transaction's steps read."""
 
@@ -205,6 +210,11 @@ def _require(rows: Rows, expect: c.Expect, authorizer: Authorizer) -> None:
 
 
 def _why_not(rows: Rows, change: c.Command) -> Refused:
+    if isinstance(change, c.KvDeleteTree):
+        raise UnfinishedStepError(
+            f"nothing was changed: a transaction can't delete more than {rows.chunk} keys in parts;"
+            " omit in_parts, or send the deletion on its own"
+        )
     key = _quoted(change.key)  # type: ignore[union-attr]  # of a transaction's changes, only those of one key have conditions
     if not isinstance(change, c.KvPut):
         return Refused(Conflict.DELETE_INDEX_STALE, key)

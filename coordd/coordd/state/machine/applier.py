@@ -66,6 +66,7 @@ from coordd.state.file.state_file import META
 from coordd.state.file.tables import MODULUS
 from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
+from coordd.state.keys.transactions import UnfinishedStepError
 from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
 from coordd.state.machine.commit_size import INITIAL_WORK, next_limit
@@ -384,6 +385,8 @@ class Applier(StateView):
         except Exception as error:
             if not guarded:
                 raise _CommandBugError from error
+            if isinstance(error, UnfinishedStepError):
+                return Refused(Internal.BUG, text=str(error))
             self.fault = error
             return Refused(Internal.BUG)
 

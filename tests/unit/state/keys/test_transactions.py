@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import InvalidError
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.query import KvList, KvPairs, ReadTransaction, StepError, Transacted
 from coordd.state.access.permissions import Permission, refused_steps
 from coordd.state.limits import Limits
@@ -355,3 +356,16 @@ def test_transaction_equals_its_steps_or_has_no_effect(before: Any, parts: Any, 
     for command in after:
         together.run(command)
     assert together.machine.verify()
+
+
+def test_unfinished_deletion_is_explained_but_stored_as_in_released_versions() -> None:
+    state = StateHarness(level=levels.SUPPORTED)
+    client = state.done(c.RegisterClient()).index
+    for number in range(300):
+        state.done(c.KvPut(f"a/{number}", b""))
+    transaction = c.Transaction((change(c.KvDeleteTree("a/", in_parts=True)),))
+    before = state.content()["kv"]
+    reply, stored = (state.run(transaction, client, 1) for _ in range(2))
+    assert (reply.code, reply.reason) == (stored.code, stored.reason) == ("internal", "BUG")
+    assert "omit in_parts" in reply.text
+    assert (state.content()["kv"], state.machine.fault) == (before, None)

@@ -374,6 +374,14 @@ def test_lost_versions_on_both_sides_do_not_affect_a_token(state: StateHarness, 
     assert page(state, "", index=index).is_incomplete
 
 
+def test_missing_key_without_versions_has_no_marker(state: StateHarness) -> None:
+    state.restore_tables()
+    assert history(state, "a/never") == []
+    put(state, "a/x", b"2")
+    state.done(m.PurgeVersions("a/x"))
+    assert [version.action for version in history(state, "a/x")] == ["restore"]
+
+
 def test_last_page_has_the_marker_while_versions_are_off(state: StateHarness) -> None:
     state.restore_tables()
     put(state, "a/x", b"1")

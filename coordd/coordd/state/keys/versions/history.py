@@ -63,7 +63,8 @@ def listed(rows: Rows, query: ListVersions, authorizer: Authorizer, accessor: st
     elif (change := _find_change(rows, query.index)) is not None:
         positions = _in_change(rows, change, ranges, after, limit + 1)
         is_incomplete = bool(positions) and _has_lost(change, ranges)
-    if is_enabled or positions or (after and _newest(rows, ranges, None, 1)):
+    is_recorded = is_enabled and (query.recurse or rows.kv.get(query.key) is not None)
+    if is_recorded or positions or ((is_enabled or after) and _newest(rows, ranges, None, 1)):
         positions = sorted([*positions, *_markers(rows, query.index, after)], reverse=True)
     versions = _page(rows, positions[:limit], authorizer, with_previous=query.previous)
     cursor = positions[len(versions) - 1].cursor() if len(versions) < len(positions) else ""
