@@ -56,6 +56,7 @@ def translate_rules(text: str) -> Translated:
         part = written.lower()
         if part in WHOLES:
             if value:
+                ignored += [f"all but the last {part}"] if part in merged else []
                 merged[part] = _level(part, value)
         elif part.removesuffix("_prefix") in RESOURCES:
             names = merged.setdefault(part, {})
@@ -63,8 +64,7 @@ def translate_rules(text: str) -> Translated:
                 if part.startswith("service") and (intentions := _field(rule, "intentions")):
                     _level(f"{part} intentions", intentions)
                 level = _level(part, _field(rule, "policy"))
-                fields = rule if isinstance(rule, dict) else ()  # a misplaced brace nests a rule in another
-                ignored += [f"{field} inside {part}" for field in fields if field.lower() not in _RULE_FIELDS]
+                ignored += [f"{field} inside {part}" for field in _ignored_fields(rule)]
                 names[name] = max(names[name], level, key=LEVELS.index) if name in names else level
         else:
             ignored.append(written)
@@ -132,6 +132,16 @@ def _named_rules(part: str, value: object) -> Iterator[tuple[str, object]]:
             raise InvalidError(f"{_FAILED}{part} needs a name and a block with its policy")
         for name, rules in block.items():
             yield from ((name, rule) for rule in _blocks(rules))
+
+
+def _ignored_fields(rule: object) -> Iterator[str]:
+    seen = set()
+    for field in rule if isinstance(rule, dict) else ():
+        if field.lower() not in _RULE_FIELDS:  # a misplaced brace nests a rule in another
+            yield field
+        elif field.lower() in seen:
+            yield f"repeated {field}"
+        seen.add(field.lower())
 
 
 def _field(rule: object, name: str) -> object:

@@ -19,6 +19,8 @@ async def test_validation_names_the_ignored_rule_types_that_a_policy_may_have(ac
         "": [],
         'key_prefix "" { policy = "read" key_prefix "shop/" { policy = "deny" } }': ["key_prefix inside key_prefix"],
         'key "a" { policy = "read" polcy = "deny" }': ["polcy inside key"],
+        'key "a" { policy = "write" Policy = "deny" }': ["repeated Policy inside key"],
+        'operator = "deny" Operator = "write"': ["all but the last operator"],
         'service "a" { Policy = "read" intentions = "read" }': [],
         '{"\\ud800": 1}': ["?"],
         " ".join(f"t{number} = 1" for number in range(100)): [f"t{number}" for number in range(32)],
