@@ -179,9 +179,10 @@ class Http2(asyncio.Protocol):
             if self._window_grew:
                 self._flush_all()
         except Http2ConnectionError as error:
-            if error.code == _ENHANCE_YOUR_CALM:
-                record_refusal("header_bytes", f"headers exceed {MAX_HEAD_BYTES} bytes")
-            self.close(error.code)
+            reason = f"headers exceed {MAX_HEAD_BYTES} bytes" if error.code == _ENHANCE_YOUR_CALM else ""
+            if reason:
+                record_refusal("header_bytes", reason)
+            self.close(error.code, reason)
         finally:
             self._is_reading = False
         self._write_out()
@@ -550,11 +551,13 @@ class Http2(asyncio.Protocol):
 
     # --- shutdown ----------------------------------------------------------------------------------------------------
 
-    def close(self, code: int = 0) -> None:
+    def close(self, code: int = 0, reason: str = "") -> None:
         """Send GOAWAY with the last stream id and close the connection. Clients retry later streams
         at another endpoint."""
         self._closed = True
-        self.write(frame(_GOAWAY, 0, 0, self._last_stream_id.to_bytes(4, "big") + code.to_bytes(4, "big")))
+        self.write(
+            frame(_GOAWAY, 0, 0, self._last_stream_id.to_bytes(4, "big") + code.to_bytes(4, "big") + reason.encode())
+        )
         self._write_out()
         self.deadline = time.monotonic() + WRITE_S
         if self._transport is not None:

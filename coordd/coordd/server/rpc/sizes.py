@@ -45,8 +45,9 @@ def check_request(token: str, body: wire.Body, frame_bytes: int) -> None:
     if frame_bytes <= _MAX_STRING_BYTES:
         return
     fields = (token, msgspec.structs.astuple(body), () if query is None else msgspec.structs.astuple(query))
-    if (size := max(map(len, map(str.encode, _strings(fields))))) > _MAX_STRING_BYTES:
-        raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")
+    if max(map(len, map(str.encode, _strings(fields)))) > _MAX_STRING_BYTES:
+        # The size is not reported, because agents truncate etcd's keys.
+        raise InvalidError(f"a name, key or token exceeds the limit of {_MAX_STRING_BYTES} bytes")
     if frame_bytes > _MAX_TEXT:
         _check_texts(body)
 

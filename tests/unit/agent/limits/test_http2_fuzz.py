@@ -95,7 +95,8 @@ async def test_violation_ends_the_connection_with_its_code(name: str) -> None:
     link = Http2Link()
     link.to_server += GREETING + data
     last = (await link.settle())[-1]
-    assert (last.kind, int.from_bytes(last.payload[4:]), link.closed) == (GOAWAY, code, True)
+    assert (last.kind, int.from_bytes(last.payload[4:8]), link.closed) == (GOAWAY, code, True)
+    assert last.payload[8:].startswith(b"headers exceed") == (code == CALM)
     await link.disconnect()
 
 

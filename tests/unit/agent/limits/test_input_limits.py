@@ -196,7 +196,7 @@ CASES = (
     ),
     Case(limits.ETCD_MESSAGE, ENDLESS, endless_message, "8", _TOO_LONG, False),
     Case(limits.ETCD_MESSAGE_FIELDS, LARGE, http(watch_filters), "2", limits.ETCD_MESSAGE_FIELDS.too_large),
-    Case(limits.ETCD_MESSAGE_FIELDS, DEEP, http(nested_message), "13", "not a valid TxnRequest"),
+    Case(limits.ETCD_MESSAGE_FIELDS, DEEP, http(nested_message), "13", "nested more than 100"),
     Case(
         limits.ETCD_JSON_BODY,
         LARGE,

@@ -515,7 +515,7 @@ def test_oversized_command_is_refused_with_the_limit(make_server: MakeServer) ->
 def test_overlong_name_is_refused(server: RequestHarness, kind: type, make_body: Callable[[q.Query], Body]) -> None:
     """A blocking query for such a name would hold as much memory as the largest request."""
     refused = expect(Error, server.request(make_body(kind("é" * 1025))))
-    assert (refused.code, refused.text) == ("invalid", "a name, key or token has 2050 bytes; the limit is 2048")
+    assert (refused.code, refused.text) == ("invalid", "a name, key or token exceeds the limit of 2048 bytes")
     assert len(server.clients.watches) == 0
     assert code(server.request(make_body(kind("é" * 1024)))) in ("ReadResult", "View")
 
