@@ -1,6 +1,7 @@
 """Write many keys for one command, continuing if the cluster rejects some of them."""
 
 from collections.abc import Collection
+from typing import cast
 
 from coordd.client.recipes import elections, semaphores
 from coordd.errors import ConflictError, RequestError, reworded
@@ -20,17 +21,21 @@ def records_holders(flags: int) -> bool:
     return flags in (elections.FLAGS, semaphores.FLAGS)
 
 
-def write_keys(link: Link, writes: Collection[KvPut], *, written_before: int = 0) -> None:
-    """Write what can be written. Raises: the first refusal, with the names of the refused keys."""
+def write_keys(link: Link, writes: Collection[KvPut], *, written_before: int = 0) -> int:
+    """Write what can be written, and return the highest index.
+    Raises: the first refusal, with the names of the refused keys."""
     refused: list[tuple[str, RequestError]] = []
+    index = 0
     with progress.phase("writing keys"):
         for write, outcome in zip(progress.counted(writes), link.outcomes(map(_command, writes)), strict=True):
             if isinstance(outcome, RequestError):
                 refused.append((write.key, outcome))
             elif not _has_changed(outcome):
                 refused.append((write.key, ConflictError("modified concurrently, so left unchanged")))
+            else:
+                index = max(index, cast(Done | KvOutcome, outcome).index)
     if not refused:
-        return
+        return index
     reasons: dict[str, list[str]] = {}
     for key, error in refused[:_MAX_NAMED]:
         reasons.setdefault(error.text, []).append(key)

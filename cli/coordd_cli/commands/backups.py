@@ -130,6 +130,8 @@ def restore(
     In a terminal, restoring the whole state or all keys first waits five seconds for Ctrl-C.
     """
     from coordd_cli.backups import transfers
+    from coordd_cli.versions.cluster import known_prefixes
+    from coordd_cli.versions.retention import restore_notes
 
     if dry_run and prefix is None:
         raise UsageError("--dry-run requires --prefix; use '' for all keys")
@@ -143,8 +145,12 @@ def restore(
             access = ", tokens and policies" if archive.first.meta.access_control else ""
             state = f"the WHOLE state of {grace_period.target(call)} (keys, services, locks{access})"
             grace_period.wait(call, f"replace {state} with {_describe(archive)}")
+        versioned = archive.first.versioned_prefixes()  # without any, the cluster keeps its own
+        before = known_prefixes(call.link) if versioned else ()
         index, left = transfers.restore(call.link, archive)
     call.render.done(f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index)
+    for note in restore_notes(before, versioned):
+        call.render.note(note)
     if left:
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 

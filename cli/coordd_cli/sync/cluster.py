@@ -1,6 +1,6 @@
 """Read the keys under a prefix, and apply a plan's transactions."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from coordd.client.request_types import expect
@@ -53,13 +53,16 @@ def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool
     return pairs
 
 
-def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
-    """Commit the transactions in order. Raises: the first error, with how much was applied before it."""
+def apply(
+    link: Link, transactions: Sequence[Sequence[Change]], on_commit: Callable[[int], None] = lambda index: None
+) -> None:
+    """Commit the transactions in order, and pass each index to `on_commit`.
+    Raises: the first error, with how much was applied before it."""
     applied, total = 0, sum(map(len, transactions))
     with progress.phase("committing transactions"):
         for changes in progress.counted(transactions):
             try:
-                commit(link, changes)
+                on_commit(commit(link, changes))
             except CoorddError as error:
                 if applied:
                     raise reworded(error, f"{error}; {applied} of {total} changes were applied before that") from error
@@ -69,11 +72,10 @@ def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
             applied += len(changes)
 
 
-def commit(link: Link, changes: Sequence[Change]) -> None:
-    """Write one batch of `split_into_transactions`."""
+def commit(link: Link, changes: Sequence[Change]) -> int:
+    """Write one batch of `split_into_transactions`, and return its index."""
     if changes[0].is_large and isinstance(put := changes[0].step().change, KvPut):
-        write_keys(link, [put])
-        return
+        return write_keys(link, [put])
     result = link.client.transact(tuple(change.step() for change in changes))
     if isinstance(result, Done):  # the reply to a retry has no details
         if not result.ok:
@@ -83,3 +85,4 @@ def commit(link: Link, changes: Sequence[Change]) -> None:
         if len(result.errors) > _MAX_NAMED:
             reasons.append(f"{len(result.errors) - _MAX_NAMED} more")
         raise _STEP_ERRORS.get(result.errors[0].code, ConflictError)("; ".join(reasons))
+    return result.index

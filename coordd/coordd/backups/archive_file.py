@@ -346,6 +346,11 @@ class Archive:
         for row in map(_key_row, self._rows("kv")):
             yield ArchivedKey(row[0], row[1] % 2**64, row[-1], _holder(row) not in ephemeral)
 
+    def versioned_prefixes(self) -> dict[str, bool]:
+        """Return whether each prefix with key versions is enabled."""
+        with _expected_rows():
+            return {str(row[0]): bool(row[4]) for row in self._rows("versioned_prefixes")}
+
     def _ephemeral_sessions(self) -> frozenset[str]:
         """Return the sessions that delete their keys when they end."""
         with _expected_rows():

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -18,9 +19,10 @@ from coordd.processes.children import clean_environment
 from coordd.testing import Cluster
 from tests.support.state.harness import hashed
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.cli.screen import on_screen
 from tests.unit.cli.support import Cli
 
-RULES = '{"key_prefix": {"app/": "write", "plain/": "write"}, "session_prefix": {"": "write"}}'
+RULES = '{"key_prefix": {"app/": "write", "plain/": "write"}, "key": {"app/half/z": "read"}, "session_prefix": {"": "write"}}'
 AUTHORS = {"bot": "deploy-bot", "odd": "<b>\u202e\x9b2J"}
 _directories = count()
 
@@ -85,6 +87,76 @@ def test_sync_is_attributed_shown_and_undone(t: Setup, tmp_path: Path) -> None:
     (restored,) = t.root.kv_history(t.prefix + "old", limit=1)
     assert (restored.author, restored.flags, restored.others) == ("deploy-bot", 7, 2)
     assert "no changes, 3 unchanged" in t.user(*undo)
+
+
+def run_printed_undo(t: Setup, output: str) -> None:
+    for arguments in re.findall(r"coordctl (kv undo [^;\n]+)", output):
+        t.user(*shlex.split(arguments))
+
+
+def test_changes_are_undone_newest_first(t: Setup) -> None:
+    t.write(a=b"1", b=b"1")
+    indexes = [t.write(a=b"2", new=b"2"), t.write(a=b"3", new=b"3")]
+    indexes += [t.root.write(c.KvDeleteTree(t.prefix)).index, t.write(b=b"default")]
+    refusal = t.user("kv", "undo", "--index", str(indexes[2]), status=1)
+    for index in reversed(indexes):
+        t.user("kv", "undo", "--index", str(index))
+    assert t.values() == {"a": b"1", "b": b"1"}
+    assert f"undo the later changes first: coordctl kv history {t.prefix}b" in refusal
+    t.root.kv_put(t.prefix + "a", b"2", flags=1)
+    assert "changed since" in t.user("kv", "undo", "--index", str(indexes[0]), status=1)
+
+
+@pytest.mark.parametrize(("prefix", "status"), [("app/the whole/", 0), ("app/half/", 4)])
+def test_sync_prints_the_commands_that_undo_it(t: Setup, tmp_path: Path, prefix: str, status: int) -> None:
+    t = t._replace(prefix=prefix)
+    for name in "0123":  # too large for one transaction of the undo
+        t.write(**{name: bytes(400_000)})
+    before = t.values()
+    (source := tmp_path / "big.json").write_text(json.dumps(dict.fromkeys([*range(299), "z"], "bad")))
+    done = t.user.run("kv", "sync", str(source), prefix, "--apply", "--non-atomic")
+    assert (done.returncode, len(t.values()), "undo" in done.stdout) == (status, 256 if status else 300, False)
+    run_printed_undo(t, done.stderr)
+    assert len(t.values()) == 4
+    assert t.values() == before
+
+
+def test_short_or_lowered_max_age_warns_and_can_be_cancelled(t: Setup) -> None:
+    on = "kv", "versions", "on", t.prefix, "--max-age"
+    assert t.operator.run(*on, "30d").stderr == ""
+    t.write(a=b"1")
+    assert "more than 7 days ago" in t.operator(*on, "7d")
+    cancelled = on_screen(t.operator.environment, *on, "30", cancel=True)
+    assert (cancelled.status, "30 seconds" in cancelled.written) == (130, True)
+    assert re.search(rf"{t.prefix} +yes +20 +7d", t.operator("kv", "versions", "list"))
+    assert on_screen(t.operator.environment, *on, "30m", "--yes", cancel=True).status == 0
+    done = t.operator.run(*on, "30")
+    assert done.stdout == f"versions are on for {t.prefix}\n"
+    assert re.match(r"warning: .* 30 seconds", done.stderr)
+
+
+def test_leading_slash_names_the_key_that_get_shows(t: Setup) -> None:
+    t.write(a=b"1", b=b"1")
+    t.root.write(c.KvPut(f"/{t.prefix}a", b"literal"))
+    assert "is a different key" in t.operator("kv", "undo", f"/{t.prefix}a", status=3)
+    t.operator("kv", "history", f"/{t.prefix}", status=3)
+    t.operator("kv", "versions", "on", f"/{t.prefix}")
+    t.operator("kv", "undo", f"/{t.prefix}b")
+    assert t.values() == {"a": b"1"}
+
+
+def test_empty_history_names_the_likely_cause(t: Setup) -> None:
+    t.write(a=b"1")
+    assert f"coordctl kv history {t.prefix}\n" in t.user("kv", "history", t.prefix[:-1], status=3)
+    assert "versions on" not in t.user("kv", "history", "hidden/", status=3)
+    anonymous = Cli({name: value for name, value in t.user.environment.items() if name != "COORD_TOKEN"})
+    for prefix in ("", t.prefix):
+        assert "token: none given" in anonymous("kv", "history", prefix, status=3)
+
+
+def test_group_for_versioned_keys_is_refused_before_it_is_added(t: Setup) -> None:
+    assert "nothing was changed" in t.operator("group", "add", "extra", "--prefix", t.prefix, status=1)
+    assert "extra" not in t.operator("group", "list")
 
 
 def test_undo_of_a_key_leaves_the_rest_of_its_change(t: Setup) -> None:
@@ -195,7 +267,8 @@ def test_purge_needs_an_operator_and_says_what_remains(t: Setup) -> None:
     t.user(*purge, status=4)
     assert "is a different key" in t.operator("kv", "versions", "purge", f"/{t.prefix}a", status=3)
     assert "nothing was purged" in t.operator("kv", "versions", "purge", t.prefix, status=3)
-    assert re.search(r"purged: 2\n.*Raft log, backups", t.operator(*purge))
+    assert re.search(r"purged: 2\n.*Raft log, backups.*\n.*mirror", t.operator(*purge))
+    assert "purge" in t.user("kv", "history", t.prefix + "a", status=3)
     assert (t.root.kv_history(t.prefix + "a"), t.values()) == ((), {"a": b"harmless"})
 
 
@@ -210,6 +283,11 @@ def test_restore_of_a_prefix_can_be_undone_but_not_a_full_one(tmp_path: Path) ->
         cli("backup", "restore", file, "--prefix", "app/")
         cli("kv", "undo", "--index", t.last_index())
         assert t.values() == {"a": b"2", "b": b"2"}
-        cli("backup", "restore", file)
+        for prefix in ("later/", "app/covered/"):
+            cli("kv", "versions", "on", prefix)
+        assert re.findall(r"versions on (.*)", cli("backup", "restore", file)) == [
+            "later/ --keep 20 --max-age 90d --max-mib 256"
+        ]
+        cli("kv", "history", "app/never", status=3)
         assert [(row["action"], row["value"]) for row in t.history()] == [("restore", None), *[("put", "1")] * 2]
         assert "undo stops at the restore" in cli("kv", "undo", "app/a", status=1)

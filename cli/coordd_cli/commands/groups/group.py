@@ -114,6 +114,8 @@ def add(
     clusters = Clusters(call)
     prefixes = list(dict.fromkeys(prefix or []))
     _require_apart(prefixes, clusters.homes)
+    for key_prefix in prefixes:
+        clusters.require_unversioned(key_prefix)
     voters = [server for server in clusters.servers if server.voter]
     if leader is not None and leader not in [server_name(server.id) for server in voters]:
         raise NotFoundError(f"no voter is named {leader}: see `coordctl members`")

@@ -31,9 +31,11 @@ from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, Move
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, MirrorInfo, Mirrors, UnfollowKeys
 from coordd.messages.query import Query
+from coordd.messages.refusals import Conflict, Refused
 from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
 from coordd_cli.connect import SERVER_TIMEOUT_S
+from coordd_cli.versions.cluster import known_prefixes
 
 if TYPE_CHECKING:
     from coordd_cli.call import Call
@@ -154,9 +156,21 @@ class Clusters:
             raise NotFoundError(f"there is no group {name} (there are: {known})")
         return self.groups[name]
 
+    def require_unversioned(self, prefix: str) -> None:
+        """Raise ConflictError for keys with versions, which the servers refuse only after the copy."""
+        if any(owner.prefix == prefix and owner.cluster for owner in self.homes):
+            return
+        for row in known_prefixes(self._call.link):
+            if row.is_enabled and (row.prefix.startswith(prefix) or prefix.startswith(row.prefix)):
+                refusal = Refused(Conflict.MOVES_VERSIONED_KEYS, row.prefix)
+                disable = shell_command("coordctl kv versions off {}", row.prefix)
+                raise ConflictError(f"nothing was changed: {refusal}: {disable}")
+
     def move(self, prefix: str, to: str) -> None:
         """Move the keys, and wait until the previous owner has deleted them."""
         target = self.named(to)
+        if target is not self.first:
+            self.require_unversioned(prefix)
         home = self._settled(prefix)
         self._stop_copying(prefix, home, target)
         if home.name not in (target.name, self.first.name):

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coordd.errors import InvalidError
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
+from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.keys import mirror, versions  # noqa: F401  they add their commands to `app`
 from coordd_cli.commands.keys.kv import app
@@ -14,7 +15,7 @@ from coordd_cli.parsing import completion
 from coordd_cli.render import shortened
 
 if TYPE_CHECKING:
-    from coordd_cli.sync.plan import Plan
+    from coordd_cli.sync.plan import Change, Plan
     from coordd_cli.sync.source import Source
 
 
@@ -59,15 +60,42 @@ def sync(
     _refuse_pruning_empty_directories(path, source, prefix, plan)
     transactions = split_into_transactions(plan.changes)
     too_large = "" if non_atomic else atomicity_obstacle(transactions)
-    if apply:
-        if too_large:
-            raise InvalidError(f"nothing was changed: {too_large}")
-        cluster.apply(call.link, transactions)
-    _show(call, prefix, plan, len(transactions), applied=apply)
+    if apply and too_large:
+        raise InvalidError(f"nothing was changed: {too_large}")
+    indexes = _apply(call, prefix, transactions) if apply else []
+    _show(call, prefix, plan, len(transactions), indexes, applied=apply)
+    if not call.render.json:
+        call.render.note(_undo_advice(call, prefix, transactions, indexes))
     _note_kept(call, path, plan, hidden, prune=prune)
     call.render.note(too_large)
     if plan.changes and not apply:
         raise typer.Exit(ExitCode.DIFFERENT)
+
+
+def _apply(call: Call, prefix: str, transactions: "list[list[Change]]") -> list[int]:
+    """Return the indexes of the transactions. After a partial failure, report how to undo the committed ones."""
+    from coordd_cli.sync import cluster
+
+    indexes: list[int] = []
+    try:
+        cluster.apply(call.link, transactions, indexes.append)
+    except (CoorddError, KeyboardInterrupt) as error:
+        if not (advice := _undo_advice(call, prefix, transactions, indexes)):
+            raise
+        if not isinstance(error, ConflictError | DeniedError | InvalidError):
+            history = shell_command("coordctl kv history {}", prefix)
+            advice = f"one more transaction may have been applied, see `{history}`; {advice}"
+        if isinstance(error, CoorddError) and call.render.json:  # standard error is one JSON object
+            raise reworded(error, f"{error}; {advice}") from error
+        call.render.note(advice)
+        raise
+    return indexes
+
+
+def _undo_advice(call: Call, prefix: str, transactions: "list[list[Change]]", indexes: list[int]) -> str:
+    from coordd_cli.sync.undo_advice import undo_advice
+
+    return undo_advice(call.link, call.settings.datacenter, prefix, list(zip(indexes, transactions, strict=False)))
 
 
 def _refuse_pruning_empty_directories(path: str, source: "Source", prefix: str, plan: "Plan") -> None:
@@ -90,13 +118,13 @@ def _note_kept(call: Call, path: str, plan: "Plan", hidden: set[str], *, prune: 
         )
 
 
-def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: bool) -> None:
+def _show(call: Call, prefix: str, plan: "Plan", transactions: int, indexes: list[int], *, applied: bool) -> None:
     from coordd_cli.sync.diff import change_document, change_lines, summary
 
     if call.render.json:
         changes = [change_document(change) for change in plan.changes]
         counts = {"unchanged": plan.unchanged, "kept": plan.kept, "transactions": transactions}
-        call.render.record({"prefix": prefix, "applied": applied, "changes": changes, **counts})
+        call.render.record({"prefix": prefix, "applied": applied, "changes": changes, **counts, "indexes": indexes})
         return
     for change in plan.changes:
         print(*change_lines(change), sep="\n")

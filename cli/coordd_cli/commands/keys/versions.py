@@ -9,14 +9,15 @@ from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.messages import key_versions as m
 from coordd.messages.client import Consistency
 from coordd.messages.command import Done
-from coordd.messages.durations import format_duration
 from coordd.messages.query import KvGet, KvPairs
+from coordd_cli import grace_period
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.keys.kv import Key, app
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration
 from coordd_cli.render import as_object, shortened
+from coordd_cli.versions.retention import describe_loss, format_age
 
 if TYPE_CHECKING:
     from coordd_cli.versions.undo import Undo
@@ -43,7 +44,10 @@ def on(
     ] = None,
     max_age: Annotated[
         int | None,
-        duration("How long a version is kept after it was replaced.", default=f"{m.DEFAULT_MAX_AGE_MS // m.DAY_MS}d"),
+        duration(
+            "How long a version is kept after it was replaced; a plain number is seconds.",
+            default=f"{m.DEFAULT_MAX_AGE_MS // m.DAY_MS}d",
+        ),
     ] = None,
     max_mib: Annotated[
         int | None,
@@ -51,10 +55,22 @@ def on(
             min=0, max=1 << 20, show_default=str(m.DEFAULT_MAX_BYTES >> 20), help="Total size of the prefix's versions."
         ),
     ] = None,
+    yes: grace_period.Yes = False,
 ) -> None:
-    """Record the value, time and author of each change under a prefix. Run it again to change a limit."""
-    done = call.link.write(m.EnableVersions(prefix, keep, max_age, None if max_mib is None else max_mib << 20), Done)
+    """Record the value, time and author of each change under a prefix. Run it again to change a limit.
+
+    In a terminal, a lower age or size that may erase versions first waits five seconds for Ctrl-C.
+    """
+    from coordd_cli.versions.cluster import known_prefixes
+
+    enable = m.EnableVersions(prefix, keep, max_age, None if max_mib is None else max_mib << 20)
+    loss = describe_loss(enable, known_prefixes(call.link)) if max_age or max_mib else ""
+    if loss and grace_period.applies(yes=yes):
+        grace_period.wait(call, f"erase {loss}")
+    done = call.link.write(enable, Done)
     call.render.done(f"versions are on for {prefix or 'all keys'}", prefix=prefix, index=done.index)
+    if loss:
+        call.render.note(f"warning: {loss} are erased, now and from now on")
     if prefix.startswith("/"):
         call.render.note("the first slash is part of the prefix; keys of `kv put` and Consul's API usually have none")
 
@@ -81,12 +97,11 @@ def list_(call: Call) -> None:
 
 
 def _prefix_cells(row: m.VersionedPrefix) -> dict[str, object]:
-    days, rest = divmod(row.max_age_ms, m.DAY_MS)
     return {
         "prefix": row.prefix or "(all keys)",
         "enabled": row.is_enabled,
         "keep": row.keep,
-        "max_age": format_duration(row.max_age_ms * 10**6) if rest else f"{days}d",
+        "max_age": format_age(row.max_age_ms),
         "versions": row.versions,
         "size": f"{row.bytes / 2**20:.1f} of {row.max_bytes >> 20} MiB",
     }
@@ -102,7 +117,8 @@ def purge(call: Call, key: Key) -> None:
         raise NotFoundError(f"nothing was purged: the key {key!r} has no versions; {hint}")
     call.render.done(f"{key}: versions purged: {count}", key=key, versions=count, index=done.index)
     call.render.note(
-        "the Raft log, backups and the history for watches may still hold the values, so replace a leaked secret"
+        "the Raft log, backups and the history for watches may still hold the values, so replace a leaked secret",
+        "a mirror with versions keeps its own: purge the key there too",
     )
     if call.link.read(KvGet(key), KvPairs, "default").pairs:
         call.render.note("the key keeps its present value, and its next change saves that as a version")
@@ -167,7 +183,8 @@ def undo(
 ) -> None:
     """Undo the last change of a key, or everything that one index changed, in one transaction.
 
-    Nothing is written if a key has changed since, or a version is gone. To resume an interrupted --non-atomic, repeat it.
+    Nothing is written if a key differs from what the change left, or a version is gone, so undo the newest change first.
+    To resume an interrupted --non-atomic, repeat it.
     """
     from coordd_cli.sync.cluster import apply
     from coordd_cli.sync.plan import atomicity_obstacle, split_into_transactions
@@ -181,7 +198,7 @@ def undo(
     result = cluster.read(call.link, query) if recurse else cluster.read(call.link, query, limit=1)
     if recurse and result.is_incomplete:
         raise ConflictError(f"nothing was changed: some versions of index {index} are gone; undo single keys instead")
-    planned = make_plan(result.versions, is_one_key=not recurse)
+    planned = make_plan(result.versions, cluster.read_replaced(call.link, result.versions), is_one_key=not recurse)
     transactions = split_into_transactions(planned.plan.changes)
     obstacle = "" if non_atomic else atomicity_obstacle(transactions)
     if not dry_run:
