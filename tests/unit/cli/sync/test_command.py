@@ -2,14 +2,15 @@
 
 import json
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 
 from coordd.errors import AgentUnreachableError
 from coordd.messages.client import Write
 from coordd.messages.command import Done, KvPut
-from coordd_cli.sync.cluster import apply
+from coordd.messages.key_versions import EnableVersions
+from coordd_cli.commands.keys.sync import _apply
 from coordd_cli.sync.plan import Change
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -46,6 +47,7 @@ def test_difference_is_printed_then_applied(cli: Cli, server: SmallCluster, file
         "unchanged": 2,
         "kept": [],
         "transactions": 1,
+        "indexes": [ANY],
     }
     before = writes(server)
     assert cli(*sync, "--prune") == cli(*sync, "--prune", "--apply") == "no changes, 2 unchanged\n"
@@ -82,11 +84,24 @@ def test_leading_slash_is_kept_or_dropped_as_in_kv_put(cli: Cli, server: SmallCl
     assert "first slash" not in output
 
 
-def test_partial_change_is_reported_if_the_agent_becomes_unreachable() -> None:
-    link = Mock()
-    link.client.transact.side_effect = [Done(1), AgentUnreachableError("refused")]
-    with pytest.raises(AgentUnreachableError, match="refused; 1 of 2 changes were applied"):
-        apply(link, [[Change("a", None, b"")], [Change("b", None, b"")]])
+@pytest.mark.parametrize("error", [AgentUnreachableError("refused"), KeyboardInterrupt()])
+def test_interrupted_sync_reports_its_changes_and_their_undo(error: BaseException) -> None:
+    call = Mock()
+    call.settings.datacenter = "dc2"
+    call.link.client.transact.side_effect = [Done(7), error]
+    call.link.client.ask.side_effect = AgentUnreachableError("refused")
+    with pytest.raises(type(error)) as raised:
+        _apply(call, "p/", [[Change("p/a", None, b"")], [Change("p/b", None, b"")]])
+    output = f"{raised.value} {call.render.note.call_args_list}"
+    assert "coordctl kv undo p/ --index 7 --datacenter dc2" in output
+    assert "may have been applied" in output
+    assert isinstance(error, KeyboardInterrupt) or "refused; 1 of 2 changes were applied" in output
+
+
+def test_undo_advice_counts_only_keys_with_versions(cli: Cli, server: SmallCluster, file: Path) -> None:
+    server.seed(EnableVersions("app/limit"))
+    assert "undo the 1 of 2 changes that have versions" in cli("kv", "sync", str(file), "app", "--apply")
+    assert "undo" not in cli("kv", "sync", str(file), "other", "--apply")
 
 
 def test_prune_refuses_to_delete_under_an_empty_directory(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
