@@ -462,8 +462,6 @@ def _decoded(kind: str, data: bytes) -> Message:
     try:
         return message_class(kind).FromString(data)
     except DecodeError as error:
-        too_deep = (
-            f"messages are nested more than {limits.ETCD_MESSAGE_FIELDS.depth} deep; each transaction takes two levels"
-        )
-        reason = too_deep if "MaxDepth" in str(error) else error
+        depth = limits.ETCD_MESSAGE_FIELDS.depth
+        reason = f"it is malformed, or nested more than {depth} messages deep (two for each transaction): {error}"
         raise EtcdError(INTERNAL, f"the request is not a valid {kind}: {reason}") from error
