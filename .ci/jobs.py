@@ -91,6 +91,7 @@ ACCESS = core("access state/access") + agent("access")
 IDENTITY = core("access/host_proofs.py state/access/enrolment.py") + agent(
     "agent.py access catalog cluster/guard.py cluster/join_check.py services/identity.py services/persistence.py"
 )
+MANUAL = tests("e2e/manual") + below("docs", "access.md agents.md cluster.md install.md troubleshooting.md")
 CONSUL = agent("consul httpserver")
 ETCD = agent("etcd") + core("state/keys")
 STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_settings.py") + agent("main.py")
@@ -107,7 +108,12 @@ SUBJECTS = (
         "disks", "full, failing and lying disks", 8, core("storage state/file server/maintenance server/snapshots")
     ),
     subject("groups", "Raft groups", 5, GROUPS),
-    subject("members", "bootstrap, joins, moves and recovery", 4, MEMBERS + STARTUP + core("transport server/peers")),
+    subject(
+        "members",
+        "bootstrap, joins, moves and recovery",
+        4,
+        MANUAL + MEMBERS + STARTUP + core("transport server/peers"),
+    ),
     subject(
         "monitoring",
         "the alerts and the dashboard, in a real Prometheus",
@@ -118,7 +124,7 @@ SUBJECTS = (
         "daemons",
         "signals, logs, token files and refused starts",
         2,
-        ACCESS + STARTUP + core("processes settings") + agent("httpserver"),
+        ACCESS + MANUAL + STARTUP + core("processes settings") + agent("httpserver"),
         directory="processes",
     ),
     subject(
