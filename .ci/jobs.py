@@ -455,6 +455,7 @@ JOBS = (
         f"{BENCH}.failover --kills 3 --stops 3",
         f"{BENCH}.large_state --keys 2000 join backup restore",
         f"{BENCH}.leases --scale 0.02 --seconds 4 --stores coordd",
+        f"{BENCH}.python_client --seconds 0.3",
         f"{BENCH}.ranges --keys 5000 --no-thresholds",
         f"{BENCH}.versions --keys 1000 --deleted 600 --seconds 0.5 --rounds 1",
         f"{BENCH}.workloads --scale 0.02 --seconds 2 --stores coordd",
