@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
+from copy import copy
 from typing import TypeVar
 from weakref import WeakSet
 
@@ -120,6 +121,14 @@ class HttpClient(AnyClient):
         """Refuse all requests in this child process if the parent holds or awaits a lock."""
         self._is_inherited |= not self.renewer.is_idle
         self._reset_threads()
+
+    def _reopen(self) -> "HttpClient":
+        """Return a new client with the same settings, for a forked child."""
+        client = copy(self)  # a worker that has dropped its privileges could not read the TLS files again
+        client._pool, client._is_inherited = Pool(), False
+        client._reset_threads()
+        forks.register(client)
+        return client
 
     def _check_process(self) -> None:
         if self._is_inherited:

@@ -23,7 +23,6 @@ import msgspec
 
 from coordd.access.token_file import read_secret
 from coordd.client.background import TaskStatus
-from coordd.client.connections import forks
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages.client import Body, Error, ReadResult, Renewed, RenewSession, Write, Written
 from coordd.messages.command import CreateSession, has_type
@@ -62,11 +61,12 @@ class TokenRotation:
         self._unusable_since = math.inf
         self._max_ttl_s = 0.0
         self._sessions_until = -math.inf
-        self._lock = threading.RLock()
-        forks.register(self)
+        self._locks: dict[int, threading.RLock] = {}
 
-    def after_fork(self) -> None:
-        self._lock = threading.RLock()  # a thread that the child lacks may have held it
+    @property
+    def _lock(self) -> "threading.RLock":
+        """Return this process's lock. A thread that a forked child lacks may have held the parent's."""
+        return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def token_for(self, body: Body | None, now: float) -> str:
         """Return the token for a new request, or with None for a subscription."""

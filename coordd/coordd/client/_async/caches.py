@@ -145,7 +145,6 @@ class _AsyncCache(ABC):
             answered.wait(max(0.0, self._resumes_by - clock()))
 
     def _resume(self) -> None:
-        forks.detect()
         self._reset()
         self._lapse()
         self._resumes_by, self._process = clock() + STALE_S, os.getpid()

@@ -38,8 +38,9 @@ class AsyncAccessMonitor:
             self._due_at = clock() + visibility.RECHECK_RULES_S
             try:
                 rules = await read_rules(self._client)
-            except CoorddError:
-                return  # the loop's next read reports the outage or the deleted token
+            except CoorddError as error:
+                self.status.failed(error)
+                return
             if visibility.is_hidden(rules, self._query, result.value):
                 self.status.failed(visibility.hidden_error(self._query))
             else:

@@ -19,11 +19,10 @@ T = TypeVar("T")
 
 class _Client(Protocol):
     def after_fork(self) -> None:
-        """Run once in the child, before it uses this object."""
+        """Run in the child, while it has only one thread."""
 
 
-_clients: dict[int, WeakSet[_Client]] = {}
-"""The clients, by the process that last used them."""
+_clients: WeakSet[_Client] = WeakSet()
 _mutexes: dict[int, "threading.RLock"] = {}
 
 
@@ -58,22 +57,16 @@ def mutex() -> "threading.RLock":
 
 
 def register(client: _Client) -> None:
-    _clients.setdefault(os.getpid(), WeakSet()).add(client)
+    _clients.add(client)
 
 
 def inherited_error(subject: str = "this client") -> TransportError:
     return TransportError(f"{subject} belongs to the parent process: create a new client after a fork")
 
 
-def detect() -> None:
-    """Notify the clients if the process has forked since the last call."""
-    if _clients.keys() - {os.getpid()}:
-        with mutex():
-            for parent in _clients.keys() - {os.getpid()}:
-                for client in _clients[parent]:
-                    client.after_fork()
-                    register(client)
-                del _clients[parent]
+def _notify_clients() -> None:
+    for client in _clients:
+        client.after_fork()
 
 
-os.register_at_fork(after_in_child=detect)
+os.register_at_fork(after_in_child=_notify_clients)
