@@ -3,7 +3,7 @@
 
 import { ApiError, follow, get, request } from "./api.js";
 import { load, propose } from "./dialog.js";
-import { difference, differenceView } from "./difference.js";
+import { commonLength, difference, differenceView, hunks } from "./difference.js";
 import { clock, command, h, link, quoted, withReason } from "./dom.js";
 import { Rows } from "./list.js";
 import { bytesOf, dump, endOf, keyPath, text, withEnds } from "./values.js";
@@ -12,6 +12,7 @@ const PAGE = 20;
 const DELETED_KEYS = 100;
 const MAX_SCANNED_PAGES = 20; // for one click
 const SUMMARY_LENGTH = 60;
+const MAX_TRANSACTION_KEYS = 256;
 
 const versionsPath = (key) => `/v1/coordd/keys/versions?key=${encodeURIComponent(key)}`;
 const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
@@ -35,7 +36,7 @@ export function versions(key, report, signal) {
     row: (version) => [
       withReason(version.Time ? clock(version.Time) : "unknown", `index ${version.Index}${version.Status === "current" ? ", current" : ""}`),
       author(version),
-      withReason(summary(version), version.OtherKeys ? `with ${counted(version.OtherKeys, "other key")}` : ""),
+      withReason(summary(version), version.OtherKeys ? otherKeys(version) : ""),
       [version.Key ? button("Difference…", showDifference, version.id) : null, version.Value !== null && version.Status !== "current" ? button("Restore…", restore, version.id) : null],
     ],
   });
@@ -115,7 +116,25 @@ function summary(version) {
   if (version.Value === null) return version.Action;
   const value = text(version)?.trim();
   if (!value) return `${version.Action} (${counted(bytesOf(version).length, "byte")})`;
-  return [`${version.Action} `, h("code", {}, value.length > SUMMARY_LENGTH ? `${value.slice(0, SUMMARY_LENGTH)}…` : value)];
+  const previous = version.Previous && text({ Value: version.Previous });
+  const [first] = previous ? hunks(difference(withEnds(previous, "\n"), withEnds(text(version), "\n"))) : [];
+  const line = first?.new[0] ?? first?.gone[0];
+  if (line === undefined) return [`${version.Action} `, excerpt(value, 0)];
+  if (!first.new.length) return [`${version.Action}, removed line ${first.same.length + 1}: `, excerpt(line, 0)];
+  const place = value.includes("\n") ? `, line ${first.same.length + 1}:` : "";
+  return [`${version.Action}${place} `, excerpt(line, commonLength(first.gone[0] ?? "", line))];
+}
+
+/** Return the part of a string around a position. */
+function excerpt(value, position) {
+  const start = Math.max(0, Math.min(position - SUMMARY_LENGTH / 2, value.length - SUMMARY_LENGTH));
+  const end = start + SUMMARY_LENGTH;
+  return h("code", {}, `${start ? "…" : ""}${value.slice(start, end).trim() || "(blank)"}${end < value.length ? "…" : ""}`);
+}
+
+function otherKeys({ OtherKeys, Index, Action }) {
+  const undo = command(`coordctl kv undo --index ${Index}${OtherKeys < MAX_TRANSACTION_KEYS ? "" : " --non-atomic"}`);
+  return [`with ${counted(OtherKeys, "other key")}`, Action === "initial" ? null : ["; to undo all: ", undo]];
 }
 
 /** Open a dialog with a difference, scrolled to the first changed line. */
@@ -133,7 +152,7 @@ function comparison(before, after) {
   const lines = difference(...(isBinary ? entries.map((entry) => dump(bytesOf(entry))) : texts.map((value) => withEnds(value, "\n"))));
   const notes = [
     (isBinary || !lines.length) && `Size: ${entries.map((entry) => counted(bytesOf(entry).length, "byte")).join(" → ")}`,
-    isBinary && old.Value !== now.Value && lines.every(([kind]) => kind === "same") && "The values differ after the bytes shown.",
+    isBinary && old.Value !== now.Value && lines.every(([kind]) => kind === "same") && "The values differ after the bytes compared.",
     !isBinary && texts.every((value) => value.includes("\n")) && endOf(texts[0]) !== endOf(texts[1]) && "The line endings differ.",
     old.Flags !== now.Flags && `Flags: ${old.Flags} → ${now.Flags}`,
   ];

@@ -1,5 +1,7 @@
 """Tests the versions on a key's page, and the way to deleted keys."""
 
+import json
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote
@@ -9,6 +11,7 @@ from selenium import webdriver
 from selenium.webdriver.common.by import By
 
 from coordd.client import Client
+from coordd.client.transactions import put
 from coordd.messages.command import KvDeleteTree
 from coordd.messages.key_versions import DisableVersions, EnableVersions, PurgeVersions
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, resize, retry_stale
@@ -82,6 +85,47 @@ def test_version_is_compared_and_restored(page: Page, client: Client) -> None:
     assert stored(client, key) == (f"same\r\n{HOSTILE}".encode(), 0)
     page.wait_for_text("Bootstrap Token", where=".versions")
     wait_for(lambda: page.driver.find_element(By.TAG_NAME, "textarea").get_property("value") == f"same\n{HOSTILE}")
+
+
+@pytest.mark.parametrize(("count", "indent"), [(68, 2), (2500, 2), (2500, None)], ids=["short", "long", "one-line"])
+def test_two_changes_are_visible_at_once(page: Page, client: Client, count: int, indent: int | None) -> None:
+    key, settings = f"app/settings-{count}-{indent}", {f"limit_{number}": number for number in range(count)}
+    for changes in ({}, {"limit_20": 7777, f"limit_{count - 9}": 8888}):
+        client.kv_put(key, json.dumps(settings | changes, indent=indent))
+    page.open(f"keys/{key}")
+    page.open_dialog("Difference…")
+    assert len(page.text("dialog .difference")) < 600
+    assert [word.text for word in page.driver.find_elements(By.CSS_SELECTOR, "dialog ins")] == ["7777", "8888"]
+    view = page.driver.find_element(By.CSS_SELECTOR, "dialog .difference")
+    assert view.get_property("scrollHeight") == view.get_property("clientHeight")
+    page.click("Close")
+    page.wait_for_text('"limit_20": 7777', where=".versions")
+
+
+def test_difference_has_every_line_of_both_values(page: Page) -> None:
+    pairs = [[random.choices("abc", k=random.randrange(12)) for _ in range(2)] for _ in range(200)]
+    beyond_budget = [str(number) for number in range(3000)]
+    pairs.append([beyond_budget, beyond_budget[::-1]])
+    page.open("keys")
+    results = page.driver.execute_script(
+        "return import(new URL('difference.js', location)).then((ui) => arguments[0].map((p) => ui.difference(...p)))",
+        [["\n".join(lines) for lines in pair] for pair in pairs],
+    )
+    for pair, lines in zip(pairs, results, strict=True):
+        assert [[line for kind, line in lines if kind != other] for other in ("new", "gone")] == pair
+
+
+@pytest.mark.parametrize("count", [256, 257])
+def test_shown_command_undoes_a_recursive_deletion(page: Page, client: Client, cluster: DevCluster, count: int) -> None:
+    keys = [f"app/undone-{count}/{number}" for number in range(count)]
+    for start in range(0, count, 100):
+        client.transact([put(key, b"1") for key in keys[start : start + 100]])
+    client.write(KvDeleteTree(f"app/undone-{count}/"))
+    page.open(f"keys/{keys[99]}")
+    page.wait_for_text(f"with {count - 1} other keys")
+    _, *arguments = page.driver.find_element(By.CSS_SELECTOR, ".versions .copyable .fixed").text.split()
+    cluster.coordctl(*arguments, token=cluster.token)
+    assert len(client.kv_list(f"app/undone-{count}/")) == count
 
 
 @pytest.mark.parametrize("value", [bytes(range(256)), b""], ids=["binary", "empty"])

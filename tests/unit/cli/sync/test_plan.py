@@ -1,5 +1,9 @@
 """Tests of the plan, its transactions and its printed form."""
 
+import json
+import random
+import re
+
 import msgspec
 import pytest
 
@@ -11,6 +15,7 @@ from coordd.messages.query import KvPair
 from coordd.state.keys import transactions
 from coordd.state.limits import Limits
 from coordd_cli.sync.diff import change_lines
+from coordd_cli.sync.matching import BoundedMatcher
 from coordd_cli.sync.plan import MAX_KEY_BYTES, MAX_STEPS, Change, make_plan, split_into_transactions, with_prefix
 
 
@@ -77,3 +82,40 @@ def test_change_is_printed(old: bytes | None, new: bytes | None, lines: list[str
 def test_control_characters_are_escaped(count: int) -> None:
     text = "\x1b[2J\r\x9b\u202e\n"
     assert all(line.isprintable() for line in change_lines(Change(text, None, text.encode() * count)))
+
+
+def printed(old: list[str], new: list[str]) -> list[str]:
+    """Return the lines of a unified diff, without the heading and the indentation."""
+    before, after = ("".join(f"{line}\n" for line in lines).encode() for lines in (old, new))
+    return [line[4:] for line in change_lines(Change("k", pair("k", before), after))][1:]
+
+
+@pytest.mark.parametrize("distinct", [2500, 3])
+def test_two_changes_in_a_long_value_are_two_hunks(distinct: int) -> None:
+    old = [f"line {number % distinct}" for number in range(2500)]
+    lines = printed(old, [*old[:50], "first", *old[51:2450], "second", *old[2451:]])
+    assert "".join(line[0] for line in lines) == "@   -+   " * 2
+    assert lines[::9] == ["@@ -48,7 +48,7 @@", "@@ -2448,7 +2448,7 @@"]
+
+
+def test_long_line_is_shortened_to_its_changes() -> None:
+    old = json.dumps({f"k{number}": number for number in range(2000)})
+    _, removed, added = printed([old], [old.replace(": 70,", ": 71,").replace(": 1900,", ": 5,")])
+    assert re.fullmatch(r'-.*….*"k70": 70,.*….*"k1900": 1900,.*….*', removed)
+    assert re.fullmatch(r'\+.*….*"k70": 71,.*….*"k1900": 5,.*….*', added)
+    assert len(added) < 250
+
+
+@pytest.mark.parametrize("max_steps", [0, 20, 10_000])
+def test_edits_rebuild_both_sides_with_any_budget(max_steps: int) -> None:
+    for _ in range(300):
+        old, new = (random.choices(letters, k=random.randrange(12)) for letters in ("abcx", "abcy"))
+        edits = BoundedMatcher(old, new, max_steps).get_opcodes()
+        assert [item for _, start, end, _, _ in edits for item in old[start:end]] == old
+        assert [item for tag, a, b, c, d in edits for item in (old[a:b] if tag == "equal" else new[c:d])] == new
+
+
+@pytest.mark.slow
+def test_value_that_exceeds_the_budget_is_shown_by_size() -> None:
+    old = [str(number) for number in range(50_000)]
+    assert printed(old, old[::-1]) == []
