@@ -40,7 +40,8 @@ class Result(NamedTuple):
 
 
 def environment() -> dict[str, str]:
-    variables = os.environ | {"CI": "true", "PATH": f"{ROOT}/.venv/bin:{os.environ['PATH']}:/opt/helm/bin"}
+    path = f"{ROOT}/.venv/bin:{os.environ['PATH']}:/opt/helm/bin:/opt/coredns/bin"
+    variables = os.environ | {"CI": "true", "PATH": path}
     variables["PYTEST_ADDOPTS"] = f"--durations=20 {os.environ.get('PYTEST_ADDOPTS', '')}"
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of processes would compile the same modules
     return variables

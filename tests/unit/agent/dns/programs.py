@@ -14,18 +14,19 @@ import dns.rcode
 
 from coordd.messages.command import ServiceDefinition
 from tests.support.dns_catalog import HandmadeCatalog, node, server
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.sockets import HOST
 
-PAGE = (Path(__file__).parents[4] / "docs" / "dns.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).parents[4] / "docs"
 
 
-def documented_config(program: str, port: int) -> str:
-    """Return a program's configuration from docs/dns.md, with the agent's port replaced."""
-    block = re.search(rf"```{program}\n(.*?)```", PAGE, re.DOTALL)
-    assert "8600" in block[1]
-    return block[1].replace("8600", str(port))
+def documented_config(program: str, port: int, page: str = "dns.md") -> str:
+    """Return a program's configuration from the manual, with the agent's port replaced."""
+    block = re.search(rf"```{program}\n(.*?)```", (DOCS / page).read_text(encoding="utf-8"), re.DOTALL)
+    config = block[1].replace("ADDRESS", f"{HOST}:8600")
+    assert "8600" in config
+    return config.replace("8600", str(port))
 
 
 def catalog() -> HandmadeCatalog:
@@ -58,6 +59,25 @@ async def ask(port: int, name: str, qtype: str, host: str = HOST) -> dns.message
                 if reply.rcode() != dns.rcode.SERVFAIL:
                     return reply
             await asyncio.sleep(0.05)
+
+
+async def check_scaling(services: HandmadeCatalog, port: int, host: str = HOST) -> None:
+    """Follow a service through no healthy instance, one, many, and none again."""
+    addresses = [f"10.0.1.{number}" for number in range(1, 21)]
+
+    async def is_current() -> bool:
+        reply = await ask(port, "scaled.service.coord", "A", host)
+        answered = {record.address for records in reply.answer for record in records}
+        # A resolver that forwards without EDNS gets three instances.
+        return answered <= set(healthy) and len(answered) >= min(3, len(healthy))
+
+    for healthy in ([], addresses[:1], addresses, []):
+        for number, address in enumerate(addresses):
+            status = "passing" if address in healthy else "critical"
+            services.add(node(f"n{number}", address), ServiceDefinition("scaled", "scaled"), status)
+        services.on_expiry()
+        await eventually(is_current)
+        services.remove("scaled")
 
 
 async def check_names(port: int, host: str = HOST) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.programs import catalog, check_names, documented_config, running
+from tests.unit.agent.dns.programs import ask, catalog, check_names, check_scaling, documented_config, running
 
 SETUP = """
 ip link set lo up
@@ -35,14 +35,21 @@ mount --bind /run/resolv.conf /etc/resolv.conf
 
 
 async def main(program: str) -> None:
-    settings = DnsSettings()
-    async with asyncio.TaskGroup() as group:
-        resolver = Resolver(catalog(), settings)
-        async with DnsServer(resolver, bind("127.0.0.1:8600"), group.create_task), running(program):
-            await check_names(53, "127.0.0.53")
-            getent = await asyncio.create_subprocess_exec("getent", "hosts", "h1.node.coord", stdout=subprocess.PIPE)
-            output, _ = await getent.communicate()
-            assert output.split() == [b"10.0.0.1", b"h1.node.coord"]
+    services, outside = catalog(), Resolver(catalog(), DnsSettings(domain="example.com"))
+    resolver = Resolver(services, DnsSettings(recursors=("127.0.0.2:53",)))
+    services.on_expiry = resolver.clear_packet_cache
+    async with (
+        asyncio.TaskGroup() as group,
+        DnsServer(outside, bind("127.0.0.2:53"), group.create_task),
+        DnsServer(resolver, bind("127.0.0.1:8600"), group.create_task),
+        running(program),
+    ):
+        assert (await ask(53, "h1.node.example.com", "A", "127.0.0.53")).answer
+        await check_names(53, "127.0.0.53")
+        await check_scaling(services, 53, "127.0.0.53")
+        getent = await asyncio.create_subprocess_exec("getent", "hosts", "h1.node.coord", stdout=subprocess.PIPE)
+        output, _ = await getent.communicate()
+        assert output.split() == [b"10.0.0.1", b"h1.node.coord"]
 
 
 if __name__ == "__main__":

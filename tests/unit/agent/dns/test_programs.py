@@ -1,4 +1,4 @@
-"""dnsmasq, Unbound, systemd-resolved, HAProxy, glibc, musl and nginx work as docs/dns.md describes."""
+"""dnsmasq, Unbound, CoreDNS, systemd-resolved, HAProxy, glibc, musl and nginx work as docs/dns.md describes."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ from tests.support.ports import own_ports
 from tests.support.runner.needs import RESOLVED
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.dns.client import strings
-from tests.unit.agent.dns.programs import ask, catalog, check_names, documented_config, running
+from tests.unit.agent.dns.programs import ask, catalog, check_names, check_scaling, documented_config, running
 from tests.unit.agent.dns.sockets import HOST, serving
 
 pytestmark = pytest.mark.processes
@@ -30,7 +30,8 @@ pytestmark = pytest.mark.processes
 @pytest.mark.needs("root", "dnsmasq")
 async def test_dnsmasq() -> None:
     (port,) = own_ports(1)
-    async with serving(catalog(), DnsSettings()) as (_, agent):
+    services = catalog()
+    async with serving(services, DnsSettings()) as (_, agent):
         options = [f"--{line}" for line in documented_config("dnsmasq", agent).splitlines() if not line.startswith("#")]
         own = [
             "--keep-in-foreground",
@@ -43,6 +44,7 @@ async def test_dnsmasq() -> None:
         listen = [f"--port={port}", f"--listen-address={HOST}", "--bind-interfaces"]
         async with running("dnsmasq", *own, *listen, *options):
             await check_names(port)
+            await check_scaling(services, port)
             reverse = await ask(port, "1.0.0.10.in-addr.arpa", "PTR")
             assert strings(reverse.answer)[0].endswith("PTR h1.node.dc1.coord.")
 
@@ -72,6 +74,7 @@ async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) 
                 assert (await ask(port, "web.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
                 return
             await check_names(port)
+            await check_scaling(services, port)
             for name in (
                 "db.service",
                 "v1.db.service",
@@ -85,6 +88,18 @@ async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) 
                 assert [record.address for record in reply.answer[-1]] == ["10.0.0.3"], name
             assert (await ask(agent, "dangling.service.coord", "A")).rcode() == dns.rcode.NOERROR
             assert (await ask(port, "dangling.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
+
+
+@pytest.mark.needs("coredns")
+@pytest.mark.parametrize("page", ["dns.md", "kubernetes.md"])
+async def test_coredns(tmp_path: Path, page: str) -> None:
+    (port,) = own_ports(1)
+    services, file = catalog(), tmp_path / "Corefile"
+    async with serving(services, DnsSettings()) as (_, agent):
+        file.write_text(documented_config("coredns", agent, page).replace(":53 ", " ").replace("{", f"{{\nbind {HOST}"))
+        async with running("coredns", "-conf", str(file), "-dns.port", str(port)):
+            await check_names(port)
+            await check_scaling(services, port)
 
 
 @pytest.mark.needs("mounts", "ip", "systemd-resolved")
@@ -120,7 +135,7 @@ def test_glibc_musl_and_nginx(tmp_path: Path) -> None:
 
 @pytest.mark.needs("haproxy")
 async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
-    """HAProxy balances over all instances, even on one host, and drops those that are deregistered."""
+    """HAProxy starts without instances, balances over all, even on one host, and drops the deregistered ones."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -129,7 +144,7 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
         writer.close()
 
     (port,) = own_ports(1)
-    services, listeners = HandmadeCatalog(), [await asyncio.start_server(answer, HOST, 0) for _ in range(3)]
+    services, listeners = HandmadeCatalog(), [await asyncio.start_server(answer, HOST, 0) for _ in range(10)]
     ports = [listener.sockets[0].getsockname()[1] for listener in listeners]
 
     def register(*instances: int) -> None:
@@ -145,15 +160,14 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
             writer.close()
         except OSError:
             return ""
-        return text.rpartition("\r\n")[2] if " 200 " in text else ""
+        return text.rpartition("\r\n")[2] if " 200 " in text else text.partition(" ")[2][:3]
 
     async def await_ports(expected: set[str]) -> None:
         async def is_balanced() -> bool:
-            return {await reached() for _ in range(6)} == expected
+            return {await reached() for _ in range(2 * len(ports))} == expected
 
         await eventually(is_balanced, timeout_s=2 * TIMEOUT_S)
 
-    register(*ports)
     async with serving(services, DnsSettings()) as (agent, agent_port):
         file = tmp_path / "haproxy.cfg"
         file.write_text(
@@ -161,10 +175,16 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
             f"frontend front\n bind {HOST}:{port}\n default_backend web\n{documented_config('haproxy', agent_port)}"
         )
         async with running("haproxy", "-db", "-f", str(file)):
+            await await_ports({"503"})
+            register(*ports)
+            agent._resolver.clear_packet_cache()
             await await_ports(set(map(str, ports)))
             services.remove("web")
             register(ports[0])
             agent._resolver.clear_packet_cache()
             await await_ports({str(ports[0])})
+            services.remove("web")
+            agent._resolver.clear_packet_cache()
+            await await_ports({"503"})
     for listener in listeners:
         listener.close()
