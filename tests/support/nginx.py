@@ -1,5 +1,6 @@
-"""nginx in front of an agent, with the configuration from docs/web-ui.md."""
+"""Runs nginx with the configurations of the manual."""
 
+import os
 import re
 import socket
 import subprocess
@@ -19,17 +20,31 @@ def proxy(directory: Path, agent_url: str) -> Iterator[str]:
     """Run nginx with its files in `directory`, and yield the URL below which it serves the agent."""
     snippet = re.search(r"```nginx\n(.*?)```", _DOCS.read_text(encoding="utf-8"), re.DOTALL)
     assert snippet is not None
-    (port,) = own_ports(1)
     location = snippet[1].replace("127.0.0.1:8500", urlsplit(agent_url).netloc)
+    with serving(directory, location) as url:
+        yield f"{url}/coordd"
+
+
+def command(directory: Path) -> list[str]:
+    """Return the command for the nginx whose files are in `directory`."""
+    return ["nginx", "-e", str(directory / "log"), "-c", str(directory / "nginx.conf")]
+
+
+@contextmanager
+def serving(directory: Path, location: str, http: str = "") -> Iterator[str]:
+    """Run nginx with one server and further `http` directives, and yield its URL."""
+    (port,) = own_ports(1)
+    user = "user root;" if os.geteuid() == 0 else ""  # or else nginx gives `directory` to nobody
     paths = "".join(f"{kind}_temp_path {directory};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     (directory / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid {directory}/pid; events {{}}\n"
-        f"http {{ access_log off; {paths} server {{ listen 127.0.0.1:{port};\n{location}}} }}"
+        f"daemon off; {user} pid {directory}/pid; events {{}}\n"
+        f"http {{ access_log off; {paths} {http} server {{ listen 127.0.0.1:{port};\n{location}}} }}"
     )
-    with subprocess.Popen(["nginx", "-e", str(directory / "log"), "-c", str(directory / "nginx.conf")]) as nginx:
+    with subprocess.Popen(command(directory)) as nginx:
         try:
-            wait_for(lambda: _is_listening(port), "nginx")
-            yield f"http://127.0.0.1:{port}/coordd"
+            wait_for(lambda: _is_listening(port) or nginx.poll() is not None, "nginx")
+            assert nginx.poll() is None, (directory / "log").read_text()
+            yield f"http://127.0.0.1:{port}"
         finally:
             nginx.terminate()
 
