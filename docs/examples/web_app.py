@@ -8,17 +8,20 @@ import asyncio
 import logging
 import os
 import random
+import signal
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
 from fastapi import FastAPI, HTTPException
 
 from coordd.client import AsyncKvCache, AsyncLock, AsyncService, AsyncServiceCache, connect_async, run_once_async
+from coordd.errors import CoorddError, DeniedError
 
 NAME, UPSTREAM, PORT = os.environ["SERVICE"], os.environ["UPSTREAM"], int(os.environ["PORT"])
 PERIOD_S = int(os.environ.get("PERIOD_S", "60"))
+DRAIN_S = float(os.environ.get("DRAIN_S", "2"))  # longer than callers cache DNS answers
 
 logging.basicConfig(level=logging.WARNING)  # coordd warns of stale caches and failed renewals
 client = connect_async()
@@ -43,17 +46,45 @@ async def report_periodically() -> None:
             logging.exception("the report failed")
 
 
+async def check_permissions() -> None:
+    """Raise DeniedError now, rather than serve default settings or fail in the first job."""
+    for cache in (settings, upstream):
+        if isinstance(cache.error, DeniedError):
+            raise cache.error
+    try:
+        async with asyncio.timeout(5), client.lock(f"{NAME}/start"):
+            await client.kv_put(f"{NAME}/last-start", time.ctime())
+    except DeniedError:
+        raise
+    except (CoorddError, TimeoutError) as error:  # an outage must not prevent the start
+        logging.warning("could not check the job's permissions: %r", error)
+
+
+async def leave_on_sigterm(registration: AsyncExitStack) -> None:
+    """Leave DNS, and only then pass SIGTERM on to uvicorn, which stops accepting requests at once."""
+    loop, terminated = asyncio.get_running_loop(), asyncio.Event()
+    uvicorn_handler = signal.signal(signal.SIGTERM, lambda *_: loop.call_soon_threadsafe(terminated.set))
+    await terminated.wait()
+    await registration.aclose()
+    await asyncio.sleep(DRAIN_S)
+    signal.signal(signal.SIGTERM, uvicorn_handler)
+    signal.raise_signal(signal.SIGTERM)
+
+
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     # The caches wait for their first result, even for an agent that is down. The workers share
     # one instance, which stays until the last of them leaves.
-    async with client, http, settings, upstream, AsyncService(client, NAME, port=PORT, wait_for_agent=False):
-        job = asyncio.create_task(report_periodically())
+    async with client, http, settings, upstream, AsyncExitStack() as registration:
+        await check_permissions()
+        await registration.enter_async_context(AsyncService(client, NAME, port=PORT, wait_for_agent=False))
+        tasks = [asyncio.create_task(report_periodically()), asyncio.create_task(leave_on_sigterm(registration))]
         try:
             yield
         finally:
-            job.cancel()
-            await asyncio.wait([job])
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
 
 app = FastAPI(lifespan=lifespan)

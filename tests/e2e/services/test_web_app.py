@@ -18,6 +18,8 @@ import httpx
 import psutil
 import pytest
 
+from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.pages import snippet
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
@@ -37,19 +39,31 @@ def documented_policy(name: str, upstream: str) -> str:
     return re.sub("shop|stock", lambda word: name if word[0] == "shop" else upstream, rules)
 
 
+def with_own_agent(cluster: ServerCluster, root: Path, name: str, upstream: str, stack: ExitStack) -> "App":
+    agent_token, token = root.with_name(f"{name}-agent.token"), root.with_name(f"{name}.token")
+    acl = ("--token-file", root, "acl")
+    run_coordctl(cluster, *acl, "policy", "write", name, documented_policy(name, upstream))
+    run_coordctl(cluster, *acl, "token", "create", "--policy", name, "--out", token)
+    identities = ("--node-identity", name, "--service-identity", name)
+    run_coordctl(cluster, *acl, "token", "create", *identities, "--out", agent_token)
+    agent = stack.enter_context(AgentProcess(cluster, name[:2], node=name))
+    agent.configure(f'token_file = "{agent_token}"')
+    return App(agent, token, name, upstream, stack)
+
+
+def start_shop(manual: ManualCluster, rules: str, stack: ExitStack, *options: str) -> "App":
+    token = manual.directory / "shop.token"
+    token.unlink(missing_ok=True)
+    manual.shell(f"coordctl acl policy write shop '{rules}'\ncoordctl acl token create --policy shop --out {token}")
+    return App(manual.agents[0], token, "shop", "stock", stack, *options)
+
+
 class App:
-    def __init__(self, cluster: ServerCluster, root: Path, name: str, upstream: str, stack: ExitStack) -> None:
-        self.name = name
+    def __init__(
+        self, agent: AgentProcess, token: Path, name: str, upstream: str, stack: ExitStack, *options: str
+    ) -> None:
+        self.name, self.agent, self.log = name, agent, token.with_suffix(".log")
         (self.port,) = own_ports(1)
-        self.log = root.with_name(f"{name}.log")
-        agent_token, token = root.with_name(f"{name}-agent.token"), root.with_name(f"{name}.token")
-        acl = ("--token-file", root, "acl")
-        run_coordctl(cluster, *acl, "policy", "write", name, documented_policy(name, upstream))
-        run_coordctl(cluster, *acl, "token", "create", "--policy", name, "--out", token)
-        identities = ("--node-identity", name, "--service-identity", name)
-        run_coordctl(cluster, *acl, "token", "create", *identities, "--out", agent_token)
-        self.agent = stack.enter_context(AgentProcess(cluster, name[:2], node=name))
-        self.agent.configure(f'token_file = "{agent_token}"')
         environment = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
         environment |= {"COORD_HTTP": self.agent.http, "COORD_TOKEN_FILE": str(token), "HOME": "/nonexistent"}
         environment |= {"SERVICE": name, "UPSTREAM": upstream, "PORT": str(self.port), "PERIOD_S": "2"}
@@ -57,6 +71,7 @@ class App:
             *(AS_NOBODY if os.geteuid() == 0 else ()),
             *(sys.executable, "-m", "gunicorn", "web_app:app", "-w", "3", "-k", "uvicorn_worker.UvicornWorker"),
             *("--bind", f"127.0.0.1:{self.port}", "--timeout", "600", "--worker-tmp-dir", "/tmp"),
+            *options,
         ]
         with self.log.open("w") as log:
             self.master = subprocess.Popen(
@@ -136,7 +151,8 @@ def test_no_call_fails_while_workers_servers_and_the_agent_are_replaced(cluster:
     secret = root.read_text().strip()
     with ExitStack() as stack:
         client = stack.enter_context(cluster.client(token=secret))
-        shop, stock = App(cluster, root, "shop", "stock", stack), App(cluster, root, "stock", "shop", stack)
+        shop = with_own_agent(cluster, root, "shop", "stock", stack)
+        stock = with_own_agent(cluster, root, "stock", "shop", stack)
         for app in (stock, shop):  # the applications have started before their agents
             app.agent.start()
             app.wait_for_starts(3)
@@ -190,6 +206,47 @@ def test_no_call_fails_while_workers_servers_and_the_agent_are_replaced(cluster:
         stock.master.terminate()
         assert stock.master.wait(TIMEOUT_S) == 0
         wait_for(lambda: not client.instances("stock"), "the deregistration")
+
+
+@pytest.mark.extended
+@pytest.mark.needs("setpriv")
+@pytest.mark.parametrize("master_registers", [False, True])
+def test_instance_leaves_dns_while_it_still_accepts_requests(
+    manual: ManualCluster, monkeypatch: pytest.MonkeyPatch, master_registers: bool
+) -> None:
+    config = manual.directory / "gunicorn.conf.py"
+    config.write_text(snippet("agents.md", "One instance in several processes") if master_registers else "")
+    monkeypatch.setenv("DRAIN_S", "600")
+    with ExitStack() as stack, manual.client() as client:
+        options = ("--config", str(config), "--graceful-timeout", "600")
+        shop = start_shop(manual, documented_policy("shop", "stock"), stack, *options)
+        shop.wait_for_starts(3)
+        (instance,) = wait_for(lambda: client.instances("shop"), "the registration")
+        if master_registers:
+            shop.reload()
+            assert [each.service.create_index for each in client.instances("shop")] == [instance.service.create_index]
+        wait_for(lambda: manual.agents[0].resolve("shop"), "the instance in DNS")
+        shop.master.terminate()
+        wait_for(lambda: not manual.agents[0].resolve("shop"), "the instance to leave DNS")
+        assert HTTP.get(f"http://127.0.0.1:{shop.port}/").json()["service"] == "shop"
+
+
+@pytest.mark.extended
+@pytest.mark.needs("setpriv")
+def test_application_refuses_to_start_without_any_one_rule(manual: ManualCluster) -> None:
+    policy = documented_policy("shop", "stock")
+
+    def is_decided() -> bool:
+        return shop.master.poll() is not None or "startup complete" in shop.log.read_text()
+
+    accepted = []
+    for rule in policy.strip().splitlines():
+        with ExitStack() as stack:
+            shop = start_shop(manual, policy.replace(rule, ""), stack, "-w", "1")
+            wait_for(is_decided, "the start or its failure")
+            if not shop.master.poll() or "DeniedError" not in shop.log.read_text():
+                accepted.append(rule)
+    assert not accepted, "\n".join(accepted)
 
 
 def test_program_of_the_readme_runs_over_http(tmp_path: Path) -> None:
