@@ -223,7 +223,10 @@ def test_instance_leaves_dns_while_it_still_accepts_requests(
         shop.wait_for_starts(3)
         (instance,) = wait_for(lambda: client.instances("shop"), "the registration")
         if master_registers:
+            old_workers = psutil.Process(shop.master.pid).children()
             shop.reload()
+            for worker in old_workers:  # the master handles no signal until they have drained
+                worker.kill()
             assert [each.service.create_index for each in client.instances("shop")] == [instance.service.create_index]
         wait_for(lambda: manual.agents[0].resolve("shop"), "the instance in DNS")
         shop.master.terminate()
