@@ -75,7 +75,8 @@ def test_nginx_starts_and_reloads_with_every_rendering(manual: ManualCluster, to
 def test_prometheus_discovers_every_instance(manual: ManualCluster, token: Path, tmp_path: Path) -> None:
     config = yaml.safe_load(manual.translate(snippet("monitoring.md", "Discover targets")))
     (discovery,) = config["scrape_configs"][0]["http_sd_configs"]
-    discovery |= {"refresh_interval": "1s", "authorization": {"type": "Bearer", "credentials_file": str(token)}}
+    authorization = snippet("monitoring.md", "Discover targets", "authorization:").replace("FILE", str(token))
+    discovery |= {"refresh_interval": "1s", **yaml.safe_load(authorization)}
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump(config))
     port, *ports = own_ports(6)
 
