@@ -11,7 +11,6 @@ from coordd.client import request_types
 from coordd.client._async.election import AsyncElection
 from coordd.client._async.following import results, retry_transient
 from coordd.client._async.lock import AsyncLock
-from coordd.client._async.permissions import AsyncAccessMonitor
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.run import follow_async
 from coordd.client._async.shell import IS_ASYNC
@@ -204,11 +203,8 @@ class AsyncRequests(ABC):
         if obstacle := await self.agent_obstacle():
             raise obstacle
         following = Following(prefix, await self.follow(begin(prefix, since)), previous=previous)
-        access = AsyncAccessMonitor(self, KvList(prefix), f"watching prefix {prefix!r}")
         while True:
-            result = await retry_transient(self.ask, following.next())
-            await access.check(result)
-            for changes in following.take(result):
+            for changes in following.take(await retry_transient(self.ask, following.next())):
                 yield changes
 
     async def write(

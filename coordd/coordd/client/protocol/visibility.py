@@ -10,7 +10,7 @@ from typing import Literal
 from coordd.access.authorizer import Authorizer
 from coordd.errors import DeniedError
 from coordd.messages import query as q
-from coordd.messages.keyspace import KvEvents, prefix_end
+from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import QueryResult
 
 RECHECK_RULES_S = 5.0
@@ -24,8 +24,6 @@ def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
             yield from (("key", pair.key) for pair in pairs)
         case q.Keys(keys):
             yield from (("key", key) for key in keys)
-        case KvEvents(events=events):
-            yield from (("key", event.pair.key) for event in events)
         case q.Health(entries):
             for entry in entries:
                 yield from (("node", entry.node.node), ("service", entry.service.service.name))
