@@ -19,7 +19,7 @@ READ = Read(KvGet("k"))
 WRITE = Write(msgspec.Raw(encode(KvPut("k", b"v"))), client=7, number=1)
 
 
-def failure(body: Body, replies: dict[str, Error]) -> RequestError:
+def failure(body: Body, replies: dict[str, Error], unreachable: str = "") -> RequestError:
     """Return the error of a call that `leader` never answers, while other addresses send `replies`."""
     members = ["leader", *replies.keys() - {"join"}]
     infos = tuple(
@@ -28,7 +28,7 @@ def failure(body: Body, replies: dict[str, Error]) -> RequestError:
     core = ClientCore({next(iter(replies)): "key"}, 0.0, rng=random.Random(1))
     for step in range(200):
         now = step / 20
-        for address in core.targets.keys() - core.servers.up:
+        for address in core.targets.keys() - core.servers.up - {unreachable}:
             core.connected(address, now)
         if step == 5:
             core.start(core.new_call(body, now, timeout=7.0), now)
@@ -55,6 +55,12 @@ def test_busy_leader_causes_a_timeout(body: Body, kind: type, replies: dict[str,
     assert type(error) is kind
     assert "before the deadline" in error.text
     assert not any(reply.text in error.text for reply in replies.values())
+
+
+def test_join_port_alone_gives_advice_for_the_user() -> None:
+    error = failure(READ, {"join": JOIN_PORT}, unreachable="leader")
+    assert isinstance(error, NoLeaderError)
+    assert "check that the cluster is bootstrapped" in error.text
 
 
 def test_silent_leader_is_absent_once_its_followers_have_lost_it() -> None:

@@ -11,9 +11,13 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
-from coordd.messages.reasons import UNCONFIRMED_WRITE
+from coordd.messages.reasons import JOIN_PORT, UNCONFIRMED_WRITE
 
 _MAYBE_APPLIED = "; the write may or may not have taken effect"
+_ONLY_JOIN_PORT = (
+    "no server of the cluster responded, only a join port: check that the cluster is bootstrapped, "
+    "and that its client ports can be reached"
+)
 
 
 def deadline_error(call: Call, servers: ServerList, last_refusal: RequestError | None, now: float) -> RequestError:
@@ -26,6 +30,8 @@ def deadline_error(call: Call, servers: ServerList, last_refusal: RequestError |
         return NoAnswerError("no response from the leader before the deadline")
     # A write that never got a number was not sent. Its error is that of the registration.
     refusal = call.refusal if call.tries else last_refusal
+    if refusal is not None and refusal.reason == JOIN_PORT:  # its advice is for the client, not for the user
+        return NoLeaderError(_ONLY_JOIN_PORT, reason=JOIN_PORT)
     if isinstance(refusal, BusyError | NoLeaderError | TimedOutError):
         return refusal
     if refusal is not None and servers.up and refusal.hint and servers.leader_to_forward_to(now, ()):
