@@ -238,6 +238,7 @@ JOBS = (
         minutes=5,
         paths=tests("e2e/clients e2e/keys e2e/locks e2e/services unit/cli/dev unit/cli/locks unit/testing")
         + core("client testing")
+        + below("docs", "agents.md dns.md examples watches.md")
         + agent("catalog cluster dns httpserver keys requests services")
         + cli("commands/keys commands/locks demo dev locks sync versions watching"),
     ),
