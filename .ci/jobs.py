@@ -124,7 +124,7 @@ SUBJECTS = (
         "daemons",
         "signals, logs, token files and refused starts",
         2,
-        ACCESS + MANUAL + STARTUP + core("processes settings") + agent("httpserver"),
+        ACCESS + MANUAL + STARTUP + core("processes resolver settings") + agent("httpserver"),
         directory="processes",
     ),
     subject(
@@ -275,7 +275,7 @@ JOBS = (
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",
         f"{SIM}.agents.versions --seeds 1..40 --jobs 2",
-        paths=CONSENSUS + PROTOCOL + core("state") + agent("dns etcd services") + tests("correctness/sim"),
+        paths=CONSENSUS + PROTOCOL + core("state") + agent("containers dns etcd services") + tests("correctness/sim"),
     ),
     extended(
         "operator",
@@ -410,7 +410,7 @@ JOBS = (
         "engines",
         "DNS follows the containers of real Docker and Podman",
         "python -m tests.compat.engines",
-        paths=agent("services") + tests("compat/engines"),
+        paths=agent("containers services") + tests("compat/engines"),
         packages=f"{ENGINES} busybox-static docker.io slirp4netns",
     ),
     third_party(

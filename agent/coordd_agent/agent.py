@@ -46,6 +46,7 @@ from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.cluster_client import first_servers
+from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.deps import Deps
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.audit import Audit
@@ -60,7 +61,6 @@ from coordd_agent.requests.datacenters import Datacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
-from coordd_agent.services.container_engine import ContainerEngine
 from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar

@@ -15,8 +15,8 @@ from functools import cache
 from typing import NamedTuple
 
 from coordd.access.host_proofs import mark_of, proofs_of_host
+from coordd.resolver.host_address import is_reachable
 from coordd.settings.formats import split_host_port
-from coordd.settings.host_address import is_reachable
 from coordd_agent.settings import AgentSettings
 
 URL_FIELD, SCOPE_FIELD = "etcd_url", "etcd_scope"

@@ -18,9 +18,9 @@ from coordd.access.host_proofs import FIELD, mark_of
 from coordd.errors import CoorddError
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.messages.validation import is_unspecified
+from coordd.resolver.host_address import current_host_address, is_reachable, source_towards
 from coordd.services.check_kinds import NODE_CHECK
 from coordd.services.server_instances import CONSUL_VERSION
-from coordd.settings.host_address import current_host_address, is_reachable, source_towards
 from coordd.version import version
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint

@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from coordd.expressions.patterns import compile_pattern
+from coordd.resolver.host_address import interface_of, ipv4_default_interfaces
 from coordd.settings.config import is_ip
-from coordd.settings.host_address import interface_of, ipv4_default_interfaces
 from coordd_cli.consul.go_evaluation import Evaluation
 from coordd_cli.consul.go_template import TemplateError, parse
 

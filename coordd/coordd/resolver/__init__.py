@@ -1,1 +1,1 @@
-"""Host name resolution and DNS queries, for all programs."""
+"""Host name resolution, DNS queries and this host's own addresses, for all programs."""

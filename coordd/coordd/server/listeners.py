@@ -4,11 +4,11 @@ from coordd.errors import ConfigError
 from coordd.messages.join import MAX_JOIN_BYTES
 from coordd.processes.file_access import exposure
 from coordd.processes.log_output import Log
+from coordd.resolver.host_address import await_bind_address
 from coordd.server.health_port import HealthPort
 from coordd.server.peers.roster import contacts_in
 from coordd.server.settings import ServerSettings
 from coordd.settings.formats import JOIN_PORT, split_server_address, with_port
-from coordd.settings.host_address import await_bind_address
 from coordd.transport.clients import ClientSocket, close_context, open_context
 from coordd.transport.guard import Limits, Port, Reason
 from coordd.transport.join import JoinSocket

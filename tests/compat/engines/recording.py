@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from coordd_agent.services import container_api
+from coordd_agent.containers import api
 from tests.compat.engines.hosts import Engine
 
 DIRECTORY = Path(__file__).parent / "recorded"
@@ -70,7 +70,7 @@ class Recorder:
 
     def subscribe(self) -> None:
         """Record events until the engine stops."""
-        events = self._engine.open(self._prefix + container_api.EVENTS, timeout_s=None)
+        events = self._engine.open(self._prefix + api.EVENTS, timeout_s=None)
 
         def follow() -> None:
             with events, contextlib.suppress(OSError):
@@ -82,7 +82,7 @@ class Recorder:
 
     def _moment(self, event: Json) -> Moment:
         container_id = event["Actor"]["Attributes"].get("container") or event["Actor"]["ID"]
-        rows = self._get(container_api.LIVE_CONTAINERS)
+        rows = self._get(api.LIVE_CONTAINERS)
         inspection = self._get(f"/containers/{container_id}/json")
         return Moment(event["timeNano"] / 1e9, event, container_id, rows, inspection)
 
@@ -94,10 +94,10 @@ class Recorder:
         step = RecordedStep(
             title,
             moments,
-            self._get(container_api.LIVE_CONTAINERS),
-            [row["Id"] for row in self._get(container_api.NOT_HEALTHY_CONTAINERS)],
+            self._get(api.LIVE_CONTAINERS),
+            [row["Id"] for row in self._get(api.NOT_HEALTHY_CONTAINERS)],
             {key: self._get(f"/containers/{key}/json") for key in ids},
-            self._get(container_api.NETWORKS),
+            self._get(api.NETWORKS),
             answers,
         )
         self._recording.steps.append(step)

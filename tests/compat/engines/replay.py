@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from coordd_agent.services import container_api
+from coordd_agent.containers import api
 from tests.compat.engines.recording import Json, RecordedStep, Recording, load
 
 LAG_S = 0.4
@@ -124,13 +124,13 @@ class Replay:
         headers = self.recording.ping_headers if path == "/_ping" else {}
         lines = [f"HTTP/1.0 {status} Status", *(f"{name}: {value}" for name, value in headers.items()), "", ""]
         writer.write("\r\n".join(lines).encode() + body)
-        if path == container_api.EVENTS and not override:
+        if path == api.EVENTS and not override:
             self._streams.add(writer)
         else:
             writer.close()
 
     def _reply(self, path: str) -> tuple[int, bytes]:
-        if path in ("/_ping", container_api.EVENTS):
+        if path in ("/_ping", api.EVENTS):
             return 200, b"OK" if path == "/_ping" else b""
         reply = self._document(path)
         is_error = isinstance(reply, dict) and "Id" not in reply
@@ -139,11 +139,11 @@ class Replay:
 
     def _document(self, path: str) -> Any:
         live = [state for state in self.containers.values() if state.row]
-        if path == container_api.LIVE_CONTAINERS:
+        if path == api.LIVE_CONTAINERS:
             return [state.row for state in live] if self.lagging_rows is None else self.lagging_rows
-        if path == container_api.NOT_HEALTHY_CONTAINERS:
+        if path == api.NOT_HEALTHY_CONTAINERS:
             return [state.row for state in live if not state.is_healthy]
-        if path == container_api.NETWORKS:
+        if path == api.NETWORKS:
             return self.recording.steps[0].networks
         _, kind, key, _ = path.split("/")
         if kind == "images":

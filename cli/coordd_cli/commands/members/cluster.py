@@ -161,7 +161,7 @@ def _agents(call: Call) -> list[dict[str, str]]:
 def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
     """Yield a warning for each address that several hosts advertise, since only one of them is
     reachable there."""
-    from coordd.settings.host_address import is_reachable
+    from coordd.resolver.host_address import is_reachable
 
     by_address: dict[str, list[str]] = {}
     for node in alive:

@@ -9,10 +9,10 @@
 
 import uuid
 from collections.abc import Iterable
+from typing import Protocol
 
 from msgspec.structs import replace
 
-from coordd.backups.archive_file import ArchiveWriter
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
 from coordd.errors import BusyError, CoorddError, NotFoundError
@@ -33,7 +33,15 @@ from coordd.types import Index, Term
 CHUNK_S = 30.0
 
 
-def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> Steps[ArchiveInfo]:
+class ChunkWriter(Protocol):
+    """Receives the chunks of a save, as `ArchiveWriter` does."""
+
+    cluster_id: str
+
+    def add(self, chunk: bytes, *, other: bool = False) -> None: ...
+
+
+def save(writer: ChunkWriter, *, stale: bool = False, whole: bool = False) -> Steps[ArchiveInfo]:
     """Stream the current state to `writer` in chunks. With `stale`, any server may answer. With
     `whole`, the archive includes everything needed to replay log entries on it. Raises:
     RequestError; NotFoundError if the leader changed in the meantime."""
@@ -51,7 +59,7 @@ def open_request(body: SaveRequest, timeout: float = CHUNK_S) -> request_types.C
     return chunk_request(replace(body, id=uuid.uuid4().hex), timeout)
 
 
-def advance(writer: ArchiveWriter, chunk: StateChunk, number: int, *, stale: bool) -> Steps[StateChunk]:
+def advance(writer: ChunkWriter, chunk: StateChunk, number: int, *, stale: bool) -> Steps[StateChunk]:
     """Store `chunk`, and fetch the next one, which has this number. Raises: RequestError;
     NotFoundError if the save must start over."""
     if chunk.data != EMPTY_PORTION:

@@ -20,6 +20,7 @@ from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapMessage, JoinR
 from coordd.messages.client import Servers, ServerState
 from coordd.raft.events import Bootstrapped
 from coordd.raft.output import Accepted
+from coordd.resolver.host_address import advertise_address
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.join import JoinPort
 from coordd.server.bootstrap.participant import BootstrapParticipant, Outgoing
@@ -30,7 +31,6 @@ from coordd.server.members.initial_acl import InitialAcl, read_initial_acl
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
 from coordd.server.peers.foreign_clusters import new_cluster_id
 from coordd.settings.formats import split_seed
-from coordd.settings.host_address import advertise_address
 from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.storage.recovery import Recovered
 from coordd.transport.security import KeyPair

@@ -14,6 +14,7 @@ from coordd.messages.diagnosis import problems_of
 from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import MoveServer
 from coordd.raft.output import Accepted, LogEvent
+from coordd.resolver.host_address import is_reachable
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.auto_join import Admissions
@@ -30,7 +31,6 @@ from coordd.server.members.bootstrap_advice import bootstraps_alone
 from coordd.server.members.feature_levels import Levels
 from coordd.server.peers import key_rotation
 from coordd.settings.formats import split_address
-from coordd.settings.host_address import is_reachable
 from coordd.types import Member, server_name
 
 STEADY_S, STEADY_INTERVAL_S = 15.0, 1.0

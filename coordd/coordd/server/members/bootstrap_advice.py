@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 
 from coordd.processes.advice import shell_command
+from coordd.resolver.host_address import advertise_address
 from coordd.server.members.lookup import unique_name
 from coordd.server.peers.foreign_clusters import HOW_TO_DECIDE
 from coordd.server.settings import ServerSettings
-from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId
 
 CONTACTED_BY_PEERS = (

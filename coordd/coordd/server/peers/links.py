@@ -8,6 +8,7 @@ from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.peer import ForwardedReply, ForwardedRequest, Hello, PeerMessage, SnapshotChunk, SnapshotCredit
 from coordd.processes.log_output import Log
+from coordd.resolver.host_address import readvertise_address
 from coordd.resolver.hosts import Resolver
 from coordd.server.peers.addresses import PeerAddresses
 from coordd.server.peers.key_rotation import keys_of
@@ -15,7 +16,6 @@ from coordd.server.peers.roster import Roster
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings
 from coordd.settings.formats import split_address, split_seed
-from coordd.settings.host_address import readvertise_address
 from coordd.transport.peers import Lane, PeerSockets
 from coordd.transport.security import Gate
 from coordd.types import Member, ServerId

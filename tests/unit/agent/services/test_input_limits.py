@@ -10,7 +10,7 @@ import pytest
 
 from coordd import limits
 from coordd.limits import Limit
-from coordd_agent.services.container_api import ContainerApi
+from coordd_agent.containers.api import ContainerApi
 from tests.support.costs import ENDLESS, LARGE, memory_cap
 
 

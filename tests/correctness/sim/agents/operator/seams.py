@@ -19,10 +19,10 @@ from zmq.utils import z85
 
 from coordd.access import host_proofs
 from coordd.raft.core import Raft
+from coordd.resolver import host_address
 from coordd.server import daemon as product
 from coordd.server import listeners
 from coordd.server.runtime.tasks import Budget
-from coordd.settings import host_address
 from coordd.transport.clients import Connection
 from coordd_cli import connect
 from tests.correctness.sim.agents.connections import VirtualConnector

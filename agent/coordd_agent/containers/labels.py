@@ -2,7 +2,7 @@
 
     coordd.name=web               a service field, as in a file in `services_dir`
     coordd.port=8080              the port inside the container
-    coordd.network=front          the network whose address is registered (`container_addresses.py`)
+    coordd.network=front          the network whose address is registered (`addresses.py`)
     coordd.meta.rack=7            a metadata key
     coordd.check.http=/health     a check setting; a path is relative to the service's address
     coordd.check.tcp=true         for tcp, udp, grpc and h2ping, true means the service's address
@@ -31,9 +31,9 @@ from coordd.messages.durations import parse_duration
 from coordd.services.check_kinds import MAX_DURATION_MS, SETTINGS
 from coordd.services.service import SERVICE
 from coordd.settings.config import build, from_string
-from coordd_agent.services import registrator_labels
-from coordd_agent.services.container_addresses import Attachment, Endpoint
-from coordd_agent.services.container_replies import LABEL_PREFIX, NOT_HEALTHY, Container
+from coordd_agent.containers import registrator_labels
+from coordd_agent.containers.addresses import Attachment, Endpoint
+from coordd_agent.containers.replies import LABEL_PREFIX, NOT_HEALTHY, Container
 from coordd_agent.services.registrations import HEALTHCHECK_NAME, MAX_SERVICES, ServiceWithChecks, with_named_checks
 from coordd_agent.services.services_files import from_table
 from coordd_agent.settings import ServiceTable

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordd_agent.services.container_addresses import Attachment, attachment_of
-from coordd_agent.services.container_replies import Container, Event, Network, Summary
-from coordd_agent.services.containers import Description, describe
+from coordd_agent.containers.addresses import Attachment, attachment_of
+from coordd_agent.containers.labels import Description, describe
+from coordd_agent.containers.replies import Container, Event, Network, Summary
 from coordd_agent.services.registrations import MAX_SERVICES
 
 MAX_CONTAINERS = 1_000

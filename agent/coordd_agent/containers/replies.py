@@ -16,7 +16,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from coordd_agent.services import registrator_labels
+from coordd_agent.containers import registrator_labels
 
 LABEL_PREFIX = "coordd."
 LIVE_STATES = ("running", "paused")

@@ -24,10 +24,10 @@ from typing import Protocol
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.check import CheckSpec
-from coordd_agent.services.container_addresses import HOST, can_publish
-from coordd_agent.services.container_api import ENGINE_ERRORS, ContainerApi
-from coordd_agent.services.container_inventory import Described, Host, Inventory, Snapshot, wanted_services
-from coordd_agent.services.container_replies import Container, Event, Network
+from coordd_agent.containers.addresses import HOST, can_publish
+from coordd_agent.containers.api import ENGINE_ERRORS, ContainerApi
+from coordd_agent.containers.inventory import Described, Host, Inventory, Snapshot, wanted_services
+from coordd_agent.containers.replies import Container, Event, Network
 from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
 from coordd_agent.settings import ContainerSettings

@@ -10,12 +10,12 @@ import random
 import pytest
 
 from coordd.errors import DiskFullError
-from coordd_agent.services.container_engine import LIST_INTERVAL_S
+from coordd_agent.containers.engine import LIST_INTERVAL_S
 from coordd_agent.services.registrations import remove_service
 from tests.compat.engines.hosts import ENGINES
 from tests.compat.engines.replay import Replay, State, states_after
 from tests.support.seeds import SEED, seeds
-from tests.unit.agent.services.container_harness import Disk, Follower
+from tests.unit.agent.containers.harness import Disk, Follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 SEEDS = int(os.environ.get("COORDD_CONTAINER_SEEDS", "25"))

@@ -8,11 +8,11 @@ import pytest
 
 from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
-from coordd_agent.services import container_inventory
-from coordd_agent.services.container_addresses import HOST
-from coordd_agent.services.container_inventory import Host, Snapshot, Wanted, wanted_services
-from coordd_agent.services.container_replies import Container, Network, read_inspection, read_summaries
-from coordd_agent.services.containers import Description
+from coordd_agent.containers import inventory
+from coordd_agent.containers.addresses import HOST
+from coordd_agent.containers.inventory import Host, Snapshot, Wanted, wanted_services
+from coordd_agent.containers.labels import Description
+from coordd_agent.containers.replies import Container, Network, read_inspection, read_summaries
 from coordd_agent.services.registrations import ServiceWithChecks
 from tests.compat.engines.replay import recording_of, state_of
 
@@ -291,7 +291,7 @@ def test_unusual_exposed_port_is_skipped(exposed: str) -> None:
     config = {"ExposedPorts": {"8080/tcp": {}, exposed: {}}}
     parsed = container(inspection({"coordd.name": "web"}, PUBLISHED | {"0/tcp": None}, Config=config))
     assert parsed.exposed_ports == ((8080, "tcp"),)
-    assert container_inventory.Inventory().record(parsed.id, parsed)
+    assert inventory.Inventory().record(parsed.id, parsed)
     assert [service.definition.port for service in wanted(parsed).described["web-1"].description.services] == [32768]
 
 
@@ -373,5 +373,5 @@ def test_malformed_row_is_inspected_and_hides_no_other() -> None:
 def test_unchanged_container_is_not_described_again(monkeypatch: pytest.MonkeyPatch) -> None:
     web = container(inspection({"coordd.name": "web"}))
     first = wanted(web)
-    monkeypatch.delattr(container_inventory, "describe")
+    monkeypatch.delattr(inventory, "describe")
     assert wanted_services(Snapshot({web.id: web}, {}, Host(NETWORKS, None, False)), first.described) == first

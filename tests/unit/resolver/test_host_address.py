@@ -6,8 +6,8 @@ from typing import Any, cast
 import pytest
 
 from coordd.errors import ConfigError
-from coordd.settings import host_address
-from coordd.settings.host_address import advertise_address, await_bind_address
+from coordd.resolver import host_address
+from coordd.resolver.host_address import advertise_address, await_bind_address
 from tests.support.interfaces import run_in_network
 
 
@@ -79,7 +79,7 @@ def test_host_address_is_that_of_the_default_route(monkeypatch: pytest.MonkeyPat
 )
 def test_host_address_is_the_one_that_the_kernel_uses(commands: str) -> None:
     code = """
-from coordd.settings.host_address import current_host_address, default_route_address, source_towards
+from coordd.resolver.host_address import current_host_address, default_route_address, source_towards
 print(current_host_address(), default_route_address(), source_towards("192.0.2.1:1"))
 """
     printed = run_in_network(code, ["eth0", "eth1"], f"address add 10.0.0.1/24 dev eth0; {commands}")

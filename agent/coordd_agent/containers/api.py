@@ -17,8 +17,8 @@ import msgspec
 from coordd import limits
 from coordd.limits.limit import Limit
 from coordd_agent.checks.http import read_headers, read_status
-from coordd_agent.services import container_replies as replies
-from coordd_agent.services.container_replies import Container, Event, Network, Summary
+from coordd_agent.containers import replies
+from coordd_agent.containers.replies import Container, Event, Network, Summary
 
 ENGINE_ERRORS = (OSError, ValueError, RecursionError)
 _TIMEOUT_S = 10.0

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.messages.validation import is_unspecified
-from coordd_agent.services.container_replies import Binding, Container, Network
+from coordd_agent.containers.replies import Binding, Container, Network
 
 HOST = ""
 """A service without an address has its node's."""

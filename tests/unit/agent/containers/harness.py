@@ -10,7 +10,7 @@ from unittest import mock
 from coordd.errors import DeniedError, StorageError
 from coordd.messages.check import CheckSpec
 from coordd_agent.catalog.diff import LocalNode
-from coordd_agent.services.container_engine import ContainerEngine
+from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.services_files import Files

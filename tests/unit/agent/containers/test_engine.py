@@ -11,15 +11,15 @@ from coordd import limits
 from coordd.errors import DiskFullError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
-from coordd_agent.services import container_api, container_engine, container_inventory
-from coordd_agent.services.container_engine import LIST_INTERVAL_S
+from coordd_agent.containers import api, inventory
+from coordd_agent.containers.engine import LIST_INTERVAL_S
 from coordd_agent.services.registrar import CriticalServices
 from coordd_agent.services.registrations import add_check, register, remove_service, set_maintenance
 from coordd_agent.services.services_files import read_files
 from tests.compat.engines import scenario
 from tests.compat.engines.hosts import ENGINES, HOST_ADDRESS
 from tests.compat.engines.replay import Replay, State, state_of, states_after
-from tests.unit.agent.services.container_harness import Disk, Follower
+from tests.unit.agent.containers.harness import Disk, Follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 each_engine = pytest.mark.parametrize("name", ENGINES)
@@ -58,8 +58,8 @@ def test_recording_is_that_of_the_scenario(name: str) -> None:
 async def test_events_alone_give_the_right_answers_within_two_seconds(
     name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(container_engine, "LIST_INTERVAL_S", 1e6)
-    monkeypatch.setattr(container_engine, "_MAX_LIST_INTERVAL_S", 1e6)
+    monkeypatch.setattr("coordd_agent.containers.engine.LIST_INTERVAL_S", 1e6)
+    monkeypatch.setattr("coordd_agent.containers.engine._MAX_LIST_INTERVAL_S", 1e6)
     engine = Replay(name)
     async with Follower().following(engine) as agent:
         for step in engine.recording.steps:
@@ -69,7 +69,7 @@ async def test_events_alone_give_the_right_answers_within_two_seconds(
                 engine.close_streams()
             await asyncio.sleep(2)
             assert agent.answers() == step.answers, step.title
-    assert engine.requests[container_api.LIVE_CONTAINERS] == 2
+    assert engine.requests[api.LIVE_CONTAINERS] == 2
     assert [line for line in messages(caplog) if "is not registered" not in line] == []
 
 
@@ -79,7 +79,7 @@ async def test_listings_alone_give_the_right_answers(name: str, monkeypatch: pyt
     engine = Replay(name)
     async with Follower().following(engine) as agent:
         for step in engine.recording.steps:
-            monkeypatch.setattr(container_inventory, "RECHECKED", 10 if "restart" in step.title else 0)
+            monkeypatch.setattr(inventory, "RECHECKED", 10 if "restart" in step.title else 0)
             engine.settle(states_after(step))
             await asyncio.sleep(AFTER_A_LISTING_S)
             assert agent.answers() == step.answers, step.title
@@ -87,7 +87,7 @@ async def test_listings_alone_give_the_right_answers(name: str, monkeypatch: pyt
 
 @each_engine
 async def test_unchanged_container_agrees_with_its_row_in_the_list(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(container_inventory, "RECHECKED", 0)
+    monkeypatch.setattr(inventory, "RECHECKED", 0)
     for step in (engine := Replay(name)).recording.steps:
         engine.settle(states_after(step))
         async with Follower().following(engine):
@@ -101,7 +101,7 @@ async def test_event_costs_no_list_of_networks(name: str) -> None:
     """Podman's default network is `podman` in an inspection, and `bridge` in the list of networks."""
     engine = with_containers(20, name)
     async with Follower().following(engine):
-        assert engine.requests[container_api.NETWORKS] <= 2
+        assert engine.requests[api.NETWORKS] <= 2
         engine.requests.clear()
         engine.put(state := web(engine, 20))
         await asyncio.sleep(3)
@@ -119,7 +119,7 @@ async def test_event_costs_one_inspection_among_a_thousand_containers() -> None:
         assert engine.requests == {f"/containers/{key}/json": 1}
         engine.requests.clear()
         await asyncio.sleep(LIST_INTERVAL_S)
-        assert engine.inspections == container_inventory.RECHECKED
+        assert engine.inspections == inventory.RECHECKED
 
 
 async def test_event_that_precedes_its_change_is_followed_up() -> None:
@@ -174,14 +174,14 @@ async def test_event_overtakes_the_inspections_after_a_start() -> None:
 async def test_slow_list_delays_no_event_and_is_requested_less_often() -> None:
     engine = with_containers(2)
     async with Follower().following(engine) as agent:
-        engine.delay_s = lambda path: 30 if path == container_api.LIVE_CONTAINERS else 0.001
+        engine.delay_s = lambda path: 30 if path == api.LIVE_CONTAINERS else 0.001
         await asyncio.sleep(AFTER_A_LISTING_S)
         engine.remove(web(engine, 1).id)
         await asyncio.sleep(1)
         assert agent.containers == {"c0"}
         await asyncio.sleep(120)
         assert agent.containers == {"c0"}
-        assert engine.requests[container_api.LIVE_CONTAINERS] == 2
+        assert engine.requests[api.LIVE_CONTAINERS] == 2
 
 
 async def test_registrations_survive_an_outage_and_a_restart(caplog: pytest.LogCaptureFixture) -> None:
@@ -284,7 +284,7 @@ async def test_label_named_container_does_not_hide_an_event() -> None:
         actor = {"ID": key, "Attributes": {"container": "web server"}}
         engine.send(msgspec.json.encode({"Type": "container", "Action": "die", "Actor": actor}))
         await asyncio.sleep(2)
-        assert engine.requests[container_api.LIVE_CONTAINERS] == 1
+        assert engine.requests[api.LIVE_CONTAINERS] == 1
         assert agent.containers == set()
 
 
@@ -312,7 +312,7 @@ async def test_port_is_not_published_on_macvlan(name: str) -> None:
     engine = Replay(name)
     engine.put(state := state_of(engine.recording, "published", "api3"))
     networks = [network | {"Driver": "macvlan"} for network in engine.recording.steps[0].networks]
-    engine.overrides[container_api.NETWORKS] = 200, msgspec.json.encode(networks)
+    engine.overrides[api.NETWORKS] = 200, msgspec.json.encode(networks)
     async with Follower().following(engine) as agent:
         assert agent.answers() == {
             "api": [(state.inspection["NetworkSettings"]["Networks"]["net1"]["IPAddress"], 8080)]
@@ -471,7 +471,7 @@ async def test_ignored_variables_do_not_flood_the_log(caplog: pytest.LogCaptureF
 async def test_limit_keeps_the_oldest_containers(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(container_inventory, "MAX_CONTAINERS", 2)
+    monkeypatch.setattr(inventory, "MAX_CONTAINERS", 2)
     engine = with_containers(4)
     for number, state in enumerate(engine.containers.values()):
         state.inspection["Created"] = f"2026-01-0{9 - number}T00:00:00Z"
@@ -483,7 +483,7 @@ async def test_limit_keeps_the_oldest_containers(
 async def test_memory_for_containers_is_bounded(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(container_inventory, "MAX_BYTES", 5000)
+    monkeypatch.setattr(inventory, "MAX_BYTES", 5000)
     engine = with_containers(1)
     async with Follower().following(engine, settle_s=30 * LIST_INTERVAL_S) as agent:
         assert messages(caplog) == []
