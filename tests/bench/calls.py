@@ -125,9 +125,9 @@ class SteppedServer:
         if self.cost is not None:
             sys.setprofile(self.cost.record)
         turns = 1
-        self.daemon._run_once(ready)
+        self.daemon._loop.run_once(ready)
         while not self.daemon._sleep():
-            self.daemon._run_once(self._poller.poll(0.0))
+            self.daemon._loop.run_once(self._poller.poll(0.0))
             turns += 1
         sys.setprofile(None)
         if self.cost is not None:

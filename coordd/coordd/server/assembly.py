@@ -2,7 +2,7 @@
 
 In production the dependencies (`Deps`) are threads, sockets and the kernel's clock (`daemon.py`).
 The simulator and the tests inject fakes, and run the same code. The caller then starts the node and
-runs the loop.
+runs the loop (`loop.py`).
 """
 
 from coordd.messages.command import Command

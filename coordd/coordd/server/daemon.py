@@ -1,20 +1,9 @@
-"""The server process: opens files and sockets, and runs the event loop.
+"""The server process: opens files and sockets, polls them for the event loop (`loop.py`), and shuts down.
 
 The loop thread makes all decisions. Other threads only wait for disks (the log writer, the helper
 and the flusher) or authenticate keys (the gate). They wake the loop when they finish, so the loop
 blocks only in its poller. The one exception is that the loop does small log writes itself
 (`small_writes.py`).
-
-Each loop iteration
-
-  1. handles messages from other servers,
-  2. handles results from other threads,
-  3. handles client requests, renewals and heartbeats first, and proposes their writes as one batch,
-  4. applies committed entries and replies to their clients (`consensus/apply_schedule.py`),
-  5. evaluates reads and watches.
-
-Each step is bounded, so that busy clients can't delay a heartbeat. A query or entry that exceeds its
-budget continues in later iterations (`runtime/tasks.py`).
 """
 
 import os
@@ -37,13 +26,13 @@ from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.driver import BootstrapDriver
-from coordd.server.consensus.apply_schedule import ApplySchedule
 from coordd.server.deps import Deps
 from coordd.server.gateway import start_process
 from coordd.server.groups.root_link import ParentLink, RootRegistration
 from coordd.server.groups.settings import GroupSettings
 from coordd.server.groups.supervisor import Groups, start_server
 from coordd.server.listeners import Listeners
+from coordd.server.loop import PUSH_S, Loop, ProcessHooks
 from coordd.server.members.handshake import Handshake, introduction
 from coordd.server.members.identity_check import own_key_pair, require_listed_key, require_membership
 from coordd.server.members.server_discovery import ServerDiscovery
@@ -70,15 +59,10 @@ from coordd.storage.recovery import Recovered
 from coordd.storage.reserve import Reserve
 from coordd.storage.snapshot_store import SnapshotStore
 from coordd.storage.throttle import Throttle
-from coordd.storage.writer import ChainFound, LogRead, LogWriter, WriterFailed
+from coordd.storage.writer import LogWriter, WriterFailed
 from coordd.transport.clients import Poller, Wakeup
 from coordd.transport.pipe import Pipe
 
-_APPLY_ENTRIES = 512
-_TICK_S = 0.1
-_MAX_SLEEP = 0.1
-_PUSH_S = 0.002
-"""Poll interval for a snapshot connection whose send buffer is full."""
 _SLICE_WAIT_S = 0.015
 _RECONNECT_STORM = 10
 """New clients per tick from which the server counts as behind: more agents are probably in their
@@ -203,9 +187,7 @@ class Daemon:
         self._poller = Poller()
         self._budget = Budget(cpu_clock=thread_time_without_gc, max_wait=_SLICE_WAIT_S)
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
-        self._polling_clients = True
         self._admitted = 0
-        self._tick_at = 0.0
         self._logged_disk_full = False
         """Whether the full disk has already been logged."""
         self._stopping_since: float | None = None
@@ -215,15 +197,21 @@ class Daemon:
         self._node, self._clients = parts.node, parts.clients
         self._observed.durations["fsync_duration_seconds"] = self._writer.latency
         self._observed.durations["commit_duration_seconds"] = self._clients.proposals.latency
-        self._snapshots, self._maintenance, self._log_reader = parts.snapshots, parts.maintenance, parts.log_reader
+        self._snapshots, self._maintenance = parts.snapshots, parts.maintenance
         self._gateway = parts.clients.gateway
-        self._apply_schedule = ApplySchedule(parts.node, self._is_state_awaited)
-        self._sources_without_requests = frozenset((self._peer_sockets, self._wakeup))
         self._assemble_groups(parts, deps)
         self._discovery = ServerDiscovery(parts.node, deps, self._listeners.context)
-        self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
+        handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
         self._bootstrap = BootstrapDriver(parts, deps, self._listeners, self._pair, recovered, self._discovery)
-        self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._bootstrap)
+        hooks = ProcessHooks(
+            peer_sockets=self._peer_sockets,
+            wakeup=self._wakeup,
+            on_wakeup=self._on_wakeup,
+            read_pipes=self._read_pipes,
+            has_reconnect_storm=self._has_reconnect_storm,
+            on_tick=self._on_tick,
+        )
+        self._loop = Loop(parts, deps, PeerHandler(parts, deps, self._store, handshake, self._bootstrap), hooks)
         self._notices = Notices(parts.node, deps, parts.overview, parts.bootstrap)
         self._reload = Reload(parts, deps, read_settings, self._pair.public, self._manager)
         self._node.start(self._me, identity.boot, recovered, clock())
@@ -355,11 +343,8 @@ class Daemon:
         self._manager.ready()
         timer = IterationTimer(self._observed, lambda: time.thread_time() + self._budget.waited)
         while self._stopping_since is None or not self._finished(self._stopping_since):
-            # Under backpressure, queued requests must not wake the loop.
-            if self._polling_clients is not self._clients.accepts_input:
-                self._polling_clients = not self._polling_clients
-                (poller.register if self._polling_clients else poller.unregister)(self._client_socket)
-            self._run_once(poller.poll(self._sleep()))
+            self._loop.update_backpressure()
+            self._loop.run_once(poller.poll(self._sleep()))
             timer.iteration_ended(clock())
 
     def reload(self) -> None:
@@ -371,6 +356,7 @@ class Daemon:
         """Make the loop transfer leadership and exit. Safe to call from a signal handler."""
         if self._stopping_since is None:
             self._stopping_since = clock()
+        self._loop.is_stopping = True
         self._wakeup.wake()
 
     def close(self) -> None:
@@ -402,45 +388,20 @@ class Daemon:
             self._listeners.close()
 
     def _sleep(self) -> float:
-        behind = self._node.machine.applied < self._node.committed and self._node.behind
         now = clock()
-        if (behind and self._apply_schedule.is_due(now)) or self._clients.awake or self._small_writes.waiting:
-            return 0.0
-        if self._clients.inbox.count and self._clients.has_backlog:
-            return 0.0
-        due = min(self._node.next_deadline, self._tick_at, self._maintenance.next_at, now + _MAX_SLEEP)
-        if behind:
-            due = min(due, self._apply_schedule.due_at)
-        if self._gateway.unsent:
+        seconds = max(0.0, self._loop.next_deadline(now) - now)
+        if seconds and self._gateway.unsent:
             self._gateway.flush()
-            due = min(due, now + _PUSH_S)
-        if self._snapshots.active and self._snapshots.pushing:
-            due = min(due, now + max(_PUSH_S, self._snapshots.quota.pause(now)))
-        return max(0.0, due - now)
+            return min(seconds, PUSH_S)
+        return seconds
 
-    def _run_once(self, ready: Collection[object]) -> None:
-        """Run one loop iteration.
+    def _on_wakeup(self) -> None:
+        self._wakeup.clear()
+        self._reload.run_once()
+        self._groups.run_once()
 
-        `ready` holds the readable sockets, and the wake-up if it fired. Other sockets are not read,
-        because that is a noticeable cost in an iteration with a single message.
-        """
-        now = clock()
-        late = now - self._node.next_deadline  # Read now, because handling a message may move the deadline.
-        if late > 0:
-            self._observed.tick_late_ms_max = max(self._observed.tick_late_ms_max, late * 1000)
-        if self._peer_sockets in ready:
-            self._peers.receive(clock)
-        if self._wakeup in ready:
-            self._handle_thread_results()
-        has_backlog = self._clients.inbox.count and self._clients.has_backlog
-        if (has_backlog or not self._sources_without_requests.issuperset(ready)) and self._apply_schedule.end_delay():
-            self._apply(clock())
-        if has_backlog or self._client_socket in ready:
-            self._clients.receive(clock)
-            if self._client_socket.unsent:
-                self._client_socket.flush()
-        elif self._polling_clients:
-            self._clients.caught_up = True
+    def _read_pipes(self, ready: Collection[object]) -> None:
+        """Handle messages from the gateway, the group servers and the parent process."""
         if self._gateway in ready:
             self._gateway.receive(clock())
         if self._groups.servers:
@@ -450,44 +411,13 @@ class Daemon:
             self._clients.awake = True
             if self._delegated_acl.pipe.ended:  # the parent has exited, so this process exits too
                 self._poller.unregister(self._delegated_acl.pipe)
-        if ready:
-            now = clock()
-        if now >= self._node.next_deadline:
-            self._node.tick(now)
-        if self._small_writes.waiting:
-            if self._small_writes.write():
-                self._take_completions()
-            now = clock()  # The write may have taken long, and `now` must never go back for the core.
-        if self._node.machine.applied < self._node.committed and self._apply_schedule.is_due(now):
-            self._apply(now)
-        if self._clients.awake:
-            self._clients.publish(clock)
-        if self._snapshots.active:
-            self._peers.advance_snapshots(now)
-        if now >= self._maintenance.next_at:
-            self._maintenance.run_once(now)
-        if now >= self._tick_at:
-            self._tick_at = now + _TICK_S
-            self._tick(now)
-        if self._client_socket.unsent:
-            self._client_socket.flush()
 
-    def _handle_thread_results(self) -> None:
-        """Handle the results of other threads, and a request to reload."""
-        self._wakeup.clear()
-        self._reload.run_once()
-        self._groups.run_once()
-        self._helper.run_once()
-        self._flusher.run_once()
-        self._take_completions()
-
-    def _tick(self, now: float) -> None:
-        """Run periodic work, about ten times a second."""
-        self._manager.alive()
+    def _has_reconnect_storm(self) -> bool:
         before, self._admitted = self._admitted, self._listeners.gate.admitted
-        if self._admitted - before >= _RECONNECT_STORM:
-            self._clients.caught_up = False
-        self._clients.tick(now)
+        return self._admitted - before >= _RECONNECT_STORM
+
+    def _on_tick(self, now: float) -> None:
+        self._manager.alive()
         if self._stopping_since is None:
             self._gateway.tick(now)
             self._groups.tick(now)
@@ -495,36 +425,12 @@ class Daemon:
                 self._root_registration.tick(now)
         if self._delegated_acl is not None:
             self._delegated_acl.tick()
-        self._peers.advance_snapshots(now)
-        self._peers.tick(now)
         self._notices.run_once(now)
         if self._listeners.health is not None:
             self._listeners.health.run_once(self._node, now)
-        self._maintenance.tick(now)
         self._collector.step(now, avoid_pauses=self._node.leading)  # a long pause would cause an election
         self._heap.tick(now)
         self._log_disk_space()
-
-    def _take_completions(self) -> None:
-        for completion in self._writer.completions():
-            if isinstance(completion, ChainFound):
-                self._snapshots.builder.chain_found(completion)
-            elif not (isinstance(completion, LogRead) and self._log_reader.taken(completion)):
-                self._node.completed(completion, clock())
-
-    def _apply(self, now: float) -> None:
-        batch = self._node.apply_some(self._maintenance.max_batch_entries(_APPLY_ENTRIES), now)
-        if batch is not None:
-            self._observed.commands_applied += len(batch.applied)
-            self._clients.applied(batch, clock)
-            if self._client_socket.unsent:
-                self._client_socket.flush()
-            self._maintenance.applied(batch, now)
-            self._apply_schedule.applied(now)
-
-    def _is_state_awaited(self) -> bool:
-        """Return whether a watch or a read waits for the state to advance, or the process exits."""
-        return bool(self._clients.watches or self._clients.barrier.quota) or self._stopping_since is not None
 
     def _finished(self, since: float) -> bool:
         """Return whether the process may exit: another server leads, none can, or the leadership

@@ -45,9 +45,9 @@ def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
 
 def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) -> None:
     from coordd.messages.query import ServiceHealth
-    from coordd.server.daemon import Daemon
     from coordd.server.leader.duties import LeaderDuties
     from coordd.server.leader.expiry import HeartbeatTimers
+    from coordd.server.loop import Loop
     from coordd.server.requests.api import Api
     from coordd.server.requests.stream import Stream
     from coordd.server.requests.watches import StreamState, Subscription
@@ -71,11 +71,11 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
         if seconds := counters[Counter.REQUEST_DELAY]:
             time.sleep(seconds)
 
-    turn = Daemon._run_once
+    turn = Loop.run_once
 
-    def timed_turn(daemon: Daemon, ready: Collection[object]) -> None:
+    def timed_turn(loop: Loop, ready: Collection[object]) -> None:
         started = time.thread_time()
-        turn(daemon, ready)
+        turn(loop, ready)
         spent = time.thread_time() - started
         # The time slices for requests don't end while the clock is paused.
         if spent > counters[Counter.MAX_TURN] and not (clock and clock.is_paused):
@@ -86,7 +86,7 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
     _observe(HeartbeatTimers, "_flip", flipped)
     _observe(Stream, "_delta", streamed)
     _observe(Api, "handle", delay)
-    Daemon._run_once = timed_turn
+    Loop.run_once = timed_turn
 
 
 def _use_clock(clock: SharedClock) -> None:

@@ -10,6 +10,7 @@ from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet
 from coordd.server import daemon
+from coordd.server.loop import Loop
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings, core_settings
 from coordd.settings.config import load
@@ -41,33 +42,33 @@ def test_rule_64_reads_append_no_entries(server: RequestHarness, consistency: st
     assert log.last == before
 
 
-def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued() -> None:
     """The heartbeat is received first, and postpones the next deadline."""
-    loop, never = MagicMock(_observed=ServerMetrics(), _tick_at=float("inf")), float("inf")
-    loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
+    loop, never = MagicMock(_metrics=ServerMetrics(), _tick_at=float("inf")), float("inf")
+    loop._clients.awake = loop._snapshots.active = loop._writer.waiting = False
     loop._node.machine.applied = loop._node.committed = 0
     loop._maintenance.next_at, loop._node.next_deadline = never, 90.0
     loop._peers.receive.side_effect = lambda clock: setattr(loop._node, "next_deadline", never)
-    monkeypatch.setattr(daemon, "clock", lambda: 100.0)
-    daemon.Daemon._run_once(loop, {loop._peer_sockets})
+    loop._clock = lambda: 100.0
+    Loop.run_once(loop, {loop._process.peer_sockets})
     assert not loop._node.tick.called
-    assert loop._observed.tick_late_ms_max == 10_000
+    assert loop._metrics.tick_late_ms_max == 10_000
 
 
-def test_rule_101_clock_is_read_again_after_a_slow_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_101_clock_is_read_again_after_a_slow_write() -> None:
     """The core has seen the write's completion time, and its time must never go back."""
-    loop, time_now = MagicMock(_observed=ServerMetrics(), _tick_at=0.0), [100.0]
+    loop, time_now = MagicMock(_metrics=ServerMetrics(), _tick_at=0.0), [100.0]
 
     def write() -> bool:
         time_now[0] += 5.0
         return True
 
-    loop._small_writes.write.side_effect = write
+    loop._writer.write.side_effect = write
     loop._clients.awake = loop._clients.has_backlog = loop._snapshots.active = False
     loop._node.machine.applied, loop._node.committed = 0, 1
     loop._maintenance.next_at = loop._node.next_deadline = float("inf")
-    monkeypatch.setattr(daemon, "clock", lambda: time_now[0])
-    daemon.Daemon._run_once(loop, set())
+    loop._clock = lambda: time_now[0]
+    Loop.run_once(loop, set())
     loop._apply.assert_called_once_with(105.0)
     loop._tick.assert_called_once_with(105.0)
 

@@ -8,7 +8,7 @@ If the disk stalls during such a write, the whole server stalls. That is accepta
 stalled disk must stop sending anyway (rule 99).
 """
 
-from coordd.storage.writer import Job, LogWriter
+from coordd.storage.writer import Completion, Job, LogWriter
 from coordd.types import LogWrite
 
 _MAX_ENTRIES = 8
@@ -31,6 +31,9 @@ class SmallWrites:
     def pending_since(self) -> float | None:
         return self._writer.pending_since
 
+    def completions(self) -> list[Completion]:
+        return self._writer.completions()
+
     def submit(self, job: Job) -> None:
         if isinstance(job, LogWrite):
             if job.slice is not None:
@@ -50,8 +53,8 @@ class SmallWrites:
 
     def write(self) -> bool:
         """Make the waiting writes durable. If the disk is slow or full, or the writer thread is
-        busy, pass them to that thread. Returns True if they were written here: `completions` of the
-        writer report them."""
+        busy, pass them to that thread. Returns True if they were written here: `completions`
+        reports them."""
         if self._writer.usual_seconds > _SLOW_S:
             self.pass_on()
             return False

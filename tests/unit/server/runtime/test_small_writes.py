@@ -3,6 +3,7 @@
 from unittest.mock import MagicMock
 
 from coordd.server.daemon import Daemon
+from coordd.server.loop import Loop
 from coordd.server.runtime.small_writes import SmallWrites
 from coordd.storage.writer import Job, ReadLog
 from coordd.types import HardState, LogSlice, LogWrite, ServerId
@@ -94,13 +95,13 @@ def test_slow_disk_moves_writes_to_the_thread() -> None:
 def test_loop_does_not_sleep_while_a_write_is_waiting() -> None:
     """Such a write may be a single server's first entry, or a session's expiry."""
     _, small = make_writer()
-    daemon = MagicMock(_small_writes=small, _tick_at=float("inf"))
-    daemon._node.behind = daemon._clients.awake = daemon._clients.has_backlog = daemon._snapshots.active = False
-    daemon._node.machine.applied = daemon._node.committed = 0
-    daemon._node.next_deadline = daemon._maintenance.next_at = float("inf")
-    assert Daemon._sleep(daemon) > 0
+    loop = MagicMock(_writer=small, _tick_at=float("inf"))
+    loop._node.behind = loop._clients.awake = loop._clients.has_backlog = loop._snapshots.active = False
+    loop._node.machine.applied = loop._node.committed = 0
+    loop._node.next_deadline = loop._maintenance.next_at = float("inf")
+    assert Loop.next_deadline(loop, 0.0) > 0
     small.submit(write(2))
-    assert Daemon._sleep(daemon) == 0
+    assert Loop.next_deadline(loop, 0.0) == 0
 
 
 def test_shutdown_passes_on_waiting_writes() -> None:

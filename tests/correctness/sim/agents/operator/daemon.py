@@ -134,7 +134,7 @@ class ServerProcess:
         self._due_at, self.ready = math.inf, set()
         try:
             with self._running():
-                daemon._run_once(ready)
+                daemon._loop.run_once(ready)
                 has_finished = daemon._stopping_since is not None and daemon._finished(daemon._stopping_since)
                 self._iterate_after(max(_LATENCY_S, daemon._sleep()))
         except CoorddError as error:

@@ -117,9 +117,8 @@ def virtual_platform(loop: VirtualLoop, switch: Switch) -> Iterator[None]:
             Budget=lambda **timing: Budget(),
             Raft=lambda settings, rng: Raft(settings, random.Random(os.urandom(16))),
             clock=loop.time,
-            _TICK_S=TICK_S,
-            _MAX_SLEEP=TICK_S,
         ),
+        mock.patch("coordd.server.loop._TICK_S", TICK_S),
         mock.patch.multiple(
             host_address,
             _addresses_by_interface=lambda: {"eth0": [_own_ip()]},
