@@ -66,7 +66,7 @@ Item: TypeAlias = tuple[Literal["node", "service", "check", "removal"], str]
 
 def catalog_copy(entry: CatalogEntry | None) -> CatalogCopy:
     if entry is None:
-        return CatalogCopy(None, {}, {})
+        return CatalogCopy(node=None, services={}, checks={})
     info = entry.node
     return CatalogCopy(
         LocalNode(info.node, info.address, info.node_id, info.meta, info.tagged_addresses, info.later),

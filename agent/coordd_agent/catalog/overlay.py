@@ -42,7 +42,7 @@ def local_checks(node: str, registry: Registry) -> tuple[CheckInfo, ...]:
     for _, check in sorted(registry.catalog_checks().items()):
         service = registry.services.get(check.service_id)
         name, tags = (service.definition.name, service.definition.tags) if service else ("", ())
-        checks.append(CheckInfo(node, check, name, tags, 0, 0))
+        checks.append(CheckInfo(node, check, name, tags, create_index=0, modify_index=0))
     return tuple(checks)
 
 
@@ -115,7 +115,8 @@ class _Snapshot:
 
     def _instance(self, service: ServiceInfo, cached: HealthEntry | None) -> HealthEntry:
         node = self.entry.node
-        alive = CheckInfo(node.node, ALIVE, "", (), 0, 0)  # the agent that answers is alive
+        # The agent that answers is alive.
+        alive = CheckInfo(node.node, ALIVE, service_name="", service_tags=(), create_index=0, modify_index=0)
         checks = [alive, *self._by_owner.get("", ()), *self._by_owner.get(service.service.id, ())]
         checks.sort(key=lambda info: info.check.id)
         if cached is None:

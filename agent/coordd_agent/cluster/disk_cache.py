@@ -157,7 +157,7 @@ class LastKnown:
         self._claimant = claimant
         self._boot = "".join(map(mark_of, proofs_of_host((BOOT_ID,))))
         self._stamp_s = min(max(cache.max_age_s / 10, MIN_STAMP_S), MAX_STAMP_S)
-        self._facts = _Facts(None, "", False, "", {})
+        self._facts = _Facts(enabled=None, cluster_id="", is_claimed=False, dns_token="", rules={})
         self._grants: dict[AnyQuery, object] = {}
         """The saved views that may depend on a prepared query's token; see `_grant`."""
         self._is_revoked = False

@@ -179,7 +179,7 @@ async def _lasting(there: Remote, query: Query, token: str, freshness: Freshness
             if not is_known:
                 if not isinstance(error, NoPathError):
                     raise
-                yield View(0, 1, 0, NO_PATH)  # type: ignore[arg-type]  # the cache takes any value
+                yield View(subscription=0, index=1, previous=0, value=NO_PATH)  # type: ignore[arg-type]  # the cache takes any value
                 is_known = True
             await asyncio.sleep(retry.delay_after(error))
 
@@ -203,7 +203,7 @@ async def _names(cluster: ClusterClient, freshness: Freshness) -> AsyncGenerator
         if (names := await _joined_or_none(cluster)) is not None:
             last = names
             freshness.confirm(settings.clock(), NAMES_S + _NAMES_LIMIT_S + SLACK_S)
-        yield View(0, 1, 0, last)  # type: ignore[arg-type]  # the cache takes any value
+        yield View(subscription=0, index=1, previous=0, value=last)  # type: ignore[arg-type]  # the cache takes any value
         await asyncio.sleep(NAMES_S if names is not None else _NAMES_LIMIT_S)
 
 
@@ -211,5 +211,5 @@ async def _servers(there: Remote, freshness: Freshness) -> AsyncGenerator[View]:
     while True:
         reply = await there.ask(request_types.relay(ServersRequest(), "", _SERVERS_LIMIT_S))
         freshness.confirm(settings.clock(), NAMES_S + _SERVERS_LIMIT_S)
-        yield View(0, 1, 0, request_types.expect(reply, Servers).servers)  # type: ignore[arg-type]  # as above
+        yield View(subscription=0, index=1, previous=0, value=request_types.expect(reply, Servers).servers)  # type: ignore[arg-type]  # as above
         await asyncio.sleep(NAMES_S)

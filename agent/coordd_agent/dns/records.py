@@ -121,7 +121,7 @@ def ns_record(owner: Name, target: Name, ttl: int) -> ResourceRecord:
 
 
 def ptr_record(owner: Name, target: Name) -> ResourceRecord:
-    return ResourceRecord(owner, PTR, 0, b"", target)
+    return ResourceRecord(owner, PTR, ttl=0, data=b"", target=target)
 
 
 def soa_record(owner: Name, soa: SoaSettings, serial: int) -> ResourceRecord:

@@ -165,7 +165,7 @@ class Backend:
         self.servers: tuple[ServerInfo, ...] = ()
         self.leader = 0
         """Member id of the current or last known leader."""
-        self.state = ServerState(0, 0, 0, disk_full=False)
+        self.state = ServerState(term=0, applied=0, bytes=0, disk_full=False)
         """The leader's state. It stays empty with servers of an earlier version."""
         self._refreshed_at = float("-inf")
         self._refresh_task: asyncio.Task[None] | None = None

@@ -596,4 +596,4 @@ class Connection(asyncio.Protocol):
             self._drop_body(self._incoming)
             self._end_upload_check()
             self._incoming, self._refusal, self._head_bytes = None, None, 0
-            self._ready.append(Incoming("", b"", b"", refusal=reply, keep_alive=False))
+            self._ready.append(Incoming(method="", path=b"", query=b"", refusal=reply, keep_alive=False))

@@ -178,4 +178,4 @@ def _known_servers(configured: Configured, saved: Saved) -> KnownServers:
     if not configured.join.isdisjoint(saved.seeds):
         # Another key means a rotated secret, or a new cluster at the same addresses.
         return KnownServers(servers, {}, bool(servers) and not keys.isdisjoint(saved.seeds.values()))
-    return KnownServers({}, {}, False)
+    return KnownServers(learned={}, fallback={}, is_same_cluster=False)

@@ -79,7 +79,7 @@ class ConsulConfig(NamedTuple):
 def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
     """Read these files and directories, using this encoding for files that are not UTF-8. Raises:
     ConfigError."""
-    config, paths = ConsulConfig({}, [], []), list(paths)
+    config, paths = ConsulConfig(settings={}, definitions=[], left_out=[]), list(paths)
     for place in paths:
         files, inner = _files(place)
         config.left_out.extend(

@@ -79,7 +79,7 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -
         if not dry_run:
             raise
         for kind in KINDS:  # the cluster does not run yet
-            yield from changes(kind, old, Present({}, {}, {}, {}, {}, {}))
+            yield from changes(kind, old, Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={}))
         return
     try:
         is_anonymous_refused = False

@@ -58,4 +58,6 @@ def diff_lines(version: KeyVersion) -> Iterator[str]:
 
 
 def pair(key: str, value: bytes | None, flags: int, modify_index: int = 0) -> KvPair | None:
-    return None if value is None else KvPair(key, value, flags, 0, modify_index, 0, 0, "")
+    if value is None:
+        return None
+    return KvPair(key, value, flags, create_index=0, modify_index=modify_index, lock_index=0, version=0)

@@ -250,7 +250,7 @@ class Authorizer:
         if (level := level_of(tables, "exact", name)) is not None:
             return Deciding(resource, name, level)
         length, level = longest_prefix(tables, name)
-        return Deciding(f"{resource}_prefix", name[:length], level) if level else Deciding("", "", None)
+        return Deciding(f"{resource}_prefix", name[:length], level) if level else Deciding(part="", name="", level=None)
 
     def effect_of(self, other: "Authorizer") -> Effect:
         """Return the effect of adding the other's policies. Key ranges are not compared: the other's always

@@ -284,7 +284,7 @@ class RootCommits:
         for transaction, prepared in machine.two_phase.intents():
             intent_index = self.intents.get((group, transaction), prepared)
             resolve = ResolveIntent(transaction, intent_index if transaction in self.committed else 0)
-            entry = encode_command(CommandHeader(machine.state_time, 0, 0, 0), encode(resolve))
+            entry = encode_command(CommandHeader(machine.state_time), encode(resolve))
             machine.apply(machine.applied + 1, [(machine.applied_term, entry)])
 
     def _is_early(self, entry: LoggedEntry) -> bool:

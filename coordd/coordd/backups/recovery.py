@@ -285,7 +285,7 @@ def _append(directory: Path, name: str, configuration: Configuration) -> None:
         term = max(recovered.hard_state.term, recovered.last_term) + 1
         index = recovered.tail.last + 1
         rise = encode_command(
-            CommandHeader(0, 0, 0, 0), encode(RaiseFeatureLevel(term, int(levels.STORED_PASSWORD_SALT)))
+            CommandHeader(state_time=0), encode(RaiseFeatureLevel(term, int(levels.STORED_PASSWORD_SALT)))
         )
         entries = LogSlice(index, [rise, encode_configuration(configuration)], ((index, term),))
         store.write([LogWrite(1, HardState(term, None, recovered.hard_state.commit), entries)])

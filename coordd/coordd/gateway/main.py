@@ -116,7 +116,9 @@ class Gateway:
                 try:
                     self._links[name] = WanLink(datacenter)
                 except CoorddError as error:  # an invalid address or key must not stop the other links
-                    self._invalid[name] = gateway.LinkStatus(name, False, 0, -1, str(error), ())
+                    self._invalid[name] = gateway.LinkStatus(
+                        name, up=False, round_trip_us=0, contact_ms=-1, fault=str(error), servers=()
+                    )
 
     async def _answer(self, request: gateway.Forward) -> None:
         message: gateway.Answer | gateway.Failed

@@ -41,11 +41,11 @@ class CommandHeader(msgspec.Struct, frozen=True):
 
     state_time: int
     """Replicated time in nanoseconds, set by the leader. It never decreases along the log."""
-    client: int
+    client: int = 0
     """Identity of the registered client (`command.RegisterClient`)."""
-    number: int
+    number: int = 0
     """The write's sequence number, from 1."""
-    lowest: int
+    lowest: int = 0
     """The client's lowest outstanding sequence number. Cached replies below it may be deleted."""
     author: str = ""
     """The accessor of the sender's token, for key versions."""

@@ -123,7 +123,7 @@ class Replica:
         # durable
         self.term: Term = 0
         self.vote: ServerId | None = None
-        self.log = RaftLog(LogSlice(1, [], ()), 0, 0, 0)
+        self.log = RaftLog(LogSlice(first=1, entries=[], runs=()), previous_term=0, base_index=0, base_term=0)
         self.saved = HardState()
         """Term and vote as last handed to the log writer."""
         self.sequence = 0

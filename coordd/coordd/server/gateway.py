@@ -198,7 +198,7 @@ class GatewayProcess:
             if not groups and self._node.machine.is_colocated_with(name):
                 continue
             link = self._link_statuses.get(name) or gateway.LinkStatus(
-                name, False, 0, -1, "the gateway is starting", ()
+                name, up=False, round_trip_us=0, contact_ms=-1, fault="the gateway is starting", servers=()
             )
             traffic = self._traffic[name]
             datacenters.append(

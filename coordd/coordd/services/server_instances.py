@@ -84,7 +84,15 @@ def _on_node(server: ServerInfo, catalog: object) -> HealthEntry | None:
 
 def server_entry(server: ServerInfo, node: NodeInfo | None = None, checks: tuple[CheckInfo, ...] = ()) -> HealthEntry:
     """Return the server as an instance. `node` is the node that it runs on, with its `checks`."""
-    node = node or NodeInfo(server_name(server.id), host_of(server), "", {}, {}, 1, 1)
+    node = node or NodeInfo(
+        server_name(server.id),
+        host_of(server),
+        node_id="",
+        meta={},
+        tagged_addresses={},
+        create_index=1,
+        modify_index=1,
+    )
     port = int(server.raft_address.rpartition(":")[2])
     definition = ServiceDefinition(SERVERS, SERVERS, port=port, meta=_meta(server))
     checks = tuple(check for check in checks if not check.check.service_id)

@@ -121,7 +121,7 @@ class Clients:
             raise Refused(Invalid.CLIENT_ID_RANGE)
         if rows.clients.get(client) is not None:
             raise Refused(Conflict.CLIENT_ID_IN_USE)
-        rows.clients.put(ClientRow(client, command.name, rows.now, 1, "{}"))
+        rows.clients.put(ClientRow(client, command.name, last_seen=rows.now, lowest=1, replies="{}"))
         return Done(client)
 
     def expire(self, rows: Rows, command: ExpireClients) -> Done:

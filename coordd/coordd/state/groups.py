@@ -180,7 +180,7 @@ def belong(rows: Rows, command: BelongTo) -> Done:
         return Done(rows.index, ok=False)
     rows.datacenters.put(new)
     if rows.homes.get("") is None:
-        rows.homes.put(HomeRow("", command.name, 2, 0, rows.index))
+        rows.homes.put(HomeRow(prefix="", cluster=command.name, stage=2, epoch=0, modify_index=rows.index))
     _changed(rows)
     return Done(rows.index)
 
@@ -309,7 +309,7 @@ def note_emptied(rows: Rows, prefix: str) -> None:
 
 
 def arrived(rows: Rows, prefix: str, epoch: int) -> None:
-    rows.homes.put(HomeRow(prefix, "", 2, epoch, rows.index))
+    rows.homes.put(HomeRow(prefix, cluster="", stage=2, epoch=epoch, modify_index=rows.index))
     _changed(rows)
 
 

@@ -37,16 +37,16 @@ class MetaRow(NamedTuple):
     """The position of the whole file in the log. There is one such row."""
 
     name: str
-    applied: int
-    applied_term: int
-    state_time: int
-    topic_floor: int
+    applied: int = 0
+    applied_term: int = 0
+    state_time: int = 0
+    topic_floor: int = 0
     """The highest index of a topic row that was removed to save space (`topics.py`)."""
-    acl_enabled: int
+    acl_enabled: int = 0
     """Index of the command that enabled ACLs, or 0."""
-    feature_level: int
-    configuration_index: int
-    configuration: str
+    feature_level: int = FIRST
+    configuration_index: int = 0
+    configuration: str = ""
     """JSON of `types.Configuration`, or "" before bootstrap."""
 
 

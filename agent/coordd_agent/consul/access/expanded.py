@@ -47,14 +47,14 @@ def synthetic_policy(description: str, rules: str, datacenters: Sequence[str] = 
     digest = hashlib.blake2b(rules.encode(), digest_size=16).hexdigest()
     return policy_document(
         PolicyInfo(
-            f"synthetic-policy-{digest}",
-            f"synthetic policy {description}",
-            "",
-            0,
-            0,
-            str(uuid.UUID(digest)),
-            rules,
-            tuple(datacenters),
+            name=f"synthetic-policy-{digest}",
+            description=f"synthetic policy {description}",
+            rules="",
+            create_index=0,
+            modify_index=0,
+            id=str(uuid.UUID(digest)),
+            text=rules,
+            datacenters=tuple(datacenters),
         )
     )
 

@@ -12,7 +12,9 @@ from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd_agent.consul.endpoint import Request
 
 HIDDEN = "<hidden>"
-DEFAULT_ANONYMOUS_TOKEN = TokenInfo(ANONYMOUS, "Anonymous Token", (), False, 1, 1)
+DEFAULT_ANONYMOUS_TOKEN = TokenInfo(
+    ANONYMOUS, "Anonymous Token", policies=(), management=False, create_index=1, modify_index=1
+)
 """The anonymous token in its default state."""
 
 
@@ -47,7 +49,7 @@ async def visible_secrets(request: Request) -> dict[str, str]:
 async def vault_of(request: Request) -> Vault:
     """Return the vault for the caller. The servers can't decide this, as they know no secrets."""
     if not (await request.cluster.authorizer()).allows("acl", "", "write"):
-        return Vault(b"", "", "", shows=False)
+        return Vault(key=b"", accessor="", secret="", shows=False)
     own = next(iter((await request.cluster.find(OwnToken(), Tokens)).tokens), DEFAULT_ANONYMOUS_TOKEN)
     key = unseal_key(own.details.key, request.token) if own.details.key else b""
     return Vault(key, own.accessor, request.token, shows=True)

@@ -151,7 +151,8 @@ def _document(request: Request, operations: list[Operation], result: Transacted)
     there = {step for step, _ in shown}
     for number, (_, step, _) in enumerate(steps):
         if step.look is not None and step.look.optional and number not in there:
-            shown.append((number, {"KV": kv.pair(KvPair(step.look.name, b"", 0, 0, 0, 0, 0))}))
+            absent = KvPair(step.look.name, value=b"", flags=0, create_index=0, modify_index=0, lock_index=0, version=0)
+            shown.append((number, {"KV": kv.pair(absent)}))
     return {"Results": [document for _, document in sorted(shown, key=lambda pair: pair[0])], "Errors": None}, 200
 
 

@@ -72,6 +72,9 @@ def _written(put: KvPut, committed: Index, current: KvPair | None) -> KvPair:
     """Return the key as the write left it. Its create index, lock index and session are taken from
     the current row if the key has not been deleted since."""
     if current is None or current.create_index > committed:
-        current = KvPair(put.key, b"", 0, committed, committed, int(bool(put.acquire)), 1)
+        locks = int(bool(put.acquire))
+        current = KvPair(
+            put.key, value=b"", flags=0, create_index=committed, modify_index=committed, lock_index=locks, version=1
+        )
     session = put.acquire or ("" if put.release else current.session)
     return replace(current, flags=put.flags, modify_index=committed, session=session)

@@ -108,7 +108,7 @@ async def _health(request: Request) -> ClusterHealth:
         async with asyncio.timeout(_LEADER_S / 2):  # the client retries while the leader is busy
             return await request.cluster.ask(HealthRequest(), ClusterHealth)
     except (BusyError, NoLeaderError, TimeoutError):
-        return ClusterHealth(False, 0, ())
+        return ClusterHealth(healthy=False, failure_tolerance=0, servers=())
 
 
 def _sample(sample: Sample) -> Json:

@@ -64,7 +64,7 @@ _OK = header(b"grpc-status", b"0")
 _PREFIX = struct.Struct(">BI")
 """Precedes each message: whether it is compressed, and its size."""
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-_UNKNOWN_METHOD = Method("", "", "", None)
+_UNKNOWN_METHOD = Method(name="", path="", request="", run=None)
 
 T = TypeVar("T")
 

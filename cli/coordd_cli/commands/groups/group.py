@@ -57,7 +57,7 @@ def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]
     from coordd_cli.commands.groups.moves import describe_progress
 
     cluster = clusters.named(group.name)
-    membership, copies, problem = Servers("", "", ()), tuple[MirrorInfo, ...](), ""
+    membership, copies, problem = Servers(cluster_id="", cluster_name="", servers=()), tuple[MirrorInfo, ...](), ""
     if not group.cluster_id:
         problem = "not reached yet"
     else:

@@ -163,7 +163,7 @@ class HttpAgent:
         if self._datacenter and not isinstance(body, Elsewhere | DatacentersRequest):
             require_forwardable(body, ask.server, self._datacenter)
             body = wrap_for_forwarding(self._datacenter, body)
-        frame = encode_request(Request(PROTOCOL_VERSION, 1, "", int(timeout * 1000), body))
+        frame = encode_request(Request(PROTOCOL_VERSION, id=1, token="", budget_ms=int(timeout * 1000), body=body))
         return self._headers | ({"X-Consul-Token": token} if token else {}), frame
 
     def decode(self, ask: ClientRequest[Any], status: int, content: bytes) -> ReplyBody:

@@ -59,7 +59,7 @@ def initial_entries(level: int, acl: InitialAcl | None) -> tuple[bytes, ...]:
     starts with its first leader."""
     rise = [RaiseFeatureLevel(BOOTSTRAP_TERM, level)] if level > levels.FIRST else []
     commands = [*rise, *(acl.commands() if acl else ())]
-    return tuple(encode_command(CommandHeader(0, 0, 0, 0), encode(command)) for command in commands)
+    return tuple(encode_command(CommandHeader(state_time=0), encode(command)) for command in commands)
 
 
 def _acl_difference(first: str, its_acl: AclDigests, second: str, other_acl: AclDigests) -> str:

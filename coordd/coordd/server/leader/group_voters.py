@@ -67,7 +67,7 @@ def newest_status(group: str, statuses: Iterable[ClusterStatus]) -> ClusterStatu
     return max(
         (status for status in statuses if status.group == group),
         key=lambda status: (status.configuration_index, status.term, bool(status.healthy), bool(status.leader)),
-        default=ClusterStatus(group, 0, "", 0, ()),
+        default=ClusterStatus(group, term=0, leader="", configuration_index=0, voters=()),
     )
 
 

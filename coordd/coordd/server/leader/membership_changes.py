@@ -95,5 +95,5 @@ class MembershipChanges:
         time = self._duties.state_time(now, self._wall())
         if time - node.machine.state_time >= max_age * 1e9:
             command = msgspec.msgpack.encode(ExpireClients(node.raft.replica.term, ()))
-            if isinstance(node.propose([encode_command(CommandHeader(time, 0, 0, 0), command)], now), Accepted):
+            if isinstance(node.propose([encode_command(CommandHeader(time), command)], now), Accepted):
                 self._stamped_at = now

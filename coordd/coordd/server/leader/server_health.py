@@ -266,13 +266,13 @@ class HealthWatch:
         else:  # entries leave the memory only when many bytes have followed them
             size = math.inf if due > match else 0
         return Observation(
-            now - progress.contact,
-            progress.resyncing or progress.stateless,
-            progress.state is ProgressState.SNAPSHOT,
-            due - match,
-            size,
-            next((now - at for at, last in self._log_ends if last > match), 0.0),
-            progress.full,
+            silent_s=now - progress.contact,
+            is_resyncing=progress.resyncing or progress.stateless,
+            needs_snapshot=progress.state is ProgressState.SNAPSHOT,
+            trailing_entries=due - match,
+            trailing_bytes=size,
+            trailing_s=next((now - at for at, last in self._log_ends if last > match), 0.0),
+            is_disk_full=progress.full,
         )
 
     def _stable(self, server: ServerId, now: float) -> float:

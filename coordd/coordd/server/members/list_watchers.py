@@ -32,7 +32,7 @@ class ListWatchers:
         self._watchers: OrderedDict[bytes, None] = OrderedDict()
         self._owed: OrderedDict[bytes, None] = OrderedDict()
         """The watchers that have not been sent `_list` yet."""
-        self._list = Servers("", "", ())
+        self._list = Servers(cluster_id="", cluster_name="", servers=())
         self._version: object = None
         self._compare_at = 0.0
         self._changed_at = self._sent_at = -math.inf

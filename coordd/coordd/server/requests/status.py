@@ -157,8 +157,8 @@ class Overview:
                 self.numeric(c.raft_address),
                 self.numeric(c.client_address),
                 c.public_key,
-                True,
-                False,
+                voter=True,
+                leader=False,
             )
             for _, c in sorted(self._roster.listed().items())
         )

@@ -500,7 +500,7 @@ _SPECIAL: dict[type, _Special] = {
 
 def _entry_without_client(state_time: int, command: bytes) -> bytes:
     """Encode the log entry of a command that is not deduplicated."""
-    return encode_command(CommandHeader(state_time, 0, 0, 0), command)
+    return encode_command(CommandHeader(state_time), command)
 
 
 def _require_length(command: bytes, *, added: int = 0) -> bytes:

@@ -59,9 +59,7 @@ def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     description = command.description if isinstance(command, acl.AclStart) else "Bootstrap Token"
     rows.tokens.put(_token(rows, AclPutToken(accessor, command.secret_hash, (), description, True)))
     if isinstance(command, acl.AclStart):
-        rows.token_details.put(
-            TokenDetailsRow(accessor, "[]", "[]", "[]", "[]", 0, 0, rows.now, "", command.sealed, command.key)
-        )
+        rows.token_details.put(TokenDetailsRow(accessor, created=rows.now, sealed=command.sealed, key=command.key))
     settings = rows.acl_settings.get(_SETTINGS)
     if settings is not None:
         rows.acl_settings.put(settings._replace(started=rows.index))

@@ -47,16 +47,16 @@ class TokenDetailsRow(NamedTuple):
     """The fields of a token that feature level 2 added (`acl_query.TokenDetails` explains them)."""
 
     accessor: str
-    services: str
-    nodes: str
-    templates: str
-    roles: str
-    local: int
-    expires: int
-    created: int
-    method: str
-    sealed: str
-    key: str
+    services: str = "[]"
+    nodes: str = "[]"
+    templates: str = "[]"
+    roles: str = "[]"
+    local: int = 0
+    expires: int = 0
+    created: int = 0
+    method: str = ""
+    sealed: str = ""
+    key: str = ""
 
 
 class PasswordSaltRow(NamedTuple):

@@ -442,13 +442,13 @@ def _shown(rows: Rows, row: CopyRow) -> m.MirrorInfo:
         row.epoch,
         mirror_rules.position(row),
         bool(row.whole),
-        refusals.wording(row.stopped),
-        refusals.wording(row.trouble),
-        row.heard_at,
-        row.current_at,
-        len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_MAX_COUNTED_CONFLICTS}", bounds)),
-        claim,
-        datacenters.may_mirror(rows, row.peer, row.prefix),
+        stopped=refusals.wording(row.stopped),
+        trouble=refusals.wording(row.trouble),
+        heard_at=row.heard_at,
+        current_at=row.current_at,
+        aside=len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_MAX_COUNTED_CONFLICTS}", bounds)),
+        tells=claim,
+        returns=datacenters.may_mirror(rows, row.peer, row.prefix),
     )
 
 

@@ -143,9 +143,7 @@ def _at(copy: CopyRow, to: CopiedTo) -> CopyRow:
 
 def begun(prefix: str, source: str, here: FollowingSide) -> CopyRow:
     """Return the row for a new mirror. All earlier local writes count as unmirrored."""
-    return _restart_comparison(
-        CopyRow(prefix, source, 0, 0, "", "", 0, 0, 0, "", 0, 0, 0, 0, 0, here.index, "", "", 0, 0), here
-    )
+    return _restart_comparison(CopyRow(prefix, peer=source, since=here.index), here)
 
 
 def _restart_comparison(copy: CopyRow, here: FollowingSide, *, agreed: bool = False) -> CopyRow:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Self
 
 from coordd.errors import DamagedError
-from coordd.messages.levels import FIRST
 from coordd.state.access import lookups
 from coordd.state.file import free_pages, layout
 from coordd.state.file.connections import (
@@ -132,7 +131,7 @@ class StateFile:
 
 
 def read_meta(rows: Rows) -> MetaRow:
-    return rows.meta.get(META) or MetaRow(META, 0, 0, 0, 0, 0, FIRST, 0, "")
+    return rows.meta.get(META) or MetaRow(META)
 
 
 def examine(path: str, limits: Limits | None = None) -> None:

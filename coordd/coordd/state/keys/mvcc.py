@@ -105,7 +105,7 @@ def reset(rows: Rows) -> None:
 def _empty_history(rows: Rows) -> KeyHistoryRow:
     for table in (rows.key_events, rows.key_retention, rows.deleted_ranges):
         table.clear()
-    return KeyHistoryRow(KEYS, 0, rows.index, 0, rows.index, rows.index + 1, 0, 0, 0)
+    return KeyHistoryRow(KEYS, revision=rows.index, compacted=rows.index, begins=rows.index + 1)
 
 
 def compact(rows: Rows, command: CompactHistory) -> Done:

@@ -311,7 +311,7 @@ def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, 
 
 
 def _event(rows: Rows, revision: Index, place: int, key: str, deleted: int, previous: bool) -> KvEvent:
-    pair, before = KvPair(key, b"", 0, 0, revision, 0, 0), None
+    pair, before = KvPair(key, value=b"", flags=0, create_index=0, modify_index=revision, lock_index=0, version=0), None
     if not deleted:
         where, values, _ = events_of_key(key)
         following = rows.look(

@@ -74,7 +74,7 @@ def clean_up(rows: Rows) -> None:
 def _current(rows: Rows, at: KeyHistoryRow) -> KeyRetentionRow:
     """Return the row of `key_retention`, advanced to the current minute."""
     minute = rows.now // _MINUTE_NS
-    row = rows.key_retention.get(KEYS) or KeyRetentionRow(KEYS, at.begins, minute, 0, 0)
+    row = rows.key_retention.get(KEYS) or KeyRetentionRow(KEYS, at.begins, minute, deleted=0, deleted_before=0)
     if row.minute == minute:
         return row
     return KeyRetentionRow(KEYS, row.tracked_from, minute, 0, row.deleted if row.minute == minute - 1 else 0)

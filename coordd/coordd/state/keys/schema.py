@@ -49,18 +49,18 @@ class KeyHistoryRow(NamedTuple):
     configured."""
 
     name: str
-    enabled: int
-    revision: int
+    enabled: int = 0
+    revision: int = 0
     """Revision of the last change of any key."""
-    place: int
+    place: int = 0
     """How many changes that revision has."""
-    compacted: int
+    compacted: int = 0
     """The oldest revision that can be read."""
-    begins: int
+    begins: int = 0
     """Events before this revision may be missing."""
-    bytes: int
-    keep_ms: int
-    keep_bytes: int
+    bytes: int = 0
+    keep_ms: int = 0
+    keep_bytes: int = 0
 
 
 class KeyRetentionRow(NamedTuple):

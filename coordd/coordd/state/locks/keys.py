@@ -56,7 +56,7 @@ def take(rows: Rows, name: str, session: str) -> None:
     created = claim.create_index - 1 if claim is not None else rows.index
     if old is None:
         rows.topics.delete(KV, key)
-        old = KvRow(key, LOCK_FLAGS, created, 0, 0, 0, "", b"")
+        old = KvRow(key, LOCK_FLAGS, created, modify_index=0, lock_index=0, version=0, session="", value=b"")
     elif old.create_index > created:
         old = old._replace(flags=LOCK_FLAGS, create_index=created)
     value = old.value if rows.feature_level < levels.LOCK_GRANTS else b""

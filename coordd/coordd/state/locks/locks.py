@@ -185,7 +185,7 @@ def _wait(rows: Rows, command: AcquireLocks, request: LockRequestRow | None, new
             rows.lock_requests.put(request)
     for entry in wanted:
         if rows.locks.get(entry.name) is None:  # free, but reserved for this request
-            rows.locks.put(LockRow(entry.name, "", 0, _EXCLUSIVE, 0))
+            rows.locks.put(LockRow(entry.name, holder="", token=0, mode=_EXCLUSIVE, delayed_until=0))
             _keep_out_claims(rows, entry.name)
         rows.lock_waiters.put(WaiterRow(entry.name, request.sequence, request.session, deadline))
         _touch(rows, entry.name, request.session)
@@ -438,7 +438,7 @@ def _grant(rows: Rows, wanted: WantedLock, session: str, user: str) -> Index:
 
 def _show_shared(rows: Rows, name: str) -> None:
     """Mark the lock as shared. Its key only keeps Consul's clients out."""
-    rows.locks.put(LockRow(name, "", 0, _SHARED, 0))
+    rows.locks.put(LockRow(name, holder="", token=0, mode=_SHARED, delayed_until=0))
     lock_keys.mark(rows, name)
 
 

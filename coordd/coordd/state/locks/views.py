@@ -36,7 +36,7 @@ def named(rows: Rows, query: ListLocks) -> list[LockRow]:
     """Return the lock with this name. A free lock counts if its past holders are asked for."""
     row = rows.locks.get(query.name)
     if row is None and query.past and lock_holders.past(rows, query.name):
-        row = LockRow(query.name, "", 0, "", 0)
+        row = LockRow(query.name, holder="", token=0, mode="", delayed_until=0)
     return [row] if row is not None else []
 
 
@@ -132,4 +132,5 @@ def locked_keys(
 
 
 def _locked_key(key: str, session: str) -> LockInfo:
-    return LockInfo(key, session, 0, (), 0, holders=(LockHolder(session, 0, False, LockUser(), 0),), key=True)
+    holder = LockHolder(session, token=0, shared=False, user=LockUser(), since=0)
+    return LockInfo(key, holder=session, token=0, waiters=(), delayed_until=0, holders=(holder,), key=True)

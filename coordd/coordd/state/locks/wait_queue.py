@@ -21,7 +21,7 @@ _decode = msgspec.json.Decoder(tuple[WantedLock, ...]).decode
 def request(rows: Rows, waiter: WaiterRow) -> LockRequestRow:
     known = rows.lock_requests.get(waiter.sequence) if rows.lock_requests.count else None
     wanted = to_json((WantedLock(waiter.name),))
-    return known or LockRequestRow(waiter.sequence, waiter.session, wanted, "", 0)
+    return known or LockRequestRow(waiter.sequence, waiter.session, locks=wanted, user="", since=0)
 
 
 def wanted_by(lock_request: LockRequestRow) -> tuple[WantedLock, ...]:

@@ -328,7 +328,7 @@ class Applier(StateView):
             self.configuration_index = index
         else:
             invariant(kind == NOOP, "unknown kind of log entry", index=index, kind=kind)
-        return Applied(index, 0, 0, None)
+        return Applied(index, client=0, number=0, result=None)
 
     def _command(self, header: CommandHeader, command: Command, guarded: bool) -> Result:
         """Apply a command, and the deferred work that may share its revision.

@@ -77,7 +77,11 @@ def _delta(rows: Rows, query: ListKvEvents, after: Index) -> KeyDelta:
 
 
 def _change(write: KeyWrite, with_previous: bool) -> KeyChange:
-    pair = _pair(write.new) if write.new else KvPair(write.key, b"", 0, 0, write.revision, 0, 0)
+    pair = (
+        _pair(write.new)
+        if write.new
+        else KvPair(write.key, value=b"", flags=0, create_index=0, modify_index=write.revision, lock_index=0, version=0)
+    )
     previous = _pair(write.old) if with_previous and write.old and not write.is_identical else None
     return KeyChange(write.revision, pair, write.new is None, previous, write.is_identical)
 

@@ -56,8 +56,11 @@ def record(rows: Rows, key: str, old: KvRow | None, new: KvRow | None) -> None:
         return
     epoch, number, change = rows.version_epoch, before.number + 1, rows.continued_change or rows.index
     if replaced is not None and not (before.latest and replaced == content(last)):
-        unknown = epoch, before.modify_index, 0, 0, "initial", "", ""
-        store.replace(rows, None, KeyVersionRow(key, number, *unknown, 0, 0, prefix, 0, 0, rows.now, *replaced))
+        flags, value = replaced
+        initial = KeyVersionRow(
+            key, number, epoch, entry=before.modify_index, prefix=prefix, since=rows.now, flags=flags, value=value
+        )
+        store.replace(rows, None, initial)
         number += 1
     if rows.key_changes.get(epoch, change) is None:
         rows.key_changes.put(KeyChangeRow(epoch, change, rows.index, rows.author))

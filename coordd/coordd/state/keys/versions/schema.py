@@ -27,25 +27,25 @@ class KeyVersionRow(NamedTuple):
     epoch: int
     entry: int
     """Index of the log entry that wrote the value."""
-    change: int
+    change: int = 0
     """Index of the change's first entry; 0 for the action `initial`."""
-    time: int
+    time: int = 0
     """Unix nanoseconds, because a backup has no table to convert replicated times."""
-    action: str
-    accessor: str
-    author: str
-    existed: int
-    was_ephemeral: int
-    prefix: str
+    action: str = "initial"
+    accessor: str = ""
+    author: str = ""
+    existed: int = 0
+    was_ephemeral: int = 0
+    prefix: str = ""
     """The prefix whose retention applies."""
-    is_latest: int
+    is_latest: int = 0
     """0 once the version is replaced."""
-    is_current: int
+    is_current: int = 0
     """Whether it is the latest version and not a deletion. Only such a version does not expire."""
-    since: int
+    since: int = 0
     """The replicated time at which the version was written or, if it is not the latest, replaced."""
-    flags: int
-    value: bytes
+    flags: int = 0
+    value: bytes = b""
 
 
 class KeyChangeRow(NamedTuple):
