@@ -105,7 +105,10 @@ SUBJECTS = (
     subject("backups", "saving, archiving and restoring", 2, BACKUPS),
     subject("datacenters", "joined datacenters and mirrors", 3, core("gateway server/gateway.py state/datacenters")),
     subject(
-        "disks", "full, failing and lying disks", 8, core("storage state/file server/maintenance server/snapshots")
+        "disks",
+        "full, failing and lying disks",
+        8,
+        core("processes/files.py storage state/file server/maintenance server/snapshots"),
     ),
     subject("groups", "Raft groups", 5, GROUPS),
     subject(

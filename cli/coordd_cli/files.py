@@ -1,9 +1,4 @@
-"""Write files atomically, for programs that may read them concurrently.
-
-A temporary file is written next to the target and renamed over it, so readers never see partial
-content. Devices, pipes, open descriptors such as /dev/stdout, and mounted files can't or must not
-be replaced, and are written in place.
-"""
+"""Write the files that users name, atomically and with the permissions that they had."""
 
 import errno
 import filecmp
@@ -11,8 +6,6 @@ import grp
 import os
 import pwd
 import shutil
-import stat
-import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from io import BytesIO
@@ -21,13 +14,11 @@ from typing import BinaryIO
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists, is_replaceable
+from coordd.processes.files import replace_with, temporary_for
 from coordd.processes.terminal import for_stdout
 
 _NEW_FILE_MODE = 0o644
 _ACL = "system.posix_acl_access"
-_IN_PLACE = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
-"""Rename errors that cause a fallback to writing in place: the file is mounted, or its directory is
-not writable."""
 
 
 def is_output(path: Path) -> bool:
@@ -35,41 +26,6 @@ def is_output(path: Path) -> bool:
     with suppress(OSError):
         return not is_replaceable(path) and os.path.samestat(path.stat(), os.fstat(1)) and path != Path(os.devnull)
     return False
-
-
-@contextmanager
-def temporary_for(path: Path) -> Iterator[Path]:
-    """Create an empty, private temporary file for `replace_with`, next to `path` if possible, and
-    remove it on exit. Raises: OSError."""
-    directory, name = None, path.name
-    if is_replaceable(path):
-        target = path.resolve()  # a symbolic link stays, and what it names is replaced
-        if not exists(target) or os.access(target.parent, os.W_OK):
-            directory, name = target.parent, target.name
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
-    os.close(descriptor)
-    try:
-        yield Path(temporary)
-    finally:
-        with suppress(FileNotFoundError):
-            os.unlink(temporary)
-
-
-def replace_with(temporary: Path, path: Path) -> None:
-    """Replace `path` by the temporary file, which must be complete and synced. Raises: OSError."""
-    if is_replaceable(path):
-        try:
-            os.replace(temporary, path.resolve())
-            return
-        except OSError as error:
-            if error.errno not in _IN_PLACE:
-                raise
-    with temporary.open("rb") as source, os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
-        shutil.copyfileobj(source, file)
-        file.flush()
-        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # truncated last, so that the file is never empty
-            file.truncate()
-            os.fsync(file.fileno())
 
 
 def write_new(path: Path, content: bytes, mode: int = 0o600) -> None:

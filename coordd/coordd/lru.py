@@ -1,16 +1,19 @@
-"""A cache that is bounded by the total size of its entries, and evicts the least recently used.
+"""Caches that are bounded by the total size of their entries, and evict the least recently used.
 
 results = LruCache[str, bytes](16 << 20, size_of=lambda key, value: len(key) + len(value))
 results.put("a", b"1")
 results.get("a")
 """
 
+import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
+from functools import lru_cache, wraps
+from typing import Any, Generic, TypeVar, cast
 
 K = TypeVar("K")
 V = TypeVar("V")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class LruCache(Generic[K, V]):
@@ -68,3 +71,36 @@ class LruCache(Generic[K, V]):
 
     def clear(self) -> None:
         self.evict_while(lambda _: True)
+
+
+class SharedCache(Generic[K, V]):
+    """A thread-safe LRU cache that is bounded in bytes."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._entries = LruCache[K, tuple[V, int]](max_bytes, lambda _, entry: entry[1])
+        self._lock = threading.Lock()
+
+    def get(self, key: K) -> V | None:
+        with self._lock:
+            entry = self._entries.get(key)
+        return None if entry is None else entry[0]
+
+    def put(self, key: K, value: V, size: int) -> None:
+        """Add an entry. `size` is the memory of its key and its value."""
+        with self._lock:
+            self._entries.put(key, (value, size))
+
+
+def cached_if_short(entries: int, max_length: int) -> Callable[[F], F]:
+    """Like `lru_cache`, but strings that are longer in total bypass the cache, which is therefore bounded in bytes."""
+
+    def decorate(function: F) -> F:
+        cached = lru_cache(entries)(function)
+
+        @wraps(function)
+        def call(*strings: str) -> Any:
+            return cached(*strings) if len("".join(strings)) <= max_length else function(*strings)
+
+        return cast("F", call)
+
+    return decorate

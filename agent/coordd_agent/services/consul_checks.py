@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypedDict, get_args
 import msgspec
 
 from coordd.errors import InvalidError
+from coordd.lru import cached_if_short
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus
 from coordd.messages.durations import format_duration
@@ -15,7 +16,6 @@ from coordd.messages.entry import UNREADABLE
 from coordd.services.check_kinds import IN_CONTAINER, SETTINGS, kinds_of, without_unused_options
 from coordd.services.service import Field
 from coordd_agent.services.consul_json import Duration, JsonError, decode
-from coordd_agent.services.text_cache import cached_if_short
 
 STATUSES: tuple[CheckStatus, ...] = get_args(CheckStatus)
 MS = 10**6

@@ -10,6 +10,7 @@ from coordd import limits
 from coordd.errors import DiskFullError, InUseError, StorageError
 from coordd.limits.reader import TooLargeError, read_file
 from coordd.processes.data_dir import AGENT, make_private
+from coordd.processes.files import sync_directory, write_atomically
 
 RESERVE_FILE = "disk-reserve"
 _BLOCK_BYTES = 4096
@@ -49,28 +50,15 @@ def read_small(path: Path) -> bytes | None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace a file atomically: write a temporary file, fsync it, rename it, and fsync the
-    directory.
+    """Replace a file atomically and durably.
 
     This blocks, so the event loop must call it in a thread. Raises: StorageError, DiskFullError.
     The old content is then intact, unless the final fsync failed.
     """
-    temporary = path.with_name(path.name + ".new")
     try:
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with os.fdopen(fd, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        write_atomically(path, content, temporary=path.with_name(path.name + ".new"), sync=os.fsync)
+        sync_directory(path.parent)
     except OSError as error:
-        with contextlib.suppress(OSError):
-            temporary.unlink()  # it would take the space that smaller files need
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFullError(f"{path} can't be written: {_reason(error)}; the file is unchanged") from error
         raise StorageError(f"{path} can't be written: {_reason(error)}") from error

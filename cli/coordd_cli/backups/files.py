@@ -31,12 +31,12 @@ from coordd.errors import CoorddError, InvalidError
 from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_replaceable
+from coordd.processes.files import replace_with, sync_directory, temporary_for
 from coordd_cli import progress
 from coordd_cli.backups.clusters import Origin, cluster_of
 from coordd_cli.backups.transfers import save
 from coordd_cli.call import UsageError
 from coordd_cli.connect import Link
-from coordd_cli.files import replace_with, temporary_for
 from coordd_cli.render import Renderer
 
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
@@ -203,7 +203,7 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
             meta = backup.first.meta
         file = name(meta)
         replace_with(temporary, file)
-        _sync(temporary.parent)
+        sync_directory(temporary.parent)  # before an older backup is removed
     return _Saved(file, meta, errors)
 
 
@@ -239,15 +239,6 @@ def _is_partial(backup: Path) -> bool:
             return bool(missing_groups(read_meta(file)))
     except (InvalidError, OSError):
         return False
-
-
-def _sync(directory: Path) -> None:
-    """Make the new name durable, before an older file is removed."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @contextmanager

@@ -37,6 +37,7 @@ import msgspec
 from coordd import limits
 from coordd.errors import InvalidError
 from coordd.messages.entry import COMMAND, COMMAND_BEGIN, UNREADABLE, decode_command
+from coordd.processes.files import replacing
 from coordd.types import Index, Term
 
 _FORMAT = "coordd-log-1"
@@ -169,13 +170,13 @@ class BackupLog:
         temporary.unlink(missing_ok=True)
         newer = BackupLog(temporary, start)
         try:
-            self._file.seek(0)
-            for first, batch in _batches(self._file, self.path):
-                if later := batch.entries[max(0, start.index + 1 - first) :]:
-                    newer.append(later, batch.lag)
-            newer.path = path
-            newer.mark_complete(complete_until(self.path, self.index))
-            os.replace(temporary, path)
+            with replacing(path, temporary):
+                self._file.seek(0)
+                for first, batch in _batches(self._file, self.path):
+                    if later := batch.entries[max(0, start.index + 1 - first) :]:
+                        newer.append(later, batch.lag)
+                newer.path = path
+                newer.mark_complete(complete_until(self.path, self.index))
         except BaseException:
             newer.close()
             raise

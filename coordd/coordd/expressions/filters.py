@@ -13,9 +13,9 @@ from functools import cache
 
 from coordd import limits
 from coordd.errors import InvalidError
-from coordd.expressions.cache import SharedCache
 from coordd.expressions.schema import Shape, Test
 from coordd.limits.limit import MIB
+from coordd.lru import SharedCache
 
 _SELECTOR_S = 0.02
 """CPU time for the searches in one item, which run on a server's loop."""

@@ -23,10 +23,10 @@ import regex
 
 from coordd import limits
 from coordd.errors import InvalidError
-from coordd.expressions.cache import SharedCache
 from coordd.expressions.pattern_cost import Source, source_of
 from coordd.expressions.pattern_syntax import PatternError
 from coordd.limits.limit import MIB, Limit
+from coordd.lru import SharedCache
 
 MAX_S = limits.PATTERN_SEARCH_TIME.size / 1000
 """CPU time limit for one search, measured per thread. Matching a name takes microseconds."""

@@ -14,7 +14,6 @@ empty results evict no others.
 import asyncio
 import contextlib
 import hashlib
-import os
 import time
 from collections import OrderedDict
 from collections.abc import Iterable
@@ -31,6 +30,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, Query
 from coordd.messages.value_count import FREE_BYTES, decoded_size
+from coordd.processes.files import write_atomically
 from coordd.quotas import Caller, OverShareError, Quota, Share
 from coordd.services.query_selection import select_instances
 from coordd.types import Index
@@ -160,9 +160,7 @@ class StaleCache:
                 saved.append(record)
         temporary = self._path.with_suffix(".new")
         with contextlib.suppress(OSError):  # on a full disk the cache stays in memory only
-            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-                file.write(_encoder.encode(saved[::-1]))
-            temporary.replace(self._path)
+            write_atomically(self._path, _encoder.encode(saved[::-1]), temporary=temporary, sync=None)
 
     def detach(self, link: WanLink) -> None:
         """Cancel the subscriptions on this link. The next link to that datacenter reuses their

@@ -9,11 +9,11 @@ ranges must be compared with this module's functions.
 
 import codecs
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import lru_cache, wraps
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
+from coordd.lru import cached_if_short
 from coordd.messages.keyspace import prefix_end
 
 BYTES = 0x10FE00
@@ -32,18 +32,6 @@ _MAX_KNOWN = 256
 """Size of the range cache. Each change looks up the watched ranges several times."""
 _MAX_CACHED_LENGTH = 4_200
 """Fits two bounds as long as the longest key. Clients may send far longer ones."""
-
-T = TypeVar("T")
-
-
-def _cached_if_short(function: Callable[[str, str], T]) -> Callable[[str, str], T]:
-    cached = lru_cache(_MAX_KNOWN)(function)
-
-    @wraps(function)
-    def call(key: str, end: str) -> T:
-        return cached(key, end) if len(key) + len(end) <= _MAX_CACHED_LENGTH else function(key, end)
-
-    return call
 
 
 class ByteRange(NamedTuple):
@@ -120,7 +108,7 @@ def behind(prefix: bytes) -> bytes:
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b""
 
 
-@_cached_if_short
+@cached_if_short(_MAX_KNOWN, _MAX_CACHED_LENGTH)
 def byte_range(key: str, end: str) -> ByteRange:
     """Return the byte range between two strings. An `end` computed from the prefix `key` means all
     keys with that prefix."""
@@ -148,7 +136,7 @@ def first_text(bound: bytes) -> str | None:
     return prefix_end(begin) or None
 
 
-@_cached_if_short
+@cached_if_short(_MAX_KNOWN, _MAX_CACHED_LENGTH)
 def common_prefix(key: str, end: str) -> str:
     """Return the prefix that all keys of the range have in common, as a text."""
     common = key[: _common_length(key, end)]
@@ -156,7 +144,7 @@ def common_prefix(key: str, end: str) -> str:
     return ordered_part(longer if behind(bytes_of(longer)) == byte_range(key, end).end else common)
 
 
-@_cached_if_short
+@cached_if_short(_MAX_KNOWN, _MAX_CACHED_LENGTH)
 def longest_prefix(key: str, end: str) -> str:
     """Return the longest prefix of all keys in the range. Unlike `common_prefix`, it may contain
     escapes."""

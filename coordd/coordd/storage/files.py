@@ -12,6 +12,7 @@ from pathlib import Path
 from coordd.errors import InUseError, StorageError
 from coordd.processes.data_dir import SERVER, make_private
 from coordd.processes.file_access import exists, is_directory
+from coordd.processes.files import write_atomically
 from coordd.storage.failures import storing, sync_file
 
 DIRECTORY_MODE = 0o700
@@ -130,14 +131,7 @@ def write_durably(path: Path, content: bytes) -> None:
     """Atomically and durably replace a small file."""
     temporary = path.with_name(path.name + ".new")
     with storing(path):
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
-        try:
-            with os.fdopen(os.dup(descriptor), "wb") as file:
-                file.write(content)
-            sync_file(descriptor, temporary, data_only=False)
-        finally:
-            os.close(descriptor)
-        temporary.rename(path)
+        write_atomically(path, content, temporary=temporary, sync=lambda fd: sync_file(fd, temporary, data_only=False))
     sync_directory(path.parent)
 
 

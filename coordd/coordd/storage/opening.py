@@ -13,6 +13,7 @@ from pathlib import Path
 
 from coordd.errors import DamagedError, DiskFullError, StorageError
 from coordd.processes.file_access import exists
+from coordd.processes.files import replacing
 from coordd.storage.examine import DATABASE, HIGH_WATER, WAL, examine
 from coordd.storage.failures import storing
 from coordd.storage.files import FILE_MODE, drop_cached, sync_directory, sync_path
@@ -72,7 +73,7 @@ def create(directory: Path) -> None:
     temporary = directory / (DATABASE + ".new")
     for leftover in directory.glob(DATABASE + ".new*"):
         leftover.unlink()
-    with storing(temporary):
+    with storing(temporary), replacing(directory / DATABASE, temporary):
         temporary.touch(FILE_MODE)
         connection = connect(temporary, "mode=rw")
         try:
@@ -84,7 +85,6 @@ def create(directory: Path) -> None:
         finally:
             connection.close()
         sync_path(temporary)
-        temporary.rename(directory / DATABASE)
     sync_directory(directory)
 
 

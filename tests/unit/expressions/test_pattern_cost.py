@@ -12,12 +12,12 @@ from coordd import limits
 from coordd.access.logins import SELECTOR_SHAPE, Identity, bound
 from coordd.errors import InvalidError
 from coordd.expressions import patterns
-from coordd.expressions.cache import SharedCache
 from coordd.expressions.filters import compile_expression
 from coordd.expressions.pattern_cost import source_of
 from coordd.expressions.pattern_syntax import translate
 from coordd.expressions.patterns import CompileBudget, Pattern, compile_pattern
 from coordd.limits.limit import KIB, MIB
+from coordd.lru import SharedCache
 from coordd.messages.acl_query import BindingRuleInfo
 from tests.support.costs import measured, memory_cap
 

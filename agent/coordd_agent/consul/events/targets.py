@@ -14,9 +14,9 @@ import msgspec
 
 from coordd import limits
 from coordd.errors import InvalidError
-from coordd.expressions.cache import SharedCache
 from coordd.expressions.patterns import CompileBudget, Pattern, search_budget
 from coordd.limits.limit import MIB
+from coordd.lru import SharedCache
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.event import EventInfo, FireEvent
 from coordd_agent.consul.caller import Caller

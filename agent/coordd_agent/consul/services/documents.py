@@ -6,6 +6,7 @@ from typing import cast
 import msgspec
 
 from coordd import limits
+from coordd.lru import cached_if_short
 from coordd.messages.durations import format_duration, parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.query import CheckInfo, HealthEntry, NodeInfo, ServiceInfo
@@ -13,7 +14,6 @@ from coordd_agent.consul import schemas
 from coordd_agent.consul.schemas import CatalogService, Check, Mesh, Node, Service
 from coordd_agent.services.consul_checks import definition_json
 from coordd_agent.services.consul_fields import document
-from coordd_agent.services.text_cache import cached_if_short
 
 _NO_MESH: Mesh = {"Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}}, "Connect": {}}
 _NO_DEFINITION = {

@@ -11,6 +11,7 @@ import typer
 
 from coordd.errors import ConfigError
 from coordd.processes.file_access import is_directory, is_file
+from coordd.processes.files import replacing
 from coordd_cli.call import Call, command
 
 _PLACES = {
@@ -50,10 +51,9 @@ def install_units(
         try:
             text = (source / name).read_text(encoding="utf-8").replace(_BIN, f"{programs}/")
             path.parent.mkdir(parents=True, exist_ok=True)
-            temporary = path.with_name(f".{path.name}.new")
-            temporary.write_text(text, encoding="utf-8")
-            temporary.chmod(0o644)
-            temporary.replace(path)
+            with replacing(path, path.with_name(f".{path.name}.new")) as temporary:
+                temporary.write_text(text, encoding="utf-8")
+                temporary.chmod(0o644)
         except OSError as error:
             raise ConfigError(f"{path} can't be written: {os.strerror(error.errno or 0).lower()}") from error
         call.render.done(f"{path}", file=str(path))

@@ -9,13 +9,12 @@ with an index on the name:
 A token with very many ranges gets some rows between them too, so callers still authorize each row.
 """
 
-import threading
 from itertools import islice
 from typing import NamedTuple
 
 from coordd.access.authorizer import Authorizer, Span
 from coordd.access.policy import FOLDED, string_size
-from coordd.lru import LruCache
+from coordd.lru import SharedCache
 from coordd.state import pages
 from coordd.state.file.indexes import OWNER
 from coordd.state.file.tables import SqlValue
@@ -93,24 +92,20 @@ def _nodes(authorizer: Authorizer, node: str) -> Sql:
     return Sql("nodes WHERE node = ? COLLATE NOCASE", (node,)) if authorizer.sees(node) else Sql("nodes WHERE 0")
 
 
-def _size(key: tuple[object, str], ranges: tuple[Span, ...]) -> int:
+def _size(ranges: tuple[Span, ...]) -> int:
     return _ENTRY_BYTES + sum(_RANGE_BYTES + string_size(low) + string_size(high) for low, high in ranges)
 
 
-_cache = LruCache[tuple[object, str], tuple[Span, ...]](_CACHE_BYTES, _size)
-_lock = threading.Lock()
-"""Queries also run in threads. They never pause while they hold it."""
+_cache = SharedCache[tuple[object, str], tuple[Span, ...]](_CACHE_BYTES)
 
 
 def _ranges(authorizer: Authorizer, resource: str) -> tuple[Span, ...]:
     """Return the readable ranges of names in order. The last one may stand for many."""
-    with _lock:
-        ranges = _cache.get((authorizer.rules_id, resource))
+    ranges = _cache.get((authorizer.rules_id, resource))
     if ranges is None:
         spans = pages.readable_ranges("", "", authorizer, of=resource)
         ranges = tuple(islice(spans, _MAX_RANGES))
         if next(spans, None) is not None:
             ranges = (*ranges[:-1], (ranges[-1][0], ""))
-        with _lock:
-            _cache.put((authorizer.rules_id, resource), ranges)
+        _cache.put((authorizer.rules_id, resource), ranges, _size(ranges))
     return ranges

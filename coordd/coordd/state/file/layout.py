@@ -18,11 +18,12 @@ import math
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from coordd.errors import StorageError
 from coordd.processes.file_access import exists
+from coordd.processes.files import replacing, sync_directory
 from coordd.state.file import free_pages
 from coordd.state.file.connections import GARBLED
 from coordd.state.limits import Limits
@@ -62,20 +63,17 @@ def convert(path: str, verify: Callable[[str], None]) -> str:
     # After a crash, every version deletes a file with such a name (`storage/snapshot_store.py`).
     copy = source.with_name(f"snapshot-{hashlib.blake2b(os.fsencode(source.name), digest_size=16).hexdigest()}.db")
     try:
-        copy.unlink(missing_ok=True)
-        _close_wal(source)
-        _write_copy(source, copy)
-        verify(str(copy))
-        _close_wal(source)
-        _sync(source.parent)  # the deleted log must not reappear beside the copy
-        copy.replace(source)
+        with replacing(source, copy):
+            copy.unlink(missing_ok=True)
+            _close_wal(source)
+            _write_copy(source, copy)
+            verify(str(copy))
+            _close_wal(source)
+            sync_directory(source.parent)  # the deleted log must not reappear beside the copy
     except (OSError, StorageError, *GARBLED) as error:
         return str(error)
-    finally:
-        with suppress(OSError):
-            copy.unlink(missing_ok=True)
     try:  # otherwise a power cut could bring back the old file, beside the log of the new one
-        _sync(source.parent)
+        sync_directory(source.parent)
     except OSError as error:
         raise StorageError(f"{source.parent} can't be synced ({error}): check the disk, then restart") from error
     return ""
@@ -150,11 +148,3 @@ def _syncing(connection: sqlite3.Connection, descriptor: int) -> Iterator[None]:
             raise
         # Ctrl-C raises inside the progress handler, and `sqlite3` discards that exception.
         raise (failures[0] if failures else KeyboardInterrupt()) from error
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -89,7 +89,7 @@ def test_failed_write_leaves_the_file_unchanged(
     with pytest.raises(StorageError) as caught:
         write_durably(path, b"new")
     assert type(caught.value) is kind
-    assert path.read_bytes() == b"old"
+    assert {file: file.read_bytes() for file in tmp_path.iterdir()} == {path: b"old"}
 
 
 def test_cancellation_during_an_urgent_save_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.lru import SharedCache
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
 from coordd.messages.query import (
     Checks,
@@ -76,7 +77,7 @@ def random_token(rng: random.Random) -> Authorizer:
 def test_counts_agree_with_health_queries(max_ranges: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With one range, SQL selects hidden rows between the readable ones too."""
     monkeypatch.setattr(visible, "_MAX_RANGES", max_ranges)
-    visible._cache.clear()
+    monkeypatch.setattr(visible, "_cache", SharedCache(1 << 20))
     rng = seeded_rng()
     for number in range(12):
         state = StateHarness()
@@ -85,7 +86,6 @@ def test_counts_agree_with_health_queries(max_ranges: int, monkeypatch: pytest.M
         for token in (ALLOW_ALL, with_rules("{}"), *(random_token(rng) for _ in range(4))):
             assert counts(state, token) == expected(state, token)
         state.close()
-    visible._cache.clear()
 
 
 def test_healthiest_services_are_omitted_first(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
