@@ -2,8 +2,11 @@
 
 import asyncio
 import json
+import os
+import threading
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -137,6 +140,17 @@ def test_denied_cache_subscribes_again_only_when_a_read_succeeds() -> None:
         assert len(client.subscriptions) == 1
         client.stored = view()
         wait_for(lambda: cache.values == {"limit": "20"})
+
+
+def test_child_that_cannot_start_a_thread_reads_the_inherited_values() -> None:
+    """Python 3.12 starts no thread in an exit handler."""
+    with (
+        KvCache(Client(view(limit=b"10")), "app/") as cache,
+        patch.object(os, "getpid", return_value=os.getpid() + 1),
+        patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread")),
+    ):
+        assert cache.values == {"limit": "10"}
+        assert "can't start new thread" in str(cache.error)
 
 
 def test_cache_that_was_never_entered_says_so_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -31,7 +31,7 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import STALE_S, UNCONFIRMED, is_overdue
 from coordd.client.settings import clock
-from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError, TransportError
 from coordd.messages.client import View
 from coordd.messages.query import HealthEntry, KvList, KvPairs, Query, QueryResult, ServiceHealth
 
@@ -151,7 +151,10 @@ class _AsyncCache(ABC):
         if IS_ASYNC:
             self._fail(forks.inherited_error())
         else:
-            self._worker = start(self._follow_in_child, "coordd-cache", self._status)
+            try:
+                self._worker = start(self._follow_in_child, "coordd-cache", self._status)
+            except RuntimeError as error:  # a thread limit, or an exit handler on Python 3.12
+                self._fail(TransportError(f"can't resume after a fork: {error}"))
         if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
             _log.warning("the cache of %s can't stay current: start uWSGI with --enable-threads", self._subject)
 
