@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import multiprocessing
 import os
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -151,6 +152,22 @@ def test_child_that_cannot_start_a_thread_reads_the_inherited_values() -> None:
     ):
         assert cache.values == {"limit": "10"}
         assert "can't start new thread" in str(cache.error)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_child_that_is_forked_in_an_outage_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd.client._sync.caches.STALE_S", 3600.0)
+    client = Client(view(limit=b"10"))
+    with KvCache(client, "app/") as cache:
+        client.subscriptions[0].freshness.lapse()
+        wait_for(lambda: cache.error)
+        child = multiprocessing.get_context("fork").Process(target=lambda: os._exit(int(cache.values["limit"])))
+        child.start()
+        try:
+            assert wait_for(lambda: child.exitcode, "the child's read") == 10
+        finally:
+            child.kill()
+            child.join()
 
 
 def test_cache_that_was_never_entered_says_so_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -37,6 +37,8 @@ from coordd.messages.query import HealthEntry, KvList, KvPairs, Query, QueryResu
 
 _RECHECK_EMPTY_S = 30.0
 """How often the rules are read while a filtered view is empty. A revocation does not change that view."""
+_OUTAGE_S = 30.0
+"""For how long a child assumes that an outage continues which its parent saw at the fork."""
 _log = logging.getLogger("coordd.client")
 
 
@@ -61,11 +63,12 @@ class _AsyncCache(ABC):
         self._is_filled = False
         self._is_closed = False
         self._result: QueryResult | None = None
-        self._resumes_by = -math.inf
+        self._resumes_by = self._outage_until = -math.inf
         self._worker: Worker | None = None
         self._process = 0
         self._reset()
         self._freshness = Freshness()
+        self._fork_hook = forks.Hook(self._note_outage)
         self.freshness = self._freshness
         """`freshness.age()` is 0 while the cache is current, and otherwise the seconds for which it
         may have missed changes."""
@@ -130,6 +133,11 @@ class _AsyncCache(ABC):
 
     # --- forks -------------------------------------------------------------------------------------------------------
 
+    def _note_outage(self) -> None:
+        """Spare a program that forks for each job the wait for a cluster that is known to be down."""
+        if self._process == os.getppid() and is_overdue(self._freshness):
+            self._outage_until = clock() + _OUTAGE_S
+
     def _check_process(self) -> None:
         """Resume the updates after a fork, or report why this process gets none."""
         if not self._process:
@@ -147,7 +155,8 @@ class _AsyncCache(ABC):
     def _resume(self) -> None:
         self._reset()
         self._lapse()
-        self._resumes_by, self._process = clock() + STALE_S, os.getpid()
+        self._resumes_by = -math.inf if clock() < self._outage_until else clock() + STALE_S
+        self._process = os.getpid()
         if IS_ASYNC:
             self._fail(forks.inherited_error())
         else:

@@ -26,6 +26,14 @@ _clients: WeakSet[_Client] = WeakSet()
 _mutexes: dict[int, "threading.RLock"] = {}
 
 
+class Hook:
+    """Calls a function in each child while this object exists. Its owner need not be hashable."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self.after_fork = function
+        register(self)
+
+
 class _CheckedAttribute:
     def __init__(self, name: str) -> None:
         self._name = name
