@@ -16,17 +16,16 @@ a server has accepted, and all other requests count as one caller.
 """
 
 import asyncio
-import heapq
-import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from coordd.fair_queue import FairQueue
 from coordd.quotas import Held
 from coordd_agent.access.quotas import memory_caller
-from coordd_agent.access.worker import SerialWorker
+from coordd_agent.access.worker import FilterWorker
 from coordd_agent.limits import LoggedQuota
 
 T = TypeVar("T")
@@ -54,7 +53,7 @@ class LoopBudget:
         self._holders: Counter[int] = Counter()
         """Both by the `id` of a result, which many requests may share."""
         self._turns: WeakValueDictionary[tuple[str, int], asyncio.Lock] = WeakValueDictionary()
-        self._worker = SerialWorker()
+        self._worker = FilterWorker()
 
     def try_acquire(self, size: int) -> bool:
         """Return whether work of this size may be done now."""
@@ -124,12 +123,7 @@ class _Lane:
     def __init__(self) -> None:
         self._used = 0
         self._will_refill = False
-        self._waiting: list[tuple[int, int, int, asyncio.Future[None]]] = []
-        """A heap of virtual start time, arrival number, size and waiter."""
-        self._arrivals = itertools.count()
-        self._virtual_time = 0
-        self._finish_times: dict[str, int] = {}
-        """The virtual time at which each caller's queued work ends."""
+        self._waiting: FairQueue[tuple[asyncio.Future[None], int]] = FairQueue(aging=False)
 
     def try_acquire(self, size: int) -> bool:
         if self._used >= BYTES_PER_ITERATION:
@@ -142,9 +136,7 @@ class _Lane:
 
     async def wait(self, size: int, caller: str) -> None:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        start = max(self._virtual_time, self._finish_times.get(caller, 0))
-        self._finish_times[caller] = start + size
-        heapq.heappush(self._waiting, (start, next(self._arrivals), size, waiter))
+        self._waiting.push((waiter, size), (caller,))
         self._refill_soon()
         await waiter
 
@@ -156,11 +148,10 @@ class _Lane:
     def _refill(self) -> None:
         self._used, self._will_refill = 0, False
         while self._waiting and self._used < BYTES_PER_ITERATION:
-            self._virtual_time, _, size, waiter = heapq.heappop(self._waiting)
+            (waiter, size), owner = self._waiting.pop()
+            self._waiting.charge(owner, size)
             if not waiter.cancelled():
                 waiter.set_result(None)
                 self._used += size
-        if not self._waiting:
-            self._finish_times.clear()
         if self._used:
             self._refill_soon()

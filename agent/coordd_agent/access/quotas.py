@@ -5,13 +5,12 @@ unauthenticated caller, so inventing tokens gains nothing. A large request count
 bounds a quota in bytes too.
 """
 
-import asyncio
-from collections import OrderedDict
 from collections.abc import Container, Hashable
 
 from coordd.errors import BusyError, TimedOutError
-from coordd.quotas import OF_HOST, OF_TOKEN, Caller, Held, OverShareError, Quota, Share
+from coordd.quotas import OF_HOST, OF_TOKEN, Caller, Held, Quota, Share
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.semaphore import FairSemaphore
 from coordd_agent.limits import record_refusal
 
 UNAUTHENTICATED = Share(OF_TOKEN.part, "without a valid token")
@@ -35,8 +34,8 @@ class TokenQuota:
         self._quota = Quota(maximum, what, authorizers.is_management)
         self._authorizers = authorizers
         self._unit_bytes = unit_bytes
-        self._queues: OrderedDict[tuple[Caller, Hashable], OrderedDict[asyncio.Future[Held], int]] = OrderedDict()
-        """Waiting requests with their number of slots, in FIFO order for each caller and lane."""
+        self._semaphore = FairSemaphore(self._quota)
+        self.release = self._semaphore.release
 
     def __len__(self) -> int:
         return len(self._quota)
@@ -53,12 +52,7 @@ class TokenQuota:
 
     def try_acquire(self, token: str, size: int) -> Held | None:
         """Acquire slots if they are free and no request is waiting for them."""
-        return None if self._queues else self._try_take(self._caller(token), self._slots(token, size))
-
-    def release(self, held: Held) -> None:
-        held.release(held.count)
-        if self._queues:
-            self._admit_waiting()
+        return None if self._semaphore.waiting.owners else self._try_take(self._caller(token), self._slots(token, size))
 
     def needs_lookup(self, token: str, size: int) -> bool:
         """Return whether the request would be refused, but might not be once its token is known."""
@@ -80,28 +74,15 @@ class TokenQuota:
         BusyError."""
         if (held := self.try_acquire(token, size)) is not None:
             return held
-        key, slots = (self._caller(token), lane), self._slots(token, size)
-        granted: asyncio.Future[Held] = asyncio.get_running_loop().create_future()
-        queue = self._queues.setdefault(key, OrderedDict())
-        if len(queue) >= MAX_QUEUED:
+        caller = self._caller(token)
+        if self._semaphore.waiting.count(key := (caller, lane)) >= MAX_QUEUED:
             record_refusal(self._limit, f"{MAX_QUEUED} requests of one caller are waiting")
             raise BusyError("too many requests are waiting; try again later")
-        queue[granted] = slots
-        self._admit_waiting()
-        if granted.done():
-            return granted.result()
         try:
-            async with asyncio.timeout(timeout_s):
-                return await granted
-        except (TimeoutError, asyncio.CancelledError) as error:
-            if granted.cancelled():
-                self._dequeue(key, granted)
-            else:
-                self.release(granted.result())
-            if isinstance(error, TimeoutError):
-                record_refusal(self._limit, f"timed out behind {self._quota.maximum} concurrent requests")
-                raise TimedOutError("deadline exceeded while waiting for earlier requests") from None
-            raise
+            return await self._semaphore.acquire((key,), timeout_s, caller, self._slots(token, size))
+        except TimeoutError:
+            record_refusal(self._limit, f"timed out behind {self._quota.maximum} concurrent requests")
+            raise TimedOutError("deadline exceeded while waiting for earlier requests") from None
 
     def _try_take(self, caller: Caller, slots: int) -> Held | None:
         held = Held(self._quota, caller)
@@ -110,33 +91,6 @@ class TokenQuota:
         except BusyError:
             return None
         return held
-
-    def _admit_waiting(self) -> None:
-        """Grant free slots round-robin, until all queues are empty or over their share."""
-        skipped = 0
-        while skipped < len(self._queues):
-            key, queue = next(iter(self._queues.items()))
-            granted, slots = next(iter(queue.items()))
-            if not granted.cancelled():
-                held = Held(self._quota, key[0])
-                try:
-                    held.acquire(slots)
-                except OverShareError:
-                    self._queues.move_to_end(key)
-                    skipped += 1
-                    continue
-                except BusyError:
-                    return
-                granted.set_result(held)
-                self._queues.move_to_end(key)
-                skipped = 0
-            self._dequeue(key, granted)
-
-    def _dequeue(self, key: tuple[Caller, Hashable], granted: "asyncio.Future[Held]") -> None:
-        if (queue := self._queues.get(key)) is not None:
-            queue.pop(granted, None)
-            if not queue:
-                del self._queues[key]
 
     def _caller(self, token: str) -> Caller:
         return ((OF_TOKEN, token) if token in self._authorizers.accepted else (UNAUTHENTICATED, ""),)

@@ -5,16 +5,15 @@ host and then by user. A password-guessing client therefore delays others by onl
 derivations. Accepted passwords are cached and not derived again.
 """
 
-import asyncio
 import base64
 import hashlib
 import re
 import secrets
-from collections import OrderedDict, deque
 from collections.abc import Iterable
 
 from coordd.lru import LruCache
 from coordd.quotas import OF_HOST, Share
+from coordd_agent.access.worker import SerialWorker
 from coordd_agent.limits import LoggedQuota
 
 MAX_WAITING = 256
@@ -31,10 +30,8 @@ def derive_secret(salt: str, user: str, password: str) -> str:
 
 class Passwords:
     def __init__(self) -> None:
-        self._busy = False
+        self._worker = SerialWorker()
         self._quota = LoggedQuota("passwords", MAX_WAITING, "passwords at once")
-        self._waiting: OrderedDict[str, OrderedDict[str, deque[asyncio.Future[None]]]] = OrderedDict()
-        """Waiting requests by host and user, in round-robin order."""
         self._key = secrets.token_bytes(32)
         self._cache = LruCache[bytes, str](_MAX_CACHED)
 
@@ -45,10 +42,10 @@ class Passwords:
             return secrets.token_urlsafe(32)
         if (cached := self._cache.entries.get(self._digest(salt, user, password))) is not None:
             return cached
-        await self._acquire(host, user)
-        work = asyncio.ensure_future(asyncio.to_thread(derive_secret, salt, user, password))
-        work.add_done_callback(self._wake_next)  # even if the request was cancelled
-        return await asyncio.shield(work)
+        owner = host, user
+        with self._quota.slot(((OF_HOST, host), (_OF_USER, owner))):
+            turn = await self._worker.acquire(owner, timeout_s=None)
+        return await self._worker.run(owner, turn, lambda: derive_secret(salt, user, password))
 
     def remember(self, salt: str, user: str, password: str, secret: str) -> None:
         """Cache the secret of a password that the cluster has accepted."""
@@ -56,41 +53,6 @@ class Passwords:
 
     def _digest(self, *parts: str) -> bytes:
         return hashlib.blake2b("\0".join(parts).encode(), key=self._key).digest()
-
-    async def _acquire(self, host: str, user: str) -> None:
-        """Wait for this request's turn to derive a secret. Raises: BusyError."""
-        if not self._busy:
-            self._busy = True
-            return
-        with self._quota.slot(((OF_HOST, host), (_OF_USER, (host, user)))):
-            await self._wait(host, user)
-
-    async def _wait(self, host: str, user: str) -> None:
-        waiters = self._waiting.setdefault(host, OrderedDict()).setdefault(user, deque())
-        waiter = asyncio.get_running_loop().create_future()
-        waiters.append(waiter)
-        try:
-            await waiter
-        except asyncio.CancelledError:
-            if not waiter.cancelled():  # cancelled just after being woken: wake the next waiter
-                self._wake_next()
-            elif waiter in waiters:
-                waiters.remove(waiter)
-            raise
-
-    def _wake_next(self, done: object = None) -> None:
-        while self._waiting:
-            host, users = self._waiting.popitem(last=False)
-            user, waiters = users.popitem(last=False)
-            waiter = waiters.popleft() if waiters else None
-            if waiters:
-                users[user] = waiters
-            if users:
-                self._waiting[host] = users
-            if waiter is not None and not waiter.done():
-                waiter.set_result(None)
-                return
-        self._busy = False
 
 
 # --- roles -------------------------------------------------------------------------------------------------------------

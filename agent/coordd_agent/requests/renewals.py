@@ -20,7 +20,6 @@ which waits until the leader's state is sure to include the token.
 import asyncio
 import math
 import time
-from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -28,6 +27,7 @@ from typing import NamedTuple
 from coordd.backoff import time_to_work
 from coordd.client import ClientRequest, request_types
 from coordd.errors import CoorddError, DeniedError, NoAnswerError, NotFoundError, TimedOutError
+from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession, ReplyBody
 from coordd.messages.lock import LostLock
 from coordd.messages.query import SessionInfo
@@ -73,7 +73,7 @@ class _Request(NamedTuple):
         return len(self.sessions) + len(self.token) // _SLOT_BYTES + _DESCRIBE_WEIGHT * self.describe
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Pending:
     request: _Request
     deadline: float
@@ -88,7 +88,7 @@ class RenewalLane:
         self._start_task = start_task
         self._quota = TokenQuota("renewals", MAX_RENEWALS, "renewals", authorizers, _SLOT_BYTES)
         self._unsent: dict[_Request, _Pending] = {}
-        self._queues: OrderedDict[tuple[str, bool], deque[_Pending]] = OrderedDict()
+        self._queue: FairQueue[_Pending] = FairQueue()
         """The unsent renewals by token and `is_backlog`. Tokens that no server has accepted count as
         the token ""."""
         self.answered_at = -math.inf
@@ -127,7 +127,7 @@ class RenewalLane:
             self._quota.release(pending.held)
             return
         party = token if token in self._authorizers.accepted else ""
-        self._queues.setdefault((party, is_backlog), deque()).append(pending)
+        self._queue.push(pending, ((party, is_backlog),))
         self._send_soon()
 
     # --- batches ------------------------------------------------------------------------------------------------------
@@ -158,15 +158,11 @@ class RenewalLane:
     def _take_batch(self) -> list[_Pending]:
         """Remove and return renewals, round-robin by token, until a request is full."""
         batch, weight, now = list[_Pending](), 0, time.monotonic()
-        while self._queues:
-            party, queue = next(iter(self._queues.items()))
-            if batch and weight + queue[0].request.weight > MAX_SESSIONS:
+        while self._unsent:
+            if batch and weight + self._queue.peek().request.weight > MAX_SESSIONS:
                 break
-            pending = queue.popleft()
+            pending, _ = self._queue.pop()
             del self._unsent[pending.request]
-            self._queues.move_to_end(party)
-            if not queue:
-                del self._queues[party]
             if pending.deadline > now:
                 batch.append(pending)
                 weight += pending.request.weight

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from coordd.errors import BusyError, NoLeaderError, RequestError, TimedOutError
+from coordd.fair_queue import FairQueue, Owner
 from coordd.messages.client import ReplyBody
 from coordd.quotas import Caller
 from coordd.raft.output import ReadReady
@@ -24,7 +25,6 @@ from coordd.server.requests.two_phase.waits import IntentWaits
 from coordd.server.rpc.delegated_acl import unresolved_token_error
 from coordd.server.rpc.quotas import RequestQuota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.server.runtime.fair_queue import FairQueue, Owner
 from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.types import Index
 

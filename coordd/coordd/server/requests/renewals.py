@@ -18,6 +18,7 @@ from itertools import chain
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
+from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import DestroySession
 from coordd.messages.query import ListSessions, SessionInfo, Sessions
@@ -31,7 +32,6 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.server.runtime.fair_queue import FairQueue
 from coordd.server.runtime.time_slices import begin_slice, until
 
 _MAX_WAITING = 16_384

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeAlias
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, RequestError
+from coordd.fair_queue import Owner
 from coordd.messages.keyspace import Choice, KvRead
 from coordd.messages.prepared_query import FindPreparedQuery
 from coordd.messages.query import Query, ResolveToken, ServiceHealth
@@ -18,7 +19,6 @@ from coordd.server.consensus.node import Node
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.rpc.answer_cache import AnswerCache, encode_query
-from coordd.server.runtime.fair_queue import Owner
 from coordd.server.runtime.query_runner import Job
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import QueryAnswer, StateView

@@ -24,6 +24,7 @@ from itertools import islice
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import RequestError
+from coordd.fair_queue import FairQueue, Owner
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.key_index import KeyIndex, Selector
 from coordd.messages.key_versions import ListVersions
@@ -32,7 +33,6 @@ from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
 from coordd.server.rpc.quotas import RequestQuota, TrustLevel, caller_of
 from coordd.server.rpc.replies import Waiter, Waits
-from coordd.server.runtime.fair_queue import FairQueue, Owner
 from coordd.state.stream.changelog import Position
 from coordd.state.stream.feeds import has_feed
 from coordd.state.topics import ALL_TOKENS, KV, KV_PREFIX, TOKEN, Topic, token_topic

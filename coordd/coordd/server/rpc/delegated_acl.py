@@ -23,6 +23,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.access.cache import AuthorizerCache, with_known
 from coordd.access.policy import string_size
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.fair_queue import FairQueue
 from coordd.lru import LruCache
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read, ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request
@@ -59,6 +60,7 @@ class _FailedLookup(NamedTuple):
 
 
 class _LookupKey(NamedTuple):
+    connection: bytes
     token: str
     linearizable: bool
     """Whether the lookup must be linearizable."""
@@ -89,8 +91,9 @@ class DelegatedAcl:
             _MAX_FAILED_BYTES, lambda token, _: _FAILED_LOOKUP_BYTES + string_size(token)
         )
         """Cached results for invalid tokens, kept apart so that they can't evict valid ones."""
-        self._next: dict[bytes, dict[_LookupKey, _PendingLookup]] = {}
-        """Unsent lookups, by connection. Only these are shared between requests, because a lookup
+        self._queue: FairQueue[_LookupKey] = FairQueue()
+        self._unsent: dict[_LookupKey, _PendingLookup] = {}
+        """The queued lookups. Only these are shared between requests, because a lookup
         in flight may be too stale for a new request."""
         self._in_flight: dict[int, tuple[_LookupKey, _PendingLookup]] = {}
         self._number = 0
@@ -144,8 +147,9 @@ class DelegatedAcl:
             caller += () if token and self._valid.get(token) else ((_OF_UNKNOWN, ""),)
             size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
             self._quota.acquire(caller, size)
-        queued = self._next.setdefault(connection, {})
-        lookup = queued.setdefault(_LookupKey(token, linearizable), _PendingLookup(self.clock(), [], {}))
+        key = _LookupKey(connection, token, linearizable)
+        self._queue.push(key, (connection,))
+        lookup = self._unsent.setdefault(key, _PendingLookup(self.clock(), [], {}))
         if then is not None:
             lookup.waiting.append((caller, size, then))
         self._send()
@@ -167,31 +171,31 @@ class DelegatedAcl:
         late = self.clock() - _ANSWER_S
         for number in [number for number, (_, lookup) in self._in_flight.items() if lookup.at <= late]:
             self._answered(*self._in_flight.pop(number), None)
-        for connection, queued in list(self._next.items()):
-            self._next[connection] = {key: lookup for key, lookup in queued.items() if lookup.at > late}
-            for key in queued.keys() - self._next[connection].keys():
-                self._answered(key, queued[key], None)
+        overdue = [key for key, lookup in self._unsent.items() if lookup.at <= late]
+        for key, lookup in [self._dequeue(key) for key in overdue]:  # all at once, because callbacks may send
+            self._answered(key, lookup, None)
         self._send()
+
+    def _dequeue(self, key: _LookupKey) -> tuple[_LookupKey, _PendingLookup]:
+        self._queue.discard(key)
+        return key, self._unsent.pop(key)
 
     def _send(self) -> None:
         """Send queued lookups, up to the in-flight limit."""
         self.pipe.flush()
-        while self._next and len(self._in_flight) < _MAX_IN_FLIGHT:
-            connection, queued = next(iter(self._next.items()))
-            del self._next[connection]
-            if not queued:
-                continue
-            self._next[connection] = queued  # round-robin: move to the back
-            key = next(iter(queued))
+        while self._unsent and len(self._in_flight) < _MAX_IN_FLIGHT:
+            key = self._queue.peek()
+            self._queue.charge((key.connection,))  # even if the pipe has no room for this lookup
+            known = self._unsent[key].known
             self._number += 1
             if (valid := self._valid.get(key.token)) is not None:
-                queued[key].known.update((policy.digest, policy.text) for policy in valid.authorizer.large_policies)
-            query = ResolveToken(known=tuple(queued[key].known))
+                known.update((policy.digest, policy.text) for policy in valid.authorizer.large_policies)
+            query = ResolveToken(known=tuple(known))
             body = Read(query, "consistent" if key.linearizable else "stale", _OLDEST_STATE_MS)
             request = Request(PROTOCOL_VERSION, self._number, key.token, int(1000 * _ANSWER_S), body)
             if not self.pipe.send(encode_request(request)):
                 return
-            self._in_flight[self._number] = key, queued.pop(key)
+            self._in_flight[self._number] = self._dequeue(key)
 
     def _answered(self, key: _LookupKey, lookup: _PendingLookup, body: ReplyBody | None) -> None:
         """Handle a reply (None for a timeout), and resume the waiting requests."""

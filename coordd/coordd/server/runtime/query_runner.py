@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from coordd.errors import BusyError, RequestError, TimedOutError
-from coordd.server.runtime.fair_queue import FairQueue, Owner
+from coordd.fair_queue import FairQueue, Owner
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.tasks import Budget, Task
 from coordd.state.file.checkpoint import log_bytes

@@ -50,20 +50,7 @@ async def test_guessing_many_names_does_not_block_logins_from_other_hosts(order:
     assert order.index("ann") <= 2
     outcomes = await asyncio.gather(*guesses, return_exceptions=True)
     assert sum(isinstance(guess, BusyError) for guess in outcomes) == MAX_OF_HOST - 1
-    assert not known._waiting
-
-
-async def test_disconnected_caller_yields_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passwords, "derive_secret", lambda salt, user, password: password)
-
-    known = Passwords()
-    for gone_after in range(4):
-        first, second, third = (asyncio.ensure_future(known.secret("s", "ann", digit)) for digit in "123")
-        for _ in range(gone_after):
-            await asyncio.sleep(0)
-        first.cancel()
-        second.cancel()
-        assert await asyncio.wait_for(third, 60) == "3"
+    assert not known._worker.waiting
 
 
 @given(st.text(min_size=1), st.text(min_size=1))

@@ -69,3 +69,16 @@ async def test_cancelled_requests_neither_start_another_thread_nor_block_the_que
     jobs.release.set()
     await last
     assert jobs.ended == ["first", "b"]
+
+
+@pytest.mark.parametrize("cancelled", [0, 1], ids=["just woken", "waiting"])
+async def test_cancelled_waiter_passes_its_turn_on(cancelled: int) -> None:
+    semaphore = worker.SerialWorker()
+    held = await semaphore.acquire(("a",), None)
+    waiters = [asyncio.create_task(semaphore.acquire(("a",), 60)) for _ in range(3)]
+    await asyncio.sleep(0)
+    semaphore.release(held)
+    waiters.pop(cancelled).cancel()
+    for waiter in waiters:
+        semaphore.release(await waiter)
+    assert not semaphore.waiting

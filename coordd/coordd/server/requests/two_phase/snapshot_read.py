@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, InvalidError, RequestError
+from coordd.fair_queue import Owner
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import Look, Step, Transaction
 from coordd.messages.query import Keys, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
@@ -26,7 +27,6 @@ from coordd.server.requests.two_phase import split
 from coordd.server.requests.two_phase.commit import Run
 from coordd.server.requests.two_phase.participants import Replies, failure_of, require_small
 from coordd.server.rpc.replies import error_body
-from coordd.server.runtime.fair_queue import Owner
 from coordd.state import views
 from coordd.state.keys import transactions
 from coordd.state.machine import StateView

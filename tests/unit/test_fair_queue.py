@@ -1,9 +1,8 @@
 """The fair queue divides time among tokens, and a token's time among its connections."""
 
 from collections import Counter
-from itertools import islice
 
-from coordd.server.runtime.fair_queue import FairQueue, Owner
+from coordd.fair_queue import FairQueue, Owner
 
 A, B, C = ("a", b"1"), ("b", b"2"), ("b", b"3")
 Item = tuple[Owner, int]
@@ -24,9 +23,12 @@ def seconds_used(queue: FairQueue[Item], costs: dict[Owner, int], items: int) ->
     return used
 
 
-def test_one_item_does_not_wait_for_the_backlog_of_another_connection() -> None:
-    queue = filled({B: 500, C: 1})
-    assert list(islice(queue.serve(lambda: 0.0), 4)) == [(B, 0), (C, 0), (B, 1), (B, 2)]
+def test_owners_without_costs_are_served_round_robin() -> None:
+    queue = filled({B: 500})
+    for number in range(20):
+        newcomer = ("b", number)
+        queue.push((newcomer, 0), newcomer)
+        assert list(queue.serve(lambda: 0.0, 2)) == [(B, number), (newcomer, 0)]
 
 
 def test_owners_get_equal_time_whatever_their_items_cost() -> None:
