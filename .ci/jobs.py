@@ -316,7 +316,11 @@ JOBS = (
         "the costliest requests stay within budget, and a client at a documented limit costs others nothing",
         pytest(2, "extended and not processes", COST_TESTS),
         "pytest -q -m extended tests/e2e/neighbours",
-        paths=CONSUL + ETCD + COST_TESTS + core("limits quotas.py server/requests") + tests("e2e/neighbours"),
+        paths=CONSUL
+        + ETCD
+        + COST_TESTS
+        + core("limits fair_queue.py quotas.py server/requests")
+        + tests("e2e/neighbours"),
     ),
     extended(
         "large-state",

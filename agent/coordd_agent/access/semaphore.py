@@ -23,15 +23,15 @@ class FairSemaphore:
         """Wait for slots. If `caller` has shares, `owner` must be a single key. Raises: TimeoutError."""
         granted, held = asyncio.get_running_loop().create_future(), Held(self._quota, caller)
         self.waiting.push(waiter := (granted, held, slots), owner)
-        self._grant()
+        if self.waiting.count(owner[0]) == 1:  # otherwise an earlier waiter is blocked
+            self._grant()
         if not granted.done():
             try:
                 async with asyncio.timeout(timeout_s):
                     await granted
             except (TimeoutError, asyncio.CancelledError):
                 self.waiting.discard(waiter)
-                if held.count:
-                    self.release(held)
+                self.release(held)
                 raise
         return held
 

@@ -67,6 +67,7 @@ class _Message(NamedTuple):
 
 
 _Queues = OrderedDict[bytes, deque[_Message]]
+"""A `FairQueue` would double the inbox's cost per message, just when the server is overloaded."""
 
 
 class Inbox:
