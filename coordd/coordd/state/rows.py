@@ -19,7 +19,8 @@ from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES, OBSOLETE_INDEXES
 from coordd.state.file.meter import CachedAttribute, Meter
-from coordd.state.file.tables import SqlValue, Table, fetch_all
+from coordd.state.file.stored_table import SqlValue, fetch_all
+from coordd.state.file.tables import Table
 from coordd.state.file.undo import UndoLog
 from coordd.state.keys.range_counts import RangeCounts
 from coordd.state.keys.versions.schema import TouchedKey

@@ -10,7 +10,7 @@ from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import levels
 from coordd.messages import query as q
-from coordd.state.file import tables
+from coordd.state.file import row_cache, stored_table
 from coordd.state.file.meter import Meter
 from coordd.state.topics import KV_PREFIX
 from tests.support.costs import measured
@@ -18,7 +18,7 @@ from tests.support.state.harness import StateHarness
 
 
 def test_row_cache_keeps_few_wide_rows(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "CACHED_WIDE_BYTES", 100_000, raising=False)
+    monkeypatch.setattr(row_cache, "CACHED_WIDE_BYTES", 100_000)
     tags = ("t" * 256,) * 128
     for number in range(20):
         state.done(c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition(f"web{number}", "web", tags),)))
@@ -30,13 +30,13 @@ def test_row_cache_keeps_few_wide_rows(state: StateHarness, monkeypatch: pytest.
 
 def test_number_of_check_ids_makes_few_statements(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     state.node()
-    statements, fetch_all = set[str](), tables.fetch_all
+    statements, fetch_all = set[str](), stored_table.fetch_all
 
     def recorded(connection: sqlite3.Connection, meter: Meter, sql: str, parameters: Sequence[Any]) -> Any:
         statements.add(sql)
         return fetch_all(connection, meter, sql, parameters)
 
-    monkeypatch.setattr(tables, "fetch_all", recorded)
+    monkeypatch.setattr(stored_table, "fetch_all", recorded)
     for count in range(1, 101):
         state.ask(q.ListChecks(ids=("none",) * count))
     assert len(statements) <= 3

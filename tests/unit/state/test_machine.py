@@ -17,7 +17,7 @@ from coordd.messages.command import DestroySession, Done, Failure, KvPut, LockAc
 from coordd.messages.entry import NOOP_ENTRY, encode_configuration
 from coordd.messages.lock import AcquireLocks, WantedLock
 from coordd.messages.query import KvGet, KvList, KvPairs, ListLocks, Locks
-from coordd.state.file import connections, tables
+from coordd.state.file import connections, row_cache
 from coordd.state.file.scrub import Scrub
 from coordd.state.keys.kv import put
 from coordd.state.machine import Machine, StateFile, examine
@@ -448,29 +448,29 @@ def test_corrupted_checksum_is_damage(tmp_path: Path) -> None:
 
 
 def test_row_cache_is_bounded(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "CACHED_ROWS", 3)
+    monkeypatch.setattr(row_cache, "CACHED_ROWS", 3)
     for number in range(10):
         state.done(KvPut(f"k{number}", bytes([number])))
-    assert len(state.machine._rows.kv._cache) == 3
+    assert len(state.machine._rows.kv._cache.rows) == 3
     for number in range(10):
         value = state.get(KvPairs, KvGet(f"k{number}"))
         assert value.pairs[0].value == bytes([number])
-    assert len(state.machine._rows.kv._cache) == 3
+    assert len(state.machine._rows.kv._cache.rows) == 3
 
 
 def test_full_cache_evicts_many_rows_at_once(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Finding the oldest key of a dict gets slower with each deletion, which once doubled the cost of a write."""
-    monkeypatch.setattr(tables, "CACHED_ROWS", 160)
+    monkeypatch.setattr(row_cache, "CACHED_ROWS", 160)
     for number in range(161):
         state.done(KvPut(f"k{number}", b""))
-    assert len(state.machine._rows.kv._cache) == 150
+    assert len(state.machine._rows.kv._cache.rows) == 150
 
 
 def test_only_the_last_large_value_is_cached(state: StateHarness) -> None:
     for number in range(30):
         state.done(KvPut(f"big{number}", bytes(100_000)))
     state.ask(KvList("big"))
-    assert set(state.machine._rows.kv._cache) == {("big29",)}
+    assert set(state.machine._rows.kv._cache.rows) == {("big29",)}
 
 
 def test_large_value_is_read_once_when_it_is_replaced(state: StateHarness) -> None:

@@ -15,7 +15,8 @@ from coordd.state.access.acl import default_policy, policies_with_id, policy_id
 from coordd.state.access.authorizers import grants_of, is_management, rules_of, sources_of
 from coordd.state.access.schema import PolicyRow, RoleRow, TokenRow
 from coordd.state.events.wall_clock import WallClock
-from coordd.state.file.tables import Row, Table
+from coordd.state.file.stored_table import Row
+from coordd.state.file.tables import Table
 from coordd.state.rows import Rows, from_json
 
 _MAX_MATCHING = 1_024

@@ -17,7 +17,7 @@ from coordd.access.policy import FOLDED, string_size
 from coordd.lru import SharedCache
 from coordd.state import pages
 from coordd.state.file.indexes import OWNER
-from coordd.state.file.tables import SqlValue
+from coordd.state.file.stored_table import SqlValue
 
 _MAX_RANGES = 2_000
 """Keeps a statement below SQLite's limit of 32,766 parameters."""

@@ -31,7 +31,7 @@ from coordd.state.datacenters import datacenters, mirror_rules
 from coordd.state.datacenters.mirror_rules import Held
 from coordd.state.datacenters.schema import ConflictRow, CopyDoubtRow, CopyRow
 from coordd.state.file.meter import CachedAttribute
-from coordd.state.file.tables import READ_AT_ONCE
+from coordd.state.file.stored_table import READ_AT_ONCE
 from coordd.state.keys import kv, mvcc, mvcc_reads
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import PAIR_BYTES

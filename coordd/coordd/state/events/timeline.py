@@ -36,7 +36,7 @@ from coordd.messages.timeline import (
     TimelineEvent,
 )
 from coordd.state.events import wall_clock
-from coordd.state.file.tables import SqlValue
+from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys import mvcc
 from coordd.state.keys.ranges import keys_within
 from coordd.state.limits import MAX_TIME, check_name

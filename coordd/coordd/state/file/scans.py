@@ -17,7 +17,8 @@ from contextlib import closing
 from typing import Any
 
 from coordd.state.file.btrees import BTree, TableTrees, Term
-from coordd.state.file.tables import MODULUS, Delta, Key, Table
+from coordd.state.file.stored_table import MODULUS, Key
+from coordd.state.file.tables import Delta, Table
 
 
 class MismatchError(Exception):

@@ -17,7 +17,8 @@ from typing import Any, Protocol
 from coordd.errors import StorageError
 from coordd.state.file.btrees import read_trees
 from coordd.state.file.scans import DigestScan, IndexScan, MismatchError, RowScan, Scan, stored_digest
-from coordd.state.file.tables import MODULUS, OnCommit, Table
+from coordd.state.file.stored_table import MODULUS
+from coordd.state.file.tables import OnCommit, Table
 from coordd.state.limits import Limits
 from coordd.state.rows import Rows
 

@@ -1,8 +1,8 @@
-"""The row layer between the state and SQLite: a write-back cache with checksums.
+"""The row layer between the state and SQLite: a write buffer over a `StoredTable`.
 
 A batch's changes are buffered in memory and written together:
 
-- `get`, `put` and `delete` use the buffered changes and a cache of clean rows.
+- `get`, `put` and `delete` use the buffered changes and a `RowCache` of clean rows.
 - `flush` writes the changes with two statements, and updates `digest`.
 - `select` and similar methods flush first, which costs as much as ten changes. Frequent callers
   pass the predicate `among`, so that a flush happens only if a matching row changed.
@@ -13,62 +13,52 @@ A batch's changes are buffered in memory and written together:
 Before its first change after a mark, a table adds a record to the `UndoLog`. That takes no flush and
 no copy: new keys are at the end of `changed`, and only overwritten changes have to be remembered.
 
-Each row is stored with a checksum. A row that fails it is corrupt and is never returned.
-
 All work is charged to a `Meter`, so any method may abort or pause its caller.
 """
 
 import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
-from functools import cache
-from hashlib import blake2b
 from itertools import islice
-from typing import Any, Generic, TypeAlias, TypeVar, get_type_hints
+from typing import Any, TypeAlias
 
 import msgspec
 
-from coordd.errors import DamagedError, InvariantError
+from coordd.errors import InvariantError
+from coordd.state.file import row_cache
 from coordd.state.file.connections import FAILURES, storage_error
-from coordd.state.file.meter import BYTES_PER_UNIT, ROW_CACHED, ROW_CHANGED, ROW_HASHED, ROW_READ, STATEMENT, Meter
+from coordd.state.file.meter import ROW_CACHED, ROW_CHANGED, STATEMENT, Meter
+from coordd.state.file.stored_table import CHECKSUM_MASK, MODULUS, READ_AT_ONCE, Key, Row, SqlValue, StoredTable
 from coordd.state.file.undo import UndoLog
 
-SqlValue: TypeAlias = str | int | bytes
-Key: TypeAlias = tuple[SqlValue, ...]
 Delta: TypeAlias = tuple[Key, int]
 """The key of a changed row, and what the change has added to the table's digest."""
 OnCommit: TypeAlias = Callable[[Sequence[Delta] | None], None]
 _Changes: TypeAlias = dict[Key, tuple[Any, int]]
-_Saved: TypeAlias = tuple[_Changes, int, _Changes, list[Key] | None, int, int, int, int, bool, Any]
-"""The state of a table at a mark (`Table._save`). A named tuple would take three times as long to build."""
-Row = TypeVar("Row", bound=tuple[SqlValue, ...])
 
-MODULUS = 1 << 128
-"""A table's digest is the sum of its row hashes modulo this, so it is order-independent and can be
-updated incrementally. Two servers with the same digest hold the same rows."""
-_CHECKSUM = (1 << 63) - 1
-"""The part of a row's hash that SQLite keeps as an integer."""
-CACHED_ROWS = 16_384
-"""Clean rows that are kept for each table."""
-CACHED_VALUE_BYTES = 2_048
-"""Only one row whose last column (a key's value) is longer than this is cached: the most recent."""
-CACHED_WIDE_BYTES, _WIDE_BYTES = 8 << 20, 1_024
-"""The total size of a table's cached rows whose other strings, such as tags, are longer than 1 KiB."""
-READ_AT_ONCE = 32
 _WORTH_ONE_STATEMENT = 4
-_FETCHED_AT_ONCE = 256
 _FEW_ROWS = 1_000
 _ROW_TAKEN = 20
 """The work of deleting or copying a row in `take`, with the triggers of `access/lookups.py`."""
 _NO_ROW = None, 0
-new_row = tuple.__new__
-"""`new_row(KvRow, values)` takes half as long as `KvRow(*values)`, but does not check the values."""
-_columns_of = cache(get_type_hints)
-_encode = msgspec.msgpack.Encoder().encode
-_SQL_TYPES = {str: "TEXT", int: "INTEGER", bytes: "BLOB"}
 
 
-class Table(Generic[Row]):
+class _Savepoint(msgspec.Struct, frozen=True):
+    """A table's state at a mark. The containers are shared with the table, and are truncated to these lengths."""
+
+    changed: _Changes
+    changed_length: int
+    overwritten: _Changes
+    uncommitted: list[Key] | None
+    uncommitted_length: int
+    deltas_length: int
+    count: int
+    digest: int
+    replaced: bool
+    flush_context: Callable[[], AbstractContextManager[None]] | None
+
+
+class Table(StoredTable[Row]):
     """A table of NamedTuple rows. `digest` is current as of the last flush."""
 
     def __init__(
@@ -85,54 +75,21 @@ class Table(Generic[Row]):
     ) -> None:
         """The table adds itself to `touched` when it changes. For a staging table, `stands_for`
         names the live table. `has_rowid` selects the layout of a new table (`layout.py`)."""
-        self.has_rowid = has_rowid
-        self.name = name
-        self.row = row
-        self.columns = _columns_of(row)
+        super().__init__(connection, meter, name, row, key, stands_for, has_rowid)
         self.count = 0
         self.digest = 0
         self.stored_digest = 0
         self._touched = touched
-        self._connection = connection
-        self._meter = meter
-        self._width = key
-        columns: tuple[str, ...] = row._fields  # type: ignore[attr-defined]  # a NamedTuple, which has no common type
-        match = " AND ".join(f"{column} = ?" for column in columns[:key])
-        updates = ", ".join(f"{column} = excluded.{column}" for column in (*columns[key:], "checksum"))
-        self.create = _create_table(name, row, columns[:key]) + ("" if has_rowid else " WITHOUT ROWID")
-        self.key_columns = ", ".join(columns[:key])
-        self._select = f"SELECT {', '.join(columns)}, checksum FROM {name}"  # noqa: S608  # names of this program, no input
-        self._get = f"{self._select} WHERE {match}"
-        self._get_many = f"{self._select} WHERE {match.removesuffix('= ?')} IN ({', '.join('?' * READ_AT_ONCE)})"
-        self._get_small = f"{self._get_many} AND length({columns[-1]}) <= {CACHED_VALUE_BYTES}"
-        self._put = (
-            f"INSERT INTO {name} VALUES ({', '.join('?' * (len(columns) + 1))})"  # noqa: S608
-            f" ON CONFLICT ({', '.join(columns[:key])}) DO UPDATE SET {updates}"
-        )
-        self._delete = f"DELETE FROM {name} WHERE {match}"  # noqa: S608
-        self._hash = _row_hash(stands_for or name, meter)
+        self._get_small = f"{self._get_many} AND length({list(self.columns)[-1]}) <= {row_cache.CACHED_VALUE_BYTES}"
         self.changed: dict[Key, tuple[Row | None, int]] = {}
         """The changed rows, None for a deleted one, each with the hash that SQLite still has, or 0."""
         self._filed: dict[Key, tuple[Row | None, int]] = {}
         self._filed_count = 0
         self._by_first: dict[SqlValue, list[Key]] = {}
         """The keys of the first `_filed_count` changes, by their first column."""
-        self._cache: dict[Key, tuple[Row | None, int]] = {}
-        """Clean rows with their hashes. Deleted rows are cached as None, since a released lock is
-        soon requested again."""
+        self._cache: row_cache.RowCache[Row] = row_cache.RowCache(list(self.columns.values()), key)
         self._absent: Key = ()
         """The key of the last lookup miss. An insert usually follows a miss for the same key."""
-        self._large: Key = ()
-        """The key of the only cached row with a large value. An update usually follows a read."""
-        self._strings = tuple(
-            place
-            for place, kind in enumerate(self.columns.values())
-            if key <= place < len(columns) - 1 and kind is not int
-        )
-        """The positions of the strings between the key and the last column."""
-        self._wide: dict[Key, int] = {}
-        """The sizes of wide rows that may be in the cache, oldest first."""
-        self._wide_bytes = 0
         self.flush_context: Callable[[], AbstractContextManager[None]] | None = None
         """Encloses the next flush, which has changes of earlier batches and may be caused by a query."""
         self._uncommitted: list[Key] | None = []
@@ -150,12 +107,12 @@ class Table(Generic[Row]):
 
     def get(self, *key: SqlValue) -> Row | None:
         self._meter.spend(ROW_CACHED)
-        known = self.changed.get(key) or self._cache.get(key) or self._fetch(key)
+        known = self.changed.get(key) or self._cache.rows.get(key) or self._fetch(key)
         return known[0] if known is not None else None
 
     def peek(self, *key: SqlValue) -> Row | None:
         """Return the row if it exists and is in memory. The file is never read."""
-        known = self.changed.get(key) or self._cache.get(key)
+        known = self.changed.get(key) or self._cache.rows.get(key)
         return known[0] if known is not None else None
 
     def need(self, *key: SqlValue) -> Row:
@@ -170,13 +127,13 @@ class Table(Generic[Row]):
         One statement for all takes half the time of one per row. Return False if at most half of
         the rows were cached, because the others are new or have large values.
         """
-        wanted = [key for key in keys if (key,) not in self._cache and (key,) not in self.changed]
+        wanted = [key for key in keys if (key,) not in self._cache.rows and (key,) not in self.changed]
         if len(wanted) < _WORTH_ONE_STATEMENT:
             return True
         rows = self._read(self._get_small, _padded(wanted))  # large values would not stay in the cache
         for stored in rows:
             row, hashed = self._verified(stored)
-            self._keep(row[:1], row, hashed)
+            self._cache.put(row[:1], row, hashed)
         return 2 * len(rows) > len(wanted)
 
     def need_each(self, keys: Sequence[SqlValue]) -> Iterator[Row]:
@@ -234,7 +191,7 @@ class Table(Generic[Row]):
         key = row[: self._width]
         if buffered := self.changed.get(key):
             self._overwritten.setdefault(key, buffered)
-        old, before = buffered or self._cache.get(key) or self._fetch(key) or _NO_ROW
+        old, before = buffered or self._cache.rows.get(key) or self._fetch(key) or _NO_ROW
         self.changed[key] = row, before
         self._absent = ()
         self._touched[self] = None
@@ -266,7 +223,7 @@ class Table(Generic[Row]):
     def delete(self, *key: SqlValue) -> bool:
         self._meter.spend(ROW_CHANGED)
         buffered = self.changed.get(key)
-        old, before = buffered or self._cache.get(key) or self._fetch(key) or _NO_ROW
+        old, before = buffered or self._cache.rows.get(key) or self._fetch(key) or _NO_ROW
         if old is None:
             return False
         self._prepare_change()
@@ -339,17 +296,6 @@ class Table(Generic[Row]):
         [(value,)] = self._read(sql, parameters)
         return int(value or 0)
 
-    def iterate(self, sql: str, parameters: Sequence[SqlValue]) -> Generator[tuple[Any, ...]]:
-        """Yield the results of a SELECT as SQLite finds them. The caller flushes first, and closes
-        the generator before the next write."""
-        try:
-            with closing(self._connection.execute(sql, parameters)) as cursor:
-                for result in cursor:
-                    self._meter.spend(ROW_READ)
-                    yield result
-        except FAILURES as error:
-            raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
-
     def twin(self, name: str) -> "Table[Row]":
         """Return a staging table with the same row type, which can replace this one."""
         shared = self._connection, self._meter, self._touched
@@ -376,7 +322,7 @@ class Table(Generic[Row]):
         self._prepare_change()
         self._touched[self] = None
         self.changed, self._overwritten, self.flush_context = {}, {}, None
-        self._cache, self._absent, self._uncommitted = {}, (), None
+        self._cache.rows, self._absent, self._uncommitted = {}, (), None
         self.count, self.digest, self._replaced = count, digest, True
 
     def take(self, twin: "Table[Row]") -> None:
@@ -400,11 +346,6 @@ class Table(Generic[Row]):
             self.count -= 1
         self._touched[self] = None
 
-    def rows(self) -> Iterator[Row]:
-        """Yield all rows as stored in the file, in the order of their keys. Raises: DamagedError."""
-        for stored in self._connection.execute(f"{self._select} ORDER BY {self.key_columns}"):
-            yield self._verified(stored)[0]
-
     def flush(self, *, evict: bool = False) -> None:
         """Write the changes into the open transaction. With `evict` they are not cached, so that a
         bulk operation displaces no other rows."""
@@ -422,7 +363,7 @@ class Table(Generic[Row]):
         changed, self.changed, self._overwritten = self.changed, {}, {}
         if self._uncommitted is not None:  # before rows are cached, because the loop may be aborted
             self._uncommitted += changed
-            if len(self._uncommitted) > CACHED_ROWS:
+            if len(self._uncommitted) > row_cache.CACHED_ROWS:
                 self._uncommitted = None
         puts: list[Key] = []
         deletes: list[Key] = []
@@ -433,19 +374,19 @@ class Table(Generic[Row]):
             if row is not None:
                 hashed = hash_of(row)
                 digest += hashed
-                puts.append(row + (hashed & _CHECKSUM,))  # noqa: RUF005  # unpacking takes three times as long
+                puts.append(row + (hashed & CHECKSUM_MASK,))  # noqa: RUF005  # unpacking takes three times as long
                 if not evict:
-                    self._keep(key, row, hashed)
+                    self._cache.put(key, row, hashed)
             elif before:
                 deletes.append(key)
                 if not evict:
-                    self._keep(key, None, 0)
+                    self._cache.put(key, None, 0)
             if deltas is not None:
                 deltas.append((key, hashed - before))
         self.digest = digest % MODULUS
         if evict:
-            for key in self._cache.keys() & changed.keys():
-                del self._cache[key]
+            for key in self._cache.rows.keys() & changed.keys():
+                del self._cache.rows[key]
         if deletes:
             self._undo.write_each(self._delete, deletes)
         if puts:
@@ -464,7 +405,7 @@ class Table(Generic[Row]):
         self._filed_count = len(self.changed)
         for key in self._by_first.get(first, ()):
             row, before = self.changed[key]
-            old, _ = self._cache.get(key) or _NO_ROW
+            old, _ = self._cache.rows.get(key) or _NO_ROW
             if (row is not None and among(row)) or (before and (old is None or among(old))):
                 return True
         return False
@@ -475,7 +416,7 @@ class Table(Generic[Row]):
         digest = self.digest
         for row in rows:
             key = row[: self._width]
-            _, before = self._cache.get(key) or self._fetch(key) or _NO_ROW
+            _, before = self._cache.rows.get(key) or self._fetch(key) or _NO_ROW
             digest += self._hash(row) - before
         return digest % MODULUS
 
@@ -493,7 +434,7 @@ class Table(Generic[Row]):
         self._epoch = undo.epoch
         if undo.marks:
             self._overwritten = {}
-            saved: _Saved = (
+            saved = _Savepoint(
                 self.changed,
                 len(self.changed),
                 self._overwritten,
@@ -507,28 +448,29 @@ class Table(Generic[Row]):
             )
             undo.records.append((self._restore, saved))
 
-    def _restore(self, saved: _Saved) -> None:
+    def _restore(self, saved: _Savepoint) -> None:
         """Return to a saved state. SQLite must be back at its savepoint."""
-        changed, length, overwritten, uncommitted, flushed, deltas = saved[:6]
-        self.count, self.digest, self._replaced, self.flush_context = saved[6:]
+        changed, uncommitted, flushed = saved.changed, saved.uncommitted, saved.uncommitted_length
+        self.count, self.digest = saved.count, saved.digest
+        self._replaced, self.flush_context = saved.replaced, saved.flush_context
         if self.changed is not changed:
             self._uncache_flushed(flushed)
-        while len(changed) > length:
+        while len(changed) > saved.changed_length:
             changed.popitem()
-        changed.update([(key, former) for key, former in overwritten.items() if key in changed])
+        changed.update([(key, former) for key, former in saved.overwritten.items() if key in changed])
         self.changed, self._uncommitted, self._filed, self._absent = changed, uncommitted, {}, ()
         if uncommitted is not None:
             del uncommitted[flushed:]
         if self._deltas is not None:
-            del self._deltas[deltas:]
+            del self._deltas[saved.deltas_length :]
 
     def _uncache_flushed(self, start: int) -> None:
         """Drop the rows from the cache whose keys are in `_uncommitted` from this position on."""
         if self._uncommitted is None:
-            self._cache = {}
+            self._cache.rows = {}
         else:
             for key in self._uncommitted[start:]:
-                self._cache.pop(key, None)
+                self._cache.rows.pop(key, None)
 
     def observe(self, on_commit: OnCommit | None) -> None:
         """Call `on_commit` after each commit with the rows that it has changed, or with None if they
@@ -551,27 +493,9 @@ class Table(Generic[Row]):
         self._absent, self._uncommitted, self._replaced = (), [], False
         self._deltas = None if self._on_commit is None else []
         if count is None:
-            self._cache = {}
+            self._cache.rows = {}
             (count,) = self._connection.execute(f"SELECT count(*) FROM {self.name}").fetchone()  # noqa: S608
         self.count = count
-
-    def recompute(self) -> int:
-        return sum(self.hashes()) % MODULUS
-
-    def hashes(self) -> Iterator[int]:
-        """Return the hashes of the rows as stored in the file, and 0 for a corrupt row."""
-        return map(self.stored_hash, self._connection.execute(self._select))
-
-    def stored_hash(self, stored: tuple[Any, ...]) -> int:
-        """Return the hash of a row that was read with its checksum, or 0 if it is corrupt."""
-        hashed = self._hash(stored[:-1])
-        return hashed if hashed & _CHECKSUM == stored[-1] else 0
-
-    def _read(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
-        try:
-            return fetch_all(self._connection, self._meter, sql, parameters)
-        except FAILURES as error:
-            raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
 
     def _fetch(self, key: Key) -> tuple[Row, int] | None:
         if not self.count or key == self._absent:
@@ -581,85 +505,10 @@ class Table(Generic[Row]):
             self._absent = key
             return None
         known = self._verified(matches[0])
-        self._keep(key, *known)
+        self._cache.put(key, *known)
         return known
-
-    def _verified(self, stored: tuple[Any, ...]) -> tuple[Row, int]:
-        """Return the row and its hash. Raises: DamagedError."""
-        row = new_row(self.row, stored[:-1])
-        hashed = self._hash(row)
-        if hashed & _CHECKSUM != stored[-1]:
-            raise DamagedError(
-                f"table {self.name} of the replicated state is damaged (a row does not match its checksum): restart the server,"
-                " which then fetches the state from another one"
-            )
-        return row, hashed
-
-    def _keep(self, key: Key, row: Row | None, hashed: int) -> None:
-        last, cache = row[-1] if row is not None else 0, self._cache
-        if not isinstance(last, int) and len(last) > CACHED_VALUE_BYTES and key != self._large:
-            cache.pop(self._large, None)
-            self._large = key
-        if row is not None:
-            size = 0
-            for place in self._strings:
-                size += len(row[place])  # type: ignore[arg-type]  # no integer
-            if size > _WIDE_BYTES:
-                self._make_room(key, size)
-        if len(cache) >= CACHED_ROWS:
-            # Evict in bulk: finding a dict's first key skips over all previously deleted slots.
-            for oldest in list(islice(cache, 1 + CACHED_ROWS // 16)):
-                del cache[oldest]
-        cache[key] = row, hashed
-
-    def _make_room(self, key: Key, size: int) -> None:
-        """Count a wide row, and evict the oldest ones that no longer fit."""
-        self._wide_bytes += size - self._wide.pop(key, 0)
-        while self._wide and self._wide_bytes > CACHED_WIDE_BYTES:
-            oldest = next(iter(self._wide))
-            self._wide_bytes -= self._wide.pop(oldest)
-            self._cache.pop(oldest, None)
-        self._wide[key] = size
 
 
 def _padded(keys: Sequence[SqlValue]) -> list[SqlValue]:
     """Return `READ_AT_ONCE` parameters, so that one prepared statement serves any number of keys."""
     return [*keys, *[keys[-1]] * (READ_AT_ONCE - len(keys))]
-
-
-def fetch_all(
-    connection: sqlite3.Connection, meter: Meter, sql: str, parameters: Sequence[SqlValue]
-) -> list[tuple[Any, ...]]:
-    """Return the results of a SELECT, and charge them to the meter as they arrive."""
-    cursor = connection.execute(sql, parameters)
-    results = chunk = cursor.fetchmany(_FETCHED_AT_ONCE)
-    try:
-        while len(chunk) == _FETCHED_AT_ONCE:
-            meter.spend(ROW_READ * _FETCHED_AT_ONCE)
-            chunk = cursor.fetchmany(_FETCHED_AT_ONCE)
-            results += chunk
-    finally:
-        cursor.close()
-    meter.spend(STATEMENT + ROW_READ * len(chunk))
-    return results
-
-
-@cache
-def _create_table(name: str, row: type[tuple[object, ...]], key: tuple[str, ...]) -> str:
-    """Return the SQL that creates the table of these rows. Each row has its checksum beside it."""
-    columns = ", ".join(f"{column} {_SQL_TYPES[kind]} NOT NULL" for column, kind in _columns_of(row).items())
-    return f"CREATE TABLE {name} ({columns}, checksum INTEGER NOT NULL, PRIMARY KEY ({', '.join(key)}))"
-
-
-def _row_hash(table: str, meter: Meter) -> Callable[[tuple[object, ...]], int]:
-    """Return the hash function for the rows of a table, which only hold text, integers and bytes."""
-    new_hash = blake2b(digest_size=16, person=table.encode()[:16]).copy
-    spend, from_bytes = meter.spend, int.from_bytes
-
-    def of(row: tuple[object, ...]) -> int:
-        hashed, encoded = new_hash(), _encode(row)
-        spend(ROW_HASHED + len(encoded) // BYTES_PER_UNIT)
-        hashed.update(encoded)
-        return from_bytes(hashed.digest(), "little")
-
-    return of

@@ -15,7 +15,7 @@ from coordd.messages.keyspace import LEASE, prefix_end
 from coordd.messages.refusals import Busy, Conflict, Invalid, Refused
 from coordd.state.datacenters.read_only import is_mirrored, require_own, require_own_range, save_conflict
 from coordd.state.events import timeline
-from coordd.state.file.tables import SqlValue, new_row
+from coordd.state.file.stored_table import SqlValue, new_row
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
 from coordd.state.keys.versions import recording as versions

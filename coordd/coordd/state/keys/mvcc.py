@@ -17,7 +17,7 @@ from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, SetHistory
 from coordd.messages.refusals import Compacted, Future, Invalid, NoHistory, Refused
-from coordd.state.file.tables import new_row
+from coordd.state.file.stored_table import new_row
 from coordd.state.keys import retention
 from coordd.state.keys.retention import EVENT_BYTES, KEYS, MIN_BYTES
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow

@@ -14,7 +14,7 @@ from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Ra
 from coordd.messages.refusals import Compacted, Future, Refused
 from coordd.state import views
 from coordd.state.file.indexes import HAS_BYTES
-from coordd.state.file.tables import READ_AT_ONCE, SqlValue, new_row
+from coordd.state.file.stored_table import READ_AT_ONCE, SqlValue, new_row
 from coordd.state.keys import deleted_ranges, retention
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.ranges import Keys, events_by_index, events_of_key, keys_by_index, keys_within

@@ -13,7 +13,8 @@ from coordd.messages import levels
 from coordd.messages.key_bytes import ByteRange, behind, byte_range, bytes_of, common_prefix, first_text, ordered_part
 from coordd.messages.keyspace import prefix_end
 from coordd.state.file.indexes import HAS_BYTES, byte_order
-from coordd.state.file.tables import SqlValue, Table
+from coordd.state.file.stored_table import SqlValue
+from coordd.state.file.tables import Table
 from coordd.state.rows import Rows
 from coordd.state.topics import key_range
 

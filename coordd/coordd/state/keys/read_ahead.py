@@ -10,7 +10,8 @@ import msgspec
 
 from coordd.messages.command import KvPut
 from coordd.messages.entry import UNREADABLE, command_view
-from coordd.state.file.tables import CACHED_ROWS, READ_AT_ONCE
+from coordd.state.file.row_cache import CACHED_ROWS
+from coordd.state.file.stored_table import READ_AT_ONCE
 from coordd.state.rows import Rows
 from coordd.types import Index, Term
 

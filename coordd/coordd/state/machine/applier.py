@@ -63,7 +63,7 @@ from coordd.state.file.connections import (
     storage_error,
 )
 from coordd.state.file.state_file import META
-from coordd.state.file.tables import MODULUS
+from coordd.state.file.stored_table import MODULUS
 from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
 from coordd.state.keys.transactions import UnfinishedStepError

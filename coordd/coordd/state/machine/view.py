@@ -34,7 +34,7 @@ from coordd.state.file.connections import (
     connect_to_read,
 )
 from coordd.state.file.state_file import read_meta
-from coordd.state.file.tables import MODULUS
+from coordd.state.file.stored_table import MODULUS
 from coordd.state.leader_queries import LeaderQueries
 from coordd.state.limits import Limits
 from coordd.state.locks import locks

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from coordd.messages.peer import AppendResponse, PeerMessage, RequestVote, VoteResponse
 from coordd.raft.output import Output
-from coordd.state.file.tables import MODULUS
+from coordd.state.file.stored_table import MODULUS
 from coordd.types import Base, Index, LogWrite, ServerId, Term, server_name
 from tests.correctness.sim.checkers.core_view import CoreView
 from tests.correctness.sim.checkers.global_invariants import check_followers, check_logs

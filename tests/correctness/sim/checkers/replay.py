@@ -11,7 +11,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Command, Done, KvDelete, KvPut, command_decoder
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.query import ListLocks, Locks, Query
-from coordd.state.file.tables import MODULUS
+from coordd.state.file.stored_table import MODULUS
 from coordd.state.machine import Applied, Machine, QueryAnswer
 from coordd.types import Index, Term
 from tests.correctness.sim.checkers.oracle import UNMODELLED, Reference

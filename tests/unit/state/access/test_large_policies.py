@@ -21,7 +21,7 @@ from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
 from coordd.messages.archive import BeginRestore, RestoreRows
 from coordd.messages.codec import MAX_COMMAND_BYTES, encode_value
 from coordd.state.access.scopes import narrowed
-from coordd.state.file import tables
+from coordd.state.file import row_cache
 from coordd.state.file.meter import BYTES_PER_UNIT, OverBudgetError
 from tests.support.policies import hcl_policy, native_policy, prefix, short_rules
 from tests.support.state.exported import archive, restore
@@ -120,7 +120,7 @@ def test_policies_that_level_14_accepts_never_exceed_the_total() -> None:
 
 
 def test_token_is_resolved_without_reading_the_written_text_of_large_policies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "CACHED_ROWS", 1)
+    monkeypatch.setattr(row_cache, "CACHED_ROWS", 1)
     state = secured()
     for name, here in (("a", True), ("b", False), ("c", True)):
         state.done(AclSetPolicy(name, name, native_policy(200, name), "#" * 1_000_000, here=here))

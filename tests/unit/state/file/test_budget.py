@@ -162,7 +162,7 @@ def test_clearing_a_table_counts_its_rows_although_it_takes_one_step(machine: Ma
 
 
 def test_rollback_of_many_rows_drops_the_cache(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd.state.file.tables.CACHED_ROWS", 100)
+    monkeypatch.setattr("coordd.state.file.row_cache.CACHED_ROWS", 100)
     with pytest.raises(InvariantError):
         machine.apply(KEYS + 1, [*entries(KvDeleteTree("k"), KvDeleteTree("none")), (1, b"no entry")])
     assert result_of(machine, KvPairs, KvGet("k99")).pairs

@@ -8,7 +8,8 @@ import pytest
 from coordd.messages import levels
 from coordd.messages.command import Command, KvDelete, KvPut, Step, Transaction
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.file.tables import Delta, Key
+from coordd.state.file.stored_table import Key
+from coordd.state.file.tables import Delta
 from tests.support.state.harness import StateHarness, entry
 
 

@@ -18,7 +18,8 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.refusals import Refused
 from coordd.state.file.meter import Meter, OverBudgetError
-from coordd.state.file.tables import MODULUS, Delta, Table
+from coordd.state.file.stored_table import MODULUS
+from coordd.state.file.tables import Delta, Table
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Term
@@ -146,7 +147,7 @@ def test_random_log_aborted_at_every_point_equals_a_clean_one(
 ) -> None:
     """Entries that never succeed are mixed in, because a repeated entry could hide its own leftovers."""
     if seed % 3 == 2:
-        monkeypatch.setattr("coordd.state.file.tables.CACHED_ROWS", 6)
+        monkeypatch.setattr("coordd.state.file.row_cache.CACHED_ROWS", 6)
     rng = random.Random(seed)
     clean, aborted = replicas(LIMITS)
     batches = list(random_batches(rng, 120))

@@ -10,7 +10,7 @@ from types import ModuleType
 import coordd.state
 from coordd.state import leader_queries, pages
 from coordd.state.events import timeline, wall_clock
-from coordd.state.file import tables
+from coordd.state.file import row_cache, tables
 from coordd.state.keys import kv, mvcc, mvcc_reads, read_ahead, retention
 from coordd.state.limits import Limits
 from coordd.state.services import catalog
@@ -23,7 +23,8 @@ LOWERED: dict[ModuleType, dict[str, int]] = {
     pages: {"MAX_ROWS": 8, "MAX_KEYS": 8, "MAX_LOCKS": 8},
     read_ahead: {"CACHED_ROWS": 16},
     retention: {"MIN_BYTES": 1},
-    tables: {"CACHED_ROWS": 16, "_FEW_ROWS": 0},
+    row_cache: {"CACHED_ROWS": 16},
+    tables: {"_FEW_ROWS": 0},
     timeline: {"_DROPPED_AT_ONCE": 1, "_KEYS_SEARCHED": 8, "_MAX_SCANNED": 8},
     wall_clock: {"_MAX_ROWS": 4, "_DROPPED_AT_ONCE": 1},
 }

@@ -11,7 +11,7 @@ from coordd.messages.command import Failure
 from coordd.messages.key_bytes import bytes_of, text_of
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet, KvList
-from coordd.state.file.tables import CACHED_VALUE_BYTES
+from coordd.state.file.row_cache import CACHED_VALUE_BYTES
 from coordd.state.keys import kv
 from coordd.state.limits import Limits
 from tests.support.seeds import seeds

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.command import Command, CreateSession, KvDelete, KvPut, Register
-from coordd.state.file.tables import READ_AT_ONCE
+from coordd.state.file.stored_table import READ_AT_ONCE
 from coordd.state.keys import read_ahead
 from coordd.state.machine import Machine
 from tests.support.state.harness import entry, trace

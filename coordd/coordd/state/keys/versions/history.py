@@ -12,7 +12,7 @@ from coordd.access.authorizer import Authorizer, Span
 from coordd.messages.key_versions import MAX_PAGE, Action, KeyVersion, KeyVersions, ListVersions, Status
 from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.state import pages
-from coordd.state.file.tables import SqlValue
+from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys.kv import unsigned
 from coordd.state.keys.versions import prefixes, store
 from coordd.state.keys.versions.schema import KeyChangeRow, KeyVersionRow
