@@ -8,10 +8,12 @@ A request goes through these steps:
      A PUT of a key without parameters has nothing to route or check, and goes straight to step 5.
   3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
      redirected to its normalized form.
-  4. `_run` checks the common parameters, the datacenter and the token's permissions, and calls
-     the endpoint's function. A costly body is authorized first (`access/bodies.py`, `_upload_denial`).
-  5. `_write` sends a command, `_planned` sends a simple query, and `_finish` handles all other
-     outcomes. The result becomes a reply with Consul's headers (`rendering.py`).
+  4. `_run` checks the common parameters, authorizes the request and calls the endpoint's function.
+     A costly body is authorized before it is decoded (`access/bodies.py`) or received (`_upload_denial`).
+  5. `_render` sends the outcome's command or query, and turns the result into a reply (`rendering.py`).
+
+Steps 4 and 5 and their callbacks catch nothing. They run under `_respond`, which turns errors into
+replies and adds the common headers. A step returns a coroutine only if it needs a task.
 
 There is no web framework, because the table of endpoints is all the routing that is needed.
 """
@@ -22,7 +24,8 @@ import html
 import math
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import partial
-from typing import TypeVar
+from types import CoroutineType
+from typing import TypeVar, TypeVarTuple, cast
 
 import msgspec
 
@@ -32,7 +35,6 @@ from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError, invariant
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
-from coordd.messages.command import Done, LockGrant
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import unwrap
@@ -40,11 +42,11 @@ from coordd_agent.consul import filtering, rendering, replies, tenancy
 from coordd_agent.consul.access import bodies
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import REQUEST_S, Caller
-from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
+from coordd_agent.consul.endpoint import Answer, Endpoint, Outcome, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.keys import kv
 from coordd_agent.consul.parameters import CacheControl, read_options
-from coordd_agent.consul.rendering import Convert, Keep, Rendering
+from coordd_agent.consul.rendering import Keep, Rendering
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import CachedPlan, Plan, Plans, Shown
 from coordd_agent.future import Future
@@ -63,6 +65,7 @@ from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import Requests
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 _RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
 _ACL_PATHS = ("/v1/acl/", "/v1/agent/token/")
@@ -143,7 +146,7 @@ class Application:
             except BusyError:
                 pass  # `_run` words the refusal
         if self._kv_put is not None and (key := _plain_put_key(incoming)):
-            return self._put_plain(self._kv_put, key, incoming)
+            return self._respond(self._kv_put, self._put_plain, self._kv_put, key, incoming)
         return self._route(incoming)
 
     def _put_plain(self, endpoint: Endpoint, key: str, incoming: Incoming) -> PendingReply:
@@ -151,12 +154,9 @@ class Application:
         incoming.stats = _stats(endpoint)
         outcome = kv.plain_put(key, incoming.body)
         later: Future[Reply] = Future()
-        answered = partial(self._written, endpoint, outcome.show, self._boolean_reply, later)
-        try:
-            body = request_types.write_body(outcome.command)
-            self._requests.post(body, incoming.token or self._default_token(), REQUEST_S, answered)
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error))
+        written = partial(self._written, endpoint, outcome, None, later)
+        token = incoming.token or self._default_token()
+        self._requests.post(request_types.write_body(outcome.command), token, REQUEST_S, written)
         return later
 
     def _key(self, incoming: Incoming) -> Hashable:
@@ -203,7 +203,7 @@ class Application:
             if incoming.denial is not None:
                 return incoming.denial
             remote = self._remote(endpoint, parameters)
-            return self._run_remote(remote, endpoint, run) if remote else run()
+            return self._respond(endpoint, partial(self._run_remote, remote, run) if remote else run)
         if incoming.method == "OPTIONS":
             return self._with_common_headers(replies.from_answer(route.options or Answer(), {"Allow": route.allow}))
         answer = reply.error_response(HttpError(405, f"method {incoming.method} not allowed"))
@@ -224,14 +224,14 @@ class Application:
 
     async def _upload_denial(self, endpoint: Endpoint, incoming: Incoming) -> Reply | None:
         """Return the error reply if the token lacks the permission in `Endpoint.access`, or can't be verified."""
-        try:
+
+        async def authorize() -> None:
             caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
             if remote := self._remote(endpoint, parse_query(incoming.query)):
                 caller = caller.at(await self._find_datacenter(remote))
             (await caller.authorizer()).require(endpoint.access.resource, self._agent.node, endpoint.access.verb)
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error))
-        return None
+
+        return await self._respond_later(endpoint, authorize())
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
         """Return the 413 reply. `size` is the number of bytes received or announced."""
@@ -249,6 +249,26 @@ class Application:
             return None
         return route.methods.get(incoming.method) if route else None
 
+    def _respond(
+        self, endpoint: Endpoint, step: Callable[[*Args], T], *args: *Args, reading: bool = False
+    ) -> T | Reply:
+        """Call `step`, and return its reply or its error's, with the common headers. A coroutine gets
+        the same treatment when it ends. A `Future` gets it from the callback that completes it."""
+        try:
+            answer: T | Reply = step(*args)
+        except Exception as error:
+            answer = _error_reply(endpoint, error, reading=reading)
+        if type(answer) is CoroutineType:
+            return cast(T, self._respond_later(endpoint, answer, reading=reading))
+        return self._with_common_headers(answer) if type(answer) is Reply else answer
+
+    async def _respond_later(self, endpoint: Endpoint, step: Awaitable[T], *, reading: bool = False) -> T | Reply:
+        try:
+            answer: T | Reply = await step
+        except Exception as error:
+            answer = _error_reply(endpoint, error, reading=reading)
+        return self._with_common_headers(answer) if type(answer) is Reply else answer
+
     def _with_common_headers(self, answer: Reply) -> Reply:
         answer.headers["Vary"] = "Accept-Encoding"
         answer.headers["X-Consul-Default-ACL-Policy"] = self._agent.default_policy
@@ -264,50 +284,39 @@ class Application:
         moved: Answer | None,
         there: Datacenter | None = None,
     ) -> PendingReply:
-        """Check the request, and call the endpoint's function. If that returns a `Write` or a
-        simple `Read` at once, the answer needs no task of its own."""
-        try:
-            headers = incoming.headers
-            agent = self._agent
-            caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
-            caller.audited = incoming.audited
-            if there is not None:
-                agent, caller = agent.for_datacenter(there), caller.at(there)
-            if endpoint.reads:
-                caller.options = read_options(parameters, headers.get("cache-control", ""))
-                if caller.options.cache is not None:
-                    caller.cache = _cached_reads(endpoint, caller.options.cache)
-            context = caller.token, caller, agent
-            request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *context, moved)
-            if parameters or tenancy.has_header(headers):
-                tenancy.check_request(endpoint.path, parameters, headers)
-            if endpoint.path.startswith(_ACL_PATHS) and not agent.acl_enabled:
-                if there is None and not agent.acl_known.is_set():
-                    return self._route_once_acl_is_known(endpoint, incoming)
-                raise HttpError(401, "ACL support disabled")
-            if endpoint.access.resource:
-                return self._finish(endpoint, _run_if_allowed(endpoint, request), request, incoming)
-            if (body := incoming.body) and (
-                bodies.needs_permission(endpoint, body)
-                or not self._requests.budget.try_acquire(bodies.decoding_size(endpoint, body))
-            ):
-                return self._finish(endpoint, _run_within_budget(endpoint, request), request, incoming)
-            outcome = endpoint.run(request)
-            if isinstance(outcome, Write):
-                return self._write(endpoint, outcome, request)
-            if isinstance(outcome, Read) and "filter" not in parameters and _is_simple(outcome, caller):
-                return self._planned(endpoint, outcome, request, incoming)
-            return self._finish(endpoint, outcome, request, incoming)
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error))
+        """Check and authorize the request, call the endpoint's function, and render its outcome."""
+        headers, body, agent = incoming.headers, incoming.body, self._agent
+        caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
+        caller.audited = incoming.audited
+        if there is not None:
+            agent, caller = agent.for_datacenter(there), caller.at(there)
+        if endpoint.reads:
+            caller.options = read_options(parameters, headers.get("cache-control", ""))
+            if caller.options.cache is not None:
+                caller.cache = _cached_reads(endpoint, caller.options.cache)
+        context = caller.token, caller, agent
+        request = Request(endpoint.method, path, arguments, parameters, headers, body, *context, moved)
+        if parameters or tenancy.has_header(headers):
+            tenancy.check_request(endpoint.path, parameters, headers)
+        if endpoint.path.startswith(_ACL_PATHS) and not agent.acl_enabled:
+            if there is None and not agent.acl_known.is_set():
+                return self._route_once_acl_is_known(incoming)
+            raise HttpError(401, "ACL support disabled")
+        waits = endpoint.access.resource or bodies.needs_permission(endpoint, body)
+        if body and not waits:
+            waits = not self._requests.budget.try_acquire(bodies.decoding_size(endpoint, body))
+        outcome = _authorize_and_run(endpoint, request) if waits else endpoint.run(request)
+        if isinstance(outcome, Outcome):
+            return self._render(endpoint, outcome, request, incoming)
+        return self._render_later(endpoint, outcome, request, incoming)
 
-    async def _route_once_acl_is_known(self, endpoint: Endpoint, incoming: Incoming) -> Reply:
+    async def _route_once_acl_is_known(self, incoming: Incoming) -> Reply:
         """Wait until an agent that has just started learns whether access control is on."""
         try:
             async with asyncio.timeout(REQUEST_S):
                 await self._agent.acl_known.wait()
         except TimeoutError:
-            return self._with_common_headers(_error_reply(endpoint, NoLeaderError("no server has responded yet")))
+            raise NoLeaderError("no server has responded yet") from None
         return await await_reply(self._route(incoming))
 
     def _remote(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
@@ -317,38 +326,37 @@ class Application:
             return ""
         return named[0]
 
-    async def _run_remote(self, name: str, endpoint: Endpoint, run: Callable[[Datacenter], PendingReply]) -> Reply:
+    async def _run_remote(self, name: str, run: Callable[[Datacenter], PendingReply]) -> Reply:
         """Forward a request to the datacenter `name`. `run` is `_run` with all other arguments
         bound."""
-        try:
-            datacenter = await self._find_datacenter(name)
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error))
-        return await await_reply(run(datacenter))
+        return await await_reply(run(await self._find_datacenter(name)))
 
     async def _find_datacenter(self, name: str) -> Datacenter:
         if self._datacenters is None:
             raise NoPathError("there is no other datacenter")
         return await self._datacenters.find(name)
 
-    async def _finish(
-        self, endpoint: Endpoint, outcome: Outcome | Awaitable[Outcome], request: Request, incoming: Incoming
+    async def _render_later(
+        self, endpoint: Endpoint, outcome: Awaitable[Outcome], request: Request, incoming: Incoming
     ) -> Reply:
-        try:
-            if not isinstance(outcome, Outcome):
-                outcome = await outcome
-            if isinstance(outcome, Write):
-                return await await_reply(self._write(endpoint, outcome, request))
-            if isinstance(outcome, Read):
-                return await self._read(endpoint, outcome, request, incoming)
-            unauthorized = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
-            invariant(not unauthorized, "an endpoint has not authorized its caller", path=endpoint.path)
-            if request.cluster.is_idle_poll:
-                incoming.is_idle_poll = True
-                self._rates.refund(request.token, other_host(incoming.address))
-            return self._with_common_headers(await self._answer_reply(outcome, request))
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error))
+        return await await_reply(self._render(endpoint, await outcome, request, incoming))
+
+    def _render(self, endpoint: Endpoint, outcome: Outcome, request: Request, incoming: Incoming) -> PendingReply:
+        caller = request.cluster
+        if isinstance(outcome, Write):
+            later: Future[Reply] = Future()
+            caller.post(outcome.command, partial(self._written, endpoint, outcome, request, later))
+            return later
+        if isinstance(outcome, Read):
+            if "filter" not in request.parameters and _is_simple(outcome, caller):
+                return self._planned(endpoint, outcome, request, incoming)
+            return self._respond_later(endpoint, self._read(endpoint, outcome, request, incoming), reading=True)
+        unauthorized = endpoint.access.by == "cluster" and not caller.judged and outcome.status < 400
+        invariant(not unauthorized, "an endpoint has not authorized its caller", path=endpoint.path)
+        if caller.is_idle_poll:
+            incoming.is_idle_poll = True
+            self._rates.refund(request.token, other_host(incoming.address))
+        return self._answer_reply(outcome, request)
 
     async def _answer_reply(self, answer: Answer, request: Request) -> Reply:
         """Raises: HttpError for an invalid filter, BusyError."""
@@ -363,41 +371,24 @@ class Application:
         refusable = None if request.cluster.may_have_written else answer
         return await rendering.within_budget(lambda: (answer, {}, keep), request, refusable, size)
 
-    def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Future[Reply]:
-        """Send the command, and return its reply. Raises: CoorddError if the command can't be sent."""
-        later: Future[Reply] = Future()
-        render = partial(self._write_reply, request)
-        request.cluster.post(outcome.command, partial(self._written, endpoint, outcome.show, render, later))
-        return later
-
     def _written(
         self,
         endpoint: Endpoint,
-        show: Callable[[Done | LockGrant], T],
-        render: Callable[[T], Reply],
+        write: Write,
+        request: Request | None,
         later: Future[Reply],
         done: ReplyBody | CoorddError,
     ) -> None:
-        """Complete `later` with the reply for a write's result or error."""
-        try:
-            answer = render(show(request_types.written(unwrap(done))))
-        except Exception as error:
-            answer = self._with_common_headers(_error_reply(endpoint, error))
-        later.set_result(answer)
+        later.set_result(self._respond(endpoint, self._write_reply, write, request, done))
 
-    def _write_reply(self, request: Request, shown: Json | Answer) -> Reply:
-        if isinstance(shown, bool) and not request.has("pretty"):
-            return self._boolean_reply(shown)
-        return self._with_common_headers(
-            rendering.packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request)
-        )
-
-    def _boolean_reply(self, shown: bool | Answer) -> Reply:
-        if not isinstance(shown, bool):
-            return self._with_common_headers(replies.from_answer(shown, {}))
-        key = shown, self._agent.default_policy
+    def _write_reply(self, write: Write, request: Request | None, done: ReplyBody | CoorddError) -> Reply:
+        """`request` is None for a plain PUT, whose result is a boolean."""
+        shown = write.show(request_types.written(unwrap(done)))
+        if request is not None and (not isinstance(shown, bool) or request.has("pretty")):
+            return rendering.packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request)
+        key = shown is True, self._agent.default_policy
         if key not in self._yes_or_no:
-            self._yes_or_no[key] = self._with_common_headers(replies.from_answer(Answer(shown), {}))
+            self._yes_or_no[key] = replies.from_answer(Answer(shown), {})
         return self._yes_or_no[key]
 
     async def _read(self, endpoint: Endpoint, outcome: Read, request: Request, incoming: Incoming) -> Reply:
@@ -405,29 +396,26 @@ class Application:
         caller = request.cluster
         simple, slow = _is_simple(outcome, caller), filtering.is_slow(request)
         judged, options = caller.judged, caller.options
-        try:
-            keep = await filtering.of_request(outcome.filter, request) if outcome.filter else None
-            if simple and not slow:
-                return await await_reply(self._planned(endpoint, outcome, request, incoming, keep))
-            outcome, result = await _read_with_inputs(endpoint, outcome, request)
-            if slow:
-                about = (_reply_key(request), *caller.cache_headers().items())
-                write = partial(_render_read, endpoint, outcome, request, keep)
-                return self._with_common_headers(await self._plans.written_in_thread(about, result, write, caller))
-            show = partial(self._show, endpoint, outcome, request, keep)
-            # The age of an outdated view is in the reply, and differs for each request.
-            if not (judged or incoming.head_memory) and (not result.age_ms if caller.cache else options.index):
-                about = (_reply_key(request), *caller.cache_headers().items())
-                answer = self._plans.written(about, result, show)
-                if caller.cache and caller.cache.is_fresh_hit and not options.index:
-                    plan = CachedPlan(caller.requests, outcome.query, caller.token, result, answer)
-                    plan.stats = incoming.stats
-                    self._plans.put(self._key(incoming), plan)
-            else:
-                answer = show(result)
-            return answer if isinstance(answer, Reply) else await answer()
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error, reading=True))
+        keep = await filtering.of_request(outcome.filter, request) if outcome.filter else None
+        if simple and not slow:
+            return await await_reply(self._planned(endpoint, outcome, request, incoming, keep))
+        outcome, result = await _read_with_inputs(endpoint, outcome, request)
+        if slow:
+            about = (_reply_key(request), *caller.cache_headers().items())
+            write = partial(self._respond, endpoint, _render_read, outcome, request, keep, result, reading=True)
+            return await self._plans.written_in_thread(about, result, write, caller)
+        show = partial(self._show, endpoint, outcome, request, keep)
+        # The age of an outdated view is in the reply, and differs for each request.
+        if not (judged or incoming.head_memory) and (not result.age_ms if caller.cache else options.index):
+            about = (_reply_key(request), *caller.cache_headers().items())
+            answer = self._plans.written(about, result, show)
+            if caller.cache and caller.cache.is_fresh_hit and not options.index:
+                plan = CachedPlan(caller.requests, outcome.query, caller.token, result, answer)
+                plan.stats = incoming.stats
+                self._plans.put(self._key(incoming), plan)
+        else:
+            answer = show(result)
+        return answer if isinstance(answer, Reply) else await answer()
 
     def _show(
         self, endpoint: Endpoint, outcome: Read, request: Request, keep: Keep | None, result: ReadResult | CoorddError
@@ -437,24 +425,12 @@ class Application:
             size = result_size(result.value)
             if size > SLICE_BYTES or not self._requests.budget.try_acquire(size):
                 convert = partial(_convert, outcome, request, keep, result)
-                return Rendering(partial(self._render_later, endpoint, convert, request, result, size), size, request)
-        return self._with_common_headers(_render_read(endpoint, outcome, request, keep, result))
-
-    async def _render_later(
-        self, endpoint: Endpoint, convert: Convert, request: Request, result: ReadResult, size: int
-    ) -> Reply:
-        try:
-            return self._with_common_headers(await rendering.within_budget(convert, request, result.value, size))
-        except Exception as error:
-            return self._with_common_headers(_error_reply(endpoint, error, reading=True))
+                render = partial(rendering.within_budget, convert, request, result.value, size)
+                return Rendering(lambda: self._respond_later(endpoint, render(), reading=True), size, request)
+        return self._respond(endpoint, _render_read, outcome, request, keep, result, reading=True)
 
     def _planned(
-        self,
-        endpoint: Endpoint,
-        outcome: Read,
-        request: Request,
-        incoming: Incoming,
-        keep: Keep | None = None,
+        self, endpoint: Endpoint, outcome: Read, request: Request, incoming: Incoming, keep: Keep | None = None
     ) -> PendingReply:
         caller = request.cluster
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
@@ -518,13 +494,8 @@ def _with_cache_headers(answer: Answer, request: Request) -> Answer:
     return msgspec.structs.replace(answer, headers={**answer.headers, **headers}) if headers else answer
 
 
-def _render_read(
-    endpoint: Endpoint, outcome: Read, request: Request, keep: Keep | None, result: ReadResult | CoorddError
-) -> Reply:
-    try:
-        return rendering.at_once(partial(_convert, outcome, request, keep, unwrap(result)), request)
-    except Exception as error:
-        return _error_reply(endpoint, error, reading=True)
+def _render_read(outcome: Read, request: Request, keep: Keep | None, result: ReadResult | CoorddError) -> Reply:
+    return rendering.at_once(partial(_convert, outcome, request, keep, unwrap(result)), request)
 
 
 def _convert(
@@ -546,23 +517,20 @@ def _convert(
     return Answer(shown), about, keep
 
 
-async def _run_within_budget(endpoint: Endpoint, request: Request) -> Outcome:
-    await request.cluster.budget.acquire(bodies.decoding_size(endpoint, request.body), request.token)
-    await bodies.require_permission(endpoint, request)
+async def _authorize_and_run(endpoint: Endpoint, request: Request) -> Outcome:
+    """Raises: DeniedError if the token lacks the permission in `Endpoint.access`, or for a costly body."""
+    if endpoint.access.resource:
+        try:
+            authorizer = await request.cluster.authorizer()
+        except NoLeaderError:
+            if endpoint.unverified is None or (answer := endpoint.unverified(request)) is None:
+                raise
+            return answer
+        endpoint.access.require(authorizer, request)
+    if request.body:
+        await request.cluster.budget.acquire(bodies.decoding_size(endpoint, request.body), request.token)
+        await bodies.require_permission(endpoint, request)
     return await _outcome(endpoint, request)
-
-
-async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
-    """Authorize the request and run the endpoint. Raises: DeniedError if the token lacks the
-    permission in `Endpoint.access`."""
-    try:
-        authorizer = await request.cluster.authorizer()
-    except NoLeaderError:
-        if endpoint.unverified is None or (answer := endpoint.unverified(request)) is None:
-            raise
-        return answer
-    endpoint.access.require(authorizer, request)
-    return await (_run_within_budget if request.body else _outcome)(endpoint, request)
 
 
 async def _outcome(endpoint: Endpoint, request: Request) -> Outcome:
@@ -583,7 +551,7 @@ async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request)
     return again, result
 
 
-def _error_reply(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:
+def _error_reply(endpoint: Endpoint, error: Exception, *, reading: bool) -> Reply:
     """Return the reply for an error. `reading` means that the error occurred during or after a
     cluster read, so the reply may carry query metadata headers."""
     if isinstance(error, CoorddError):

@@ -148,12 +148,12 @@ class Plans:
         self._bytes -= size
 
     async def written_in_thread(
-        self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply], caller: Caller
+        self, key: Hashable, result: ReadResult, write: Callable[[], Reply], caller: Caller
     ) -> Reply:
         """Like `written`, but render the reply in a thread because that is slow. Raises: BusyError."""
         known = self._slow.get(key)
         if known is None or known[0] is not result:
-            job = caller.budget.in_thread(partial(write, result), caller.token, result.value, result_size(result.value))
+            job = caller.budget.in_thread(write, caller.token, result.value, result_size(result.value))
             known = self._slow[key] = result, asyncio.create_task(job)
             known[1].add_done_callback(lambda task: self._forget_slow(key, task))
         return await asyncio.shield(known[1])
