@@ -185,14 +185,15 @@ def test_malformed_chunk_of_other_tables_is_refused(content: bytes) -> None:
         restore(packed(meta(len(state), others=len(state)), member("state.bin", state)))
 
 
-@pytest.mark.parametrize("table", ["kv", "sessions", "timeline"])
+@pytest.mark.parametrize("table", ["kv", "sessions", "timeline", "key_history"])
 def test_unverified_row_of_an_unknown_form_is_reported(table: str) -> None:
+    is_other = table in ("timeline", "key_history")
     writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
-    writer.add(msgspec.msgpack.encode([[table, [[1]]]]), other=table == "timeline")
+    writer.add(msgspec.msgpack.encode([[table, [[1]]]]), other=is_other)
     writer.finish(msgspec.structs.replace(INFO, feature_level=999), out)
     archive = read(io.BytesIO(out.getvalue()), io.BytesIO())
     with pytest.raises(InvalidError, match="unknown form"):
-        list(archive.timeline_commands() if table == "timeline" else archive.keys())
+        list(archive.timeline_commands() if is_other else archive.keys())
 
 
 @pytest.mark.parametrize("state", [b"\x01\x80\x13", b"\x80\x02\x81\x90\0", b"\x80\x02\xa5ab"])

@@ -104,7 +104,7 @@ def deletes_its_keys(session: tuple[Any, ...]) -> bool:
 
 def past(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[BringPast]:
     """Yield the commands that import an archive's timeline and its MVCC history settings."""
-    kept = next((KeyHistoryRow(*row) for row in rows("key_history")), None)
+    kept = next((KeyHistoryRow._make(row) for row in rows("key_history")), None)
     if kept is not None and kept.enabled:
         yield BringPast(1, history=SetHistory(True, kept.keep_ms, kept.keep_bytes))
     clock = WallClock([ClockRow(*row) for row in rows("clock")])
