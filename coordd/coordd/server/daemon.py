@@ -390,7 +390,7 @@ class Daemon:
     def _sleep(self) -> float:
         now = clock()
         seconds = max(0.0, self._loop.next_deadline(now) - now)
-        if seconds and self._gateway.unsent:
+        if self._gateway.unsent:
             self._gateway.flush()
             return min(seconds, PUSH_S)
         return seconds

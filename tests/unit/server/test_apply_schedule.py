@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -85,3 +86,10 @@ def test_reads_and_subscriptions_see_no_delay(client: FollowerClient) -> None:
     assert isinstance(client.request(Subscribe(1, KEYS)), View)
     client.write(3)
     assert client.delayed == 0
+
+
+def test_gateway_is_flushed_even_if_work_is_due(client: FollowerClient) -> None:
+    client.cluster._clock.advance(DELAY_S)
+    with patch.object(client.follower.daemon, "_gateway", Mock(unsent=True)) as gateway:
+        assert client.follower.daemon._sleep() == 0
+    gateway.flush.assert_called_once()
