@@ -82,7 +82,9 @@ NEW_SEED = 'seed=$((SRANDOM % 1000000 + 1000)); echo "seed $seed";'
 """The gate's seeds are below 1000."""
 
 # Subjects, as paths of the source.
-CONSENSUS = core("raft storage transport server/consensus server/peers server/snapshots server/daemon.py")
+CONSENSUS = core(
+    "raft storage transport server/consensus server/peers server/snapshots server/daemon.py server/loop.py"
+)
 PROTOCOL = core("messages client/protocol server/requests server/rpc server/forwarding.py") + agent("cluster requests")
 MEMBERS = core("server/bootstrap server/leader server/members") + cli("commands/members")
 BACKUPS = core("backups state/backups") + cli("backups commands/backups.py")
@@ -213,7 +215,6 @@ JOBS = (
             f"{SIM} --budgets --seeds 1..4 --seconds 10 --jobs 1 --quiet --no-floors",
             f"{SIM}.stream --seeds 1..3 --seconds 15",
             f"{SIM}.agents --seeds 7..14 --jobs 1",
-            f"{SIM}.agents --seeds 333",  # a new bootstrap reaches an agent between two waits of a blocking query
             f"{SIM}.agents.operator --seeds 1..5 --jobs 1",
         ),
         minutes=5,

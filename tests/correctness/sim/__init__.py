@@ -1,6 +1,6 @@
 """A deterministic simulator of a whole cluster: a seed reproduces a run byte for byte.
 
-Production code runs for the Raft core, the API, the leader's duties, snapshots, maintenance and storage, on real
+Production code runs for the event loop, Raft, the API, the leader's duties, snapshots, maintenance and storage, on real
 SQLite files. Time, the network, background threads and disk faults are simulated. The disks of a random minority may
 also flip bits, fill up or fail. Their servers may refuse to start, resync or be replaced, but no client may notice.
 
@@ -17,7 +17,7 @@ also flip bits, fill up or fail. Their servers may refuse to start, resync or be
 Start reading at `simulation.py`:
 
     simulation     one run: faults first, then a healed quorum that must make progress
-    virtual/       a server's event loop, with its clocks, network, threads and disk
+    virtual/       a server's process, with its clocks, network, threads and disk
     faults         crashes, pauses, partitions, slow disks and corruption
     membership     the operator, who adds, removes and replaces servers
     bootstrap, disk_wipes    the extra faults of --bootstrap and --admit

@@ -1,13 +1,12 @@
 """Cluster bootstrap under faults: servers start late, are killed during writes, and lose messages.
 
-Runs with `--bootstrap` begin this way. In all other runs the first server is given the initial configuration.
+Runs with `--bootstrap` begin this way. In all other runs each voter is given the initial configuration.
 """
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapMessage, BootstrapReply
-from coordd.messages.peer import RequestVote
 from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.server.members.server_discovery import misses_leader
 from coordd.storage.bootstrap import BootstrapRecord
@@ -59,8 +58,6 @@ class Bootstrap:
     def deliver(self, name: str, message: object) -> bool:
         """Deliver a message if it belongs to the bootstrap, and return whether it does."""
         server = self._sim.servers.get(name)
-        if isinstance(message, RequestVote):  # as in `PeerHandler`
-            return server is not None and server.up and server.node.configuration is None
         if not isinstance(message, BootstrapEnvelope) or server is None:
             return False
         if server.up and not server.paused:

@@ -224,7 +224,7 @@ class Simulation:
             return
         for name in self._initial_voters:
             self.servers[name].start()
-        self.servers[self._initial_voters[0]].bootstrap(self._initial_configuration)
+            self.servers[name].bootstrap(self._initial_configuration)
 
     def _deliver(self, receiver: str, message: object) -> None:
         if self._bootstrap is not None and self._bootstrap.deliver(receiver, message):

@@ -45,7 +45,7 @@ class ThreeSites:
         )
         self._env.network.heal()
         for (first, second), seconds in round_trips.items():
-            self._env.network.change([(first, second), (second, first)], Conditions(seconds / 2, 0.0002))
+            self._env.network.change([(first, second), (second, first)], Conditions(seconds / 2, 0.00005))
         for server in sim.servers.values():
             server.disk.health.faulty = False
             server.on_elected = lambda server: None

@@ -2,11 +2,12 @@
 
 The clock, the disk and the peers make progress only when a test calls for it. The peers are scripted: they grant
 every vote and acknowledge every entry while `peers_respond` is true. `NodeHarness` runs the node, and
-`RequestHarness` adds the client API.
+`RequestHarness` runs the product's event loop.
 """
 
 import copy
 import dataclasses
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -60,11 +61,14 @@ from coordd.raft.output import SendSnapshot
 from coordd.raft.settings import RaftSettings
 from coordd.server.assembly import Parts
 from coordd.server.deps import AppliedBatch, Deps
+from coordd.server.loop import Loop, ProcessHooks
+from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Contact, Roster
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.key_fetch import KeyFetch
 from coordd.server.runtime.metrics import ServerMetrics
+from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.tasks import Budget
 from coordd.server.settings import ClientSettings, LimitSettings
 from coordd.state.machine import Machine
@@ -100,6 +104,8 @@ from tests.support.state.empty import open_state
 
 KEY = builders.key
 T = TypeVar("T")
+IDLE: Any = SimpleNamespace(run_once=lambda now: None)
+"""Replaces the handshake, the bootstrap protocol or the discovery of servers."""
 
 
 class RecordedReplies:
@@ -137,6 +143,17 @@ class ManualWriter:
         self.jobs: deque[Job] = deque()
         self.seen: list[Job] = []
         self.pending_since: float | None = None
+        self.usual_seconds = 0.0
+        self.is_running = False
+        """Whether jobs also run when the loop writes inline or collects completions."""
+
+    def write_at_once(self, writes: list[LogWrite]) -> bool:
+        for write in writes:
+            self.submit(write)
+        return self.is_running
+
+    def completions(self) -> list[Completion]:
+        return self.perform() if self.is_running else []
 
     def submit(self, job: Job) -> None:
         self.jobs.append(job)
@@ -202,6 +219,9 @@ class FakeLinks:
 
     def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
         return frozenset(servers) - self.unreachable
+
+    def run_once(self, now: float) -> None:
+        pass
 
     def follow_roster(self) -> None:
         self.followed += 1
@@ -351,8 +371,8 @@ class NodeHarness:
             replies=self.replies,
             files=self.files,
             reserve=Reserve(self.directory, 0),
-            worker=cast(Any, None),  # no component that uses them is run
-            flusher=cast(Any, None),
+            worker=cast(Any, ManualWorker()),
+            flusher=cast(Any, ManualWorker()),
             server_metrics=self.metrics,
             log=cast(Any, self.log),
             clock=self.clock,
@@ -496,6 +516,8 @@ def agreeing_response(message: RaftMessage) -> RaftMessage | None:
 class FakeInbox:
     """A client socket whose incoming frames the test supplies."""
 
+    unsent = ()
+
     def __init__(self) -> None:
         self.frames: list[tuple[bytes, bytes]] = []
         self.lost: set[bytes] = set()
@@ -532,7 +554,7 @@ class FakeInbox:
 
 
 class RequestHarness(NodeHarness):
-    """A `NodeHarness` with the real `Api`: requests go in as frames, and replies are recorded."""
+    """A `NodeHarness` with the real `Loop`: requests go in as frames, and replies are recorded."""
 
     _last_id = 0
 
@@ -542,6 +564,23 @@ class RequestHarness(NodeHarness):
         self.levels, self.duties, self.relay = parts.levels, parts.duties, parts.heartbeats
         self.log_reader, self.operator, self.clients = parts.log_reader, parts.operator, parts.clients
         self.autopilot, self.bootstrap_state = parts.autopilot, parts.bootstrap
+        peers = PeerHandler(parts, self.deps, self.store, IDLE, IDLE)
+        self.node.on_configuration = self._configured  # tests set the roster themselves
+        self.loop = Loop(parts, self.deps, peers, ProcessHooks(peer_sockets=self.links, wakeup=self.disk))
+        self.loop.tick_s = self.loop._tick_at = math.inf  # only `advance` ticks
+        self.loop._maintenance = SimpleNamespace(  # tests start checkpoints and scrubs themselves
+            next_at=math.inf,
+            max_batch_entries=lambda maximum: maximum,
+            applied=lambda batch, now: self.batches.append(batch),
+            tick=lambda now: None,
+        )
+
+    def _deps(self) -> Deps:
+        return dataclasses.replace(super()._deps(), writer=SmallWrites(cast(Any, self.disk)))
+
+    def persist(self, count: int = 1000) -> None:
+        self.deps.writer.pass_on()
+        super().persist(count)
 
     def enqueue(
         self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c", forward_to: str = ""
@@ -579,36 +618,27 @@ class RequestHarness(NodeHarness):
 
     def run_once(self) -> None:
         """Run one iteration of the event loop, without the disk and the peers."""
-        self.clients.receive(self.clock)
-        if self.node.next_deadline <= self.now:
-            self.node.tick(self.now)
-        batch = self.apply()
-        if batch is not None:
-            self.clients.applied(batch, self.clock)
-        self.clients.publish(self.clock)
+        self.loop.run_once([self.disk] if self.inbox.drained else [self.disk, self.inbox])
 
     def run(self) -> None:
         """Run the event loop, the disk and the peers until all are idle."""
+        self.clients.awake = True  # the test may have called a component directly
         for _ in range(1000):
+            self.disk.is_running = True
             self.run_once()
-            jobs = bool(self.disk.jobs)
-            for completion in self.disk.perform():
-                if not (isinstance(completion, LogRead) and self.log_reader.taken(completion)):
-                    self.node.completed(completion, self.now)
-            responded = self.deliver_peer_responses()
-            has_requests = self.inbox.frames or self.clients.has_backlog or self.clients.api.renewals.unfinished
-            if not (jobs or responded or self.node.behind or self.clients.reads.unfinished or has_requests):
-                self.clients.publish(self.clock)
+            self.disk.is_running = False
+            has_input = self.deliver_peer_responses() or self.inbox.frames or self.disk.jobs
+            if not has_input and self.loop.next_deadline(self.now) > self.now:
                 return
         raise AssertionError("the server never becomes idle")
 
     def advance(self, seconds: float) -> None:
-        """Advance the clock in steps of the daemon's tick interval."""
+        """Advance the clock in steps of 50 ms, each with a tick."""
         end = self.now + seconds
         while self.now < end:
             self.now = min(end, self.now + 0.05)
             self.run()
-            self.clients.tick(self.now)
+            self.loop._tick_at = self.now
             self.run()
 
 
@@ -700,3 +730,5 @@ class ManualWorker:
                 failed(error)
             else:
                 then(result)
+
+    run_once = run_jobs

@@ -1,11 +1,14 @@
 """The decision that a blocking query takes when its subscription and its read disagree."""
 
+from unittest.mock import AsyncMock, MagicMock
+
 import pytest
 from msgspec.structs import replace
 
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.query import KvList, KvPairs
-from coordd_agent.requests.blocking import LAG_ATTEMPTS, LAG_S, Wait, decide
+from coordd_agent.future import Future
+from coordd_agent.requests.blocking import LAG_ATTEMPTS, LAG_S, BlockingQueries, Wait, decide
 
 BODY = Read(KvList("a"), index=10, wait_ms=1000)
 STALE = replace(BODY, consistency="stale")
@@ -48,3 +51,18 @@ def test_decision_after_a_read(body: Read, last: Wait, seen: View, index: int, e
 @pytest.mark.parametrize(("body", "filtered", "index"), [(BODY, True, 10), (BODY, False, 7), (STALE, True, 7)])
 def test_index_at_the_end_of_the_wait(body: Read, filtered: bool, index: int) -> None:
     assert decide(body, START, None, result(7, filtered=filtered), is_over=True) == result(index, filtered=filtered)
+
+
+async def test_new_cluster_between_two_waits_ends_the_query() -> None:
+    subscriptions = MagicMock(was_reset_recently=False, reset_at=1.0)
+    subscriptions.wait_past = AsyncMock(side_effect=[view(11, 11), AssertionError("waits for the lost index")])
+
+    def read(*arguments: object, **options: object) -> Future[ReadResult]:
+        reply: Future[ReadResult] = Future()
+        reply.set_result(result(2 if subscriptions.was_reset_recently else 10))
+        subscriptions.was_reset_recently = True
+        return reply
+
+    quota = MagicMock(authenticate=AsyncMock())
+    queries = BlockingQueries(MagicMock(), subscriptions, MagicMock(join=read), quota, MagicMock())
+    assert await queries.run(replace(BODY, wait_ms=600_000), "", 600.0) == result(2)

@@ -1,4 +1,4 @@
-"""The part of a server that serves clients. In each loop iteration the daemon calls
+"""The part of a server that serves clients. In each iteration the loop calls
 
 1. `receive`: handle requests, propose their writes as one batch, and start their reads. Under a
    backlog, renewals and heartbeats come first (`inbox.py`),

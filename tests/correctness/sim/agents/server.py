@@ -1,11 +1,10 @@
-"""A simulated server whose clients are real: it reads requests and peer messages from virtual sockets,
-and drives `ClientHandler` and `PeerHandler` in the same order as `server/daemon.py`."""
+"""A simulated server whose clients are real: it reads requests and peer messages from virtual sockets."""
 
 import dataclasses
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -16,10 +15,8 @@ from coordd.messages import levels
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import Command
 from coordd.messages.peer import PeerMessage
-from coordd.processes.log_output import Log
 from coordd.server.deps import Deps
 from coordd.server.members.handshake import Handshake, introduction
-from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Contact, Roster
 from coordd.server.requests.client_handler import SocketReplies
@@ -28,7 +25,6 @@ from coordd.server.runtime.tasks import Budget
 from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings
 from coordd.state.machine import Machine
 from coordd.storage.log_store import LogStore
-from coordd.storage.writer import Completion, LogRead
 from coordd.transport.clients import ClientSocket
 from coordd.types import Member
 from tests.correctness.sim.agents.connections import VirtualClientSocket
@@ -40,6 +36,7 @@ from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Clock
 from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.server import VirtualServer
+from tests.support.server.harness import IDLE
 
 
 def contact_of(name: str, client_address: str) -> Contact:
@@ -74,24 +71,6 @@ class _WatchedLinks(PeerLinks):
         return ""  # the product would look at the real host's interfaces
 
 
-class _TracedLog:
-    def __init__(self, server: "SocketServer") -> None:
-        self._server = server
-
-    def info(self, event: str, **values: object) -> None:
-        self._server.logged[event] += 1
-        self._server.env.record(self._server.name, f"log: {event}", values)
-
-    debug = warning = error = info
-
-
-class _Idle:
-    """Replaces the bootstrap protocol and the discovery of servers, which open sockets of their own."""
-
-    def run_once(self, now: float) -> None:
-        pass
-
-
 class SocketServer(VirtualServer):
     """Faults: `crash` and `start`, `pause` and `resume`, and `socket.disconnect`."""
 
@@ -112,8 +91,7 @@ class SocketServer(VirtualServer):
         self.options = options
         self.socket: VirtualClientSocket
         self.logged: Counter[str] = Counter()
-        """How often each event was logged."""
-        self.on_applied: Callable[[Machine], None] = lambda machine: None
+        self.tick_s = options.tick_s
         self._switch = switch
         self._listed = listed
 
@@ -142,36 +120,31 @@ class SocketServer(VirtualServer):
         super()._start(store)
         self._links.follow_roster()
 
-    def _assemble(self, store: LogStore, machine: Machine) -> None:
-        contact, rng = self.contact, self._rng.branch(f"peers-{self.incarnation}")
-        self._identity = store.identity
+    def _set_up_membership(self, deps: Deps) -> Handshake:
+        self.parts.levels.supported_by = lambda member: self.options.level
+        return Handshake(self.node, deps, self.parts.levels, IDLE)
+
+    def _deps(self) -> Deps:
+        deps, contact, rng = super()._deps(), self.contact, self._rng.branch(f"peers-{self.incarnation}")
         self.socket = VirtualClientSocket(self._switch, self.name, self.address, self._wake, lambda: self.paused)
         self._peer_sockets = VirtualPeerSockets(
             self._switch, self.name, contact.raft_address, contact.public_key, rng, self._wake, lambda: self.paused
         )
-        super()._assemble(store, machine)
-        parts, deps, idle = self.parts, self._last_deps, cast(Any, _Idle())
-        parts.levels.supported_by = lambda member: self.options.level
-        self._peers = PeerHandler(parts, deps, store, Handshake(parts.node, deps, parts.levels, idle), idle)
-
-    def _deps(self) -> Deps:
-        deps, socket, log = super()._deps(), cast(ClientSocket, self.socket), cast(Log, _TracedLog(self))
+        socket = cast(ClientSocket, self.socket)
         roster, sockets = Roster(self.contact.public_key, self._listed), cast(Any, self._peer_sockets)
         self._links = _WatchedLinks(
-            sockets, sockets, roster, deps.resolver, deps.server_metrics, log, cluster_id=self._identity.cluster_id
+            sockets, sockets, roster, deps.resolver, deps.server_metrics, deps.log, cluster_id=self._identity.cluster_id
         )
         self._links.env, self._links.name = self.env, self.name
         hello = introduction(deps.settings, self.id, self._identity.boot)
-        self._last_deps = dataclasses.replace(
+        return dataclasses.replace(
             deps,
             hello=msgspec.structs.replace(hello, level=self.options.level),
             links=self._links,
             roster=roster,
-            log=log,
             requests=socket,
             replies=SocketReplies(socket, deps.server_metrics, deps.answer_cache),
         )
-        return self._last_deps
 
     def _budget(self) -> Budget:
         return dataclasses.replace(self.options.budget)
@@ -192,56 +165,5 @@ class SocketServer(VirtualServer):
         self.parts.clients.api.saving.close()
         super()._close()
 
-    def _leadership_changed(self) -> None:
-        self.parts.clients.leadership_changed()
-
-    def _machine_replaced(self) -> None:
-        super()._machine_replaced()
-        self.parts.clients.machine_replaced()
-
-    def _run_once(self) -> None:
-        now, clients, node = self.now(), self.parts.clients, self.node
-        if self._peer_sockets.buffered:
-            self._peers.receive(self.now)
-        inbox, self._inbox = self._inbox, []
-        for action, arguments in inbox:
-            action(*arguments)
-        if self.socket.buffered or clients.has_backlog:
-            clients.receive(self.now)
-        elif clients.accepts_input:
-            clients.caught_up = True
-        if now >= node.next_deadline:
-            node.tick(now)
-        if node.machine.applied < node.committed:
-            self._apply(now)
-        if clients.awake:
-            clients.publish(self.now)
-        if self.snapshots.active:
-            self._peers.advance_snapshots(now)
-        if now >= self.maintenance.next_at:
-            self.maintenance.run_once(now)
-        if now >= self._next_tick_at:
-            self._tick(now)
-        is_behind = node.machine.applied < node.committed and node.behind
-        has_input = self._peer_sockets.buffered or (self.socket.buffered and clients.accepts_input)
-        if clients.awake or is_behind or clients.has_backlog or has_input:
-            self._wake()
-        self._set_timer()
-
-    def _apply(self, now: float) -> None:
-        batch = self.node.apply_some(self.maintenance.max_batch_entries(self.env.tuning.apply_entries), now)
-        if batch is not None:
-            self.on_applied(self.machine)
-            self.parts.clients.applied(batch, self.now)
-            self.maintenance.applied(batch, now)
-
-    def _tick(self, now: float) -> None:
-        self._next_tick_at = now + self.options.tick_s
-        self.parts.clients.tick(now)
-        self._peers.advance_snapshots(now)
-        self._peers.tick(now)
-        self.maintenance.tick(now)
-
-    def _completed(self, completion: Completion) -> None:
-        if not (isinstance(completion, LogRead) and self.parts.log_reader.taken(completion)):
-            super()._completed(completion)
+    def _unread(self) -> tuple[Sized, Sized]:
+        return self._peer_sockets.buffered, self.socket.buffered

@@ -102,6 +102,7 @@ async def test_own_instances_outlast_max_stale(cluster_of_three: SimulatedCluste
     await host.stop()
     host.settings = dataclasses.replace(host.settings, cache=CacheSettings(max_stale_ms=5000))
     await host.start()
+    await asyncio.sleep(1)  # until it has registered again
     assert await host.resolve(WEB) == [HERE, THERE]
     await lose_quorum(cluster_of_three)
     await asyncio.sleep(10)

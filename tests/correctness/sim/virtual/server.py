@@ -1,12 +1,13 @@
 """One simulated server: the production components on virtual time, network and disk.
 
-This module replaces `server/daemon.py`. It injects simulated dependencies into the core, node, API, snapshots and
-storage, and runs their event loop. Input waits in an inbox until the next loop iteration, which has a random
-latency. A crash loses everything but the disk.
+This module replaces `server/daemon.py`: it opens the files, injects simulated dependencies, and runs the product's
+`Loop` as events of the schedule. Input waits until the next iteration, which has a random latency. A crash loses
+everything but the disk.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import nullcontext
+from itertools import compress
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -17,33 +18,41 @@ from coordd.messages import levels
 from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_peer, encode_peer, encode_request
-from coordd.messages.peer import Hello, Message, PeerMessage, SnapshotChunk, SnapshotCredit, StateDigest, StateWanted
+from coordd.messages.peer import (
+    AgentHeartbeats,
+    Hello,
+    PeerMessage,
+    StateDigest,
+)
 from coordd.messages.reports import ServerReport
 from coordd.processes.log_output import Log
 from coordd.raft.core import Raft
-from coordd.raft.events import Bootstrapped, Event, ReadRequested, SnapshotReceived, SnapshotSent
+from coordd.raft.events import Bootstrapped, Event, ReadRequested, SnapshotFailed, SnapshotSent
 from coordd.raft.output import LogEvent, Output, Role
 from coordd.raft.replica import Rng
 from coordd.raft.settings import RaftSettings
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Deps
+from coordd.server.deps import AppliedBatch, Deps
+from coordd.server.loop import Loop, ProcessHooks
+from coordd.server.members.handshake import Handshake
+from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
+from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.tasks import Budget
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings, StorageSettings
 from coordd.server.settings import RaftSettings as LogSettings
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.machine import Applied, Machine
-from coordd.state.topics import Topic
 from coordd.storage.log_store import LogStore
 from coordd.storage.recovery import Recovered
 from coordd.storage.reserve import Reserve
-from coordd.storage.writer import ChainFound, Completion, LogCompacted
+from coordd.storage.writer import Completion, LogCompacted
 from coordd.types import Configuration, Index, Member, ServerId, Term, server_name
 from tests.correctness.sim.checkers.core_view import view_of
 from tests.correctness.sim.checkers.ledger import TermLog
@@ -55,13 +64,14 @@ from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
+from tests.support.server.harness import IDLE, FakeInbox
 
 ALL_BYTES = 1 << 40
 """More bytes than any log here has."""
 ROUNDING = 1e-7
 """Seconds added to a deadline, so that the server's own clock, whose rate is not 1, has certainly passed it."""
 _SLICE_S = 0.002
-TICK_S = 0.25
+_PEERS, _WAKEUP = "peers", "wakeup"
 
 
 class ClientRequest(NamedTuple):
@@ -93,6 +103,8 @@ class _WatchedRaft(Raft):
         server, env = self._server, self._server.env
         if isinstance(event, ReadRequested):
             env.invariants.read_requested(server.id, event.read)
+        elif isinstance(event, SnapshotSent | SnapshotFailed):
+            env.counts["snapshots sent" if isinstance(event, SnapshotSent) else "transfers given up"] += 1
         env.record(server.name, "step", event)
         output = super().step(event, now)
         env.counts["steps"] += 1
@@ -112,35 +124,62 @@ class _Log:
     def __init__(self, server: "VirtualServer") -> None:
         self._server = server
 
-    def info(self, event: str, detail: str = "") -> None:
-        self._server._record_log(event, detail)
+    def info(self, event: str, **values: object) -> None:
+        self._server.logged[event] += 1
+        self._server.env.record(self._server.name, f"log: {event}", values)
 
-    warning = info
-
-    def error(self, event: str, **values: object) -> None:
-        self._server._record_log(event, str(values))
+    debug = warning = error = info
 
 
-class _NoSocket:
-    """A client socket that is always empty, because requests arrive through `deliver`."""
+class _Links:
+    """Replaces `PeerLinks` for one incarnation, on a network that loses, duplicates and reorders messages."""
 
-    def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
-        yield from ()
+    def __init__(self, server: "VirtualServer", rng: SeededRandom, cluster_id: str) -> None:
+        self.cluster_id = cluster_id
+        self.buffered: list[PeerMessage] = []
+        self._server = server
+        self._env = server.env
+        self._rng = rng
 
-    def sender(self) -> str:
+    def send(self, message: PeerMessage) -> bool:
+        env, name = self._env, self._server.name
+        if isinstance(message, ServerReport):
+            return env.options.reports and env.network.send(name, server_name(message.receiver), message)
+        if isinstance(message, AgentHeartbeats):  # there are no agents
+            return True
+        env.record(name, "send", message)
+        env.invariants.sending(self._server.id, message)
+        payload: object = encode_peer("sim", message) if env.options.paranoid else message
+        return env.network.send(name, server_name(message.receiver), payload)
+
+    def receive(self, max_messages: int, max_bytes: int) -> Iterator[tuple[str, str, PeerMessage]]:
+        checker = self._env.invariants
+        cluster_id = next(iter(checker.ledger.configurations.values())).cluster_id  # a run has only one cluster
+        messages, self.buffered = self.buffered[:max_messages], self.buffered[max_messages:]
+        for message in messages:
+            yield "", cluster_id, message
+            if isinstance(message, StateDigest) and message.receiver == self._server.id:
+                checker.compared(message, self._server.node.configuration)
+
+    def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
+        return frozenset(peer for peer in servers if self._env.network.connected(self._server.name, server_name(peer)))
+
+    def reaches(self, server: ServerId) -> bool:
+        """Return whether the connection to a server is up. In some runs this is wrong for live servers."""
+        is_reachable = self._server.is_up(server_name(server)) and bool(self.connected([server]))
+        return is_reachable and not self._rng.happens(self._env.tuning.broken)
+
+    def address_of(self, member: Member, now: float) -> str:
         return ""
 
-    def is_connected(self, connection: bytes) -> bool:
-        return True
+    def run_once(self, now: float = 0.0) -> None:
+        pass
 
-    def decongested(self) -> list[bytes]:
-        return []
+    follow_roster = run_once
 
 
 class VirtualServer:
     """A named host. Each incarnation of its process lasts from `start` to `crash` or `stop`."""
-
-    cluster_id = "sim"
 
     def __init__(self, env: Environment, name: str, rng: SeededRandom) -> None:
         self.env = env
@@ -165,6 +204,10 @@ class VirtualServer:
         self.on_exit: Callable[[VirtualServer], None] = lambda server: None
         """Called when the process has exited on a disk error."""
         self.on_elected: Callable[[VirtualServer], None] = lambda server: None
+        self.on_applied: Callable[[Machine], None] = lambda machine: None
+        self.logged = env.counts
+        """How often each event was logged."""
+        self.tick_s = 0.25
         self._state_synced: Index = 0
         """The applied index up to which the state is durable."""
         self.node: Node
@@ -250,31 +293,17 @@ class VirtualServer:
 
     def _assemble(self, store: LogStore, machine: Machine) -> None:
         env, incarnation = self.env, self.incarnation
-        self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
-        self._awake = False
+        self._identity = store.identity
+        self._actions: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self._awake = self._is_signalled = False
         self._timer = self._due = float("inf")
-        self._changes: set[Topic] = set()
-        self._was_leading = self._was_led = False
         self._floors: dict[tuple[str, int], Index] = {}
         """For each pending request, the commit index that a read must reflect."""
-        self._next_tick_at = self.now()
-        self._apply_at = 0.0
         self.writer = VirtualWriter(
-            env,
-            store,
-            self.disk.health,
-            self._rng.branch(f"writer-{incarnation}"),
-            self.now,
-            lambda done: self.act(incarnation, self._completed, done),
+            env, store, self.disk.health, self._rng.branch(f"writer-{incarnation}"), self.now, self._completed
         )
         self.worker, self.flusher = (
-            VirtualWorker(
-                env,
-                self.disk.health,
-                self._rng.branch(f"{name}-{incarnation}"),
-                on_sync,
-                lambda done: self.act(incarnation, done),
-            )
+            VirtualWorker(env, self.disk.health, self._rng.branch(f"{name}-{incarnation}"), on_sync, self._signal)
             for name, on_sync in {
                 "helper": self._on_state_checkpoint,
                 # An early flush makes nothing durable.
@@ -282,26 +311,21 @@ class VirtualServer:
             }.items()
         )
         self.writer.space_changed()
-        self._continues = False
-        """Whether an iteration is scheduled for unfinished reads."""
-        parts = self.parts = Parts(self._deps(), machine)
-        self.node, self.snapshots, self.maintenance, self._duties = (
-            parts.node,
-            parts.snapshots,
-            parts.maintenance,
-            parts.duties,
-        )
-        # Simulated servers exchange no Hello, and all run this version.
-        parts.levels.supported_by = lambda member: levels.SUPPORTED
-        clients, self._operator, self._levels = parts.clients, parts.operator, parts.levels
-        self._proposals, self._watches, self._reads, self._api = (
-            clients.proposals,
-            clients.watches,
-            clients.reads,
-            clients.api,
-        )
-        self.node.on_leadership = self._leadership_changed
-        self.node.on_machine = self._machine_replaced
+        deps = self._deps()
+        parts = self.parts = Parts(deps, machine)
+        self.node, self.snapshots, self.maintenance = parts.node, parts.snapshots, parts.maintenance
+        self.node.on_machine, self.node.apply_some = self._machine_replaced, self._apply_some
+        peers = PeerHandler(parts, deps, store, self._set_up_membership(deps), IDLE)
+        hooks = ProcessHooks(peer_sockets=_PEERS, wakeup=_WAKEUP, on_wakeup=self._run_actions)
+        self.loop = Loop(parts, deps, peers, hooks)
+        self.loop.tick_s, self.loop.max_apply_entries = self.tick_s, env.tuning.apply_entries
+
+    def _set_up_membership(self, deps: Deps) -> Handshake:
+        """Return no handshake: all servers run this version."""
+        self.parts.levels.supported_by = lambda member: levels.SUPPORTED
+        if not self.env.options.admit:  # only the operator's changes keep a quorum of healthy disks
+            self.parts.autopilot._change_automatically = lambda now: None
+        return IDLE
 
     def _on_state_checkpoint(self) -> None:
         self.disk.state_synced(self.node.state_file)
@@ -311,15 +335,16 @@ class VirtualServer:
     def _deps(self) -> Deps:
         tuning = self.env.tuning
         self._files = self.disk.files
+        self._links, self.socket = _Links(self, self._connections, self._identity.cluster_id), FakeInbox()
         return Deps(
             settings=self._settings(),
             hello=Hello(self.name, self.id, 0, "sim", "", 0),
             raft=_WatchedRaft(self._core_settings(), self._rng.branch(f"core-{self.incarnation}"), self),
-            writer=self.writer,
-            links=cast(PeerLinks, self),
+            writer=SmallWrites(cast(Any, self.writer)),
+            links=cast(PeerLinks, self._links),
             roster=Roster("", ()),
             resolver=Resolver(look_up=lambda address: (address,), start=lambda work: work()),
-            requests=_NoSocket(),
+            requests=self.socket,
             replies=self,
             files=self._files,
             reserve=Reserve(self.disk.directory, 0),
@@ -384,10 +409,6 @@ class VirtualServer:
                 pending_writes=1000, pending_reads=1000, watches=1000, watch_idle_ms=5_000, watch_wait_ms=10_000
             ),
         )
-
-    def _record_log(self, event: str, text: str) -> None:
-        self.env.counts[event] += 1
-        self.env.record(self.name, event, text)
 
     def _check_recovery(self, store: LogStore, recovered: Recovered) -> None:
         """Pass the recovered log and hard state to the checker."""
@@ -481,11 +502,19 @@ class VirtualServer:
     def act(self, incarnation: int, action: Callable[..., object], *arguments: Any) -> None:
         """Run an action in the next loop iteration, unless the incarnation has ended."""
         if incarnation == self.incarnation:
-            self._inbox.append((action, arguments))
-            self._wake()
+            self._actions.append((action, arguments))
+            self._signal()
 
-    def later(self, delay: float, action: Callable[..., object], *arguments: Any) -> None:
-        self.env.schedule.after(delay, self.act, self.incarnation, action, *arguments)
+    def _run_actions(self) -> None:
+        actions, self._actions, self._is_signalled = self._actions, [], False
+        for action, arguments in actions:
+            action(*arguments)
+            self.parts.clients.awake = True
+
+    def _signal(self) -> None:
+        """Wake the loop as another thread does."""
+        self._is_signalled = True
+        self._wake()
 
     def _wake(self) -> None:
         if not self._awake and not self.paused:
@@ -495,8 +524,16 @@ class VirtualServer:
             self.env.schedule.after(delay, self._run_if_current, self.incarnation)
 
     def _set_timer(self) -> None:
-        reading = min(self.node.next_deadline, self._next_tick_at)
-        self._due = self.clock.virtual(reading) + ROUNDING
+        now = self.now()
+        due = self.loop.next_deadline(now)
+        if due <= now:  # Unfinished work takes time, in which other events may occur.
+            is_long = self.env.options.budgets and self.parts.clients.reads.unfinished
+            mean = _SLICE_S if is_long else self.env.tuning.apply_latency if self.node.behind else 0.0
+            if not mean:
+                self._wake()
+                return
+            due = now + self._rng.expovariate(1.0) * mean
+        self._due = self.clock.virtual(due) + ROUNDING
         if self._due < self._timer:
             self._timer = self._due
             self.env.schedule.at(self._due, self._on_timer, self.incarnation, self._due)
@@ -538,57 +575,31 @@ class VirtualServer:
                 self.node.machine.space_changed()
 
     def _run_once(self) -> None:
-        """Run one loop iteration, in the daemon's order: input, proposals, tick, apply, responses."""
-        now = self.now()
-        inbox, self._inbox = self._inbox, []
-        for action, arguments in inbox:
-            action(*arguments)
-        self._propose(now)
-        self._reads.run_once(self.now)
-        if now >= self.node.next_deadline:
-            self.node.tick(now)
-        if self.node.committed > self.node.machine.applied:
-            self._apply(now)
-        self._duties.run_once(self._changes, now, self.clock.wall())
-        if self._changes:
-            self._watches.changed(sorted(self._changes))
-            self._changes = set()
-        self._reads.run_once(self.now)
-        self._pass_snapshots(now)
-        self.maintenance.run_once(now)
-        if now >= self._next_tick_at:
-            self._tick(now)
-        if self.env.options.budgets and self._reads.unfinished and not self._continues:
-            self._continues = True
-            self.later(self._rng.expovariate(1.0) * _SLICE_S, self._continue)
+        self.loop.run_once(self._poll())
+        self.loop.update_backpressure()
+        if self._poll():
+            self._wake()
         self._set_timer()
 
-    def _continue(self) -> None:
-        self._continues = False
+    def _poll(self) -> list[object]:
+        messages, requests = self._unread()
+        sources = (_PEERS, _WAKEUP, self.socket)
+        return list(compress(sources, (messages, self._is_signalled, requests and self.loop.polls_clients)))
 
-    def _propose(self, now: float) -> None:
-        entries = self._proposals.take_batch(now)
-        if entries:
-            answer = self.node.propose(entries, now)
-            self._proposals.proposed(answer, self.parts.overview.leader_address())
+    def _unread(self) -> tuple[Sized, Sized]:
+        """Return the buffered messages of peers, and of clients."""
+        return self._links.buffered, self.socket.frames
 
-    def _apply(self, now: float) -> None:
-        schedule, tuning = self.env.schedule, self.env.tuning
-        if schedule.now < self._apply_at:
-            return
+    def _apply_some(self, max_entries: int, now: float) -> AppliedBatch | None:
+        """Call the node's method, with the disk's faults also in force for a slice of a long entry."""
         is_long = self.node.is_applying_long_entry
         with self.disk.health.writing() if is_long else nullcontext():
-            batch = self.node.apply_some(self.maintenance.max_batch_entries(tuning.apply_entries), now)
+            batch = Node.apply_some(self.node, max_entries, now)
         if is_long and isinstance(self.node.machine, WatchedMachine):  # the disk may have changed meanwhile
             self.node.machine.space_changed()
         if batch is not None:
-            self._changes |= self.node.machine.changes
-            self.maintenance.applied(batch, now)
-            self._proposals.applied(batch, now)
-        if self.node.behind:
-            delay = self._rng.expovariate(1.0) * tuning.apply_latency
-            self._apply_at = schedule.now + delay
-            schedule.after(delay, self.act, self.incarnation, _nothing)
+            self.on_applied(self.node.writable)
+        return batch
 
     def _applied(self, first: Index, entries: Any, results: Sequence[Applied], digest: int) -> None:
         self.env.record(self.name, "applied", first + len(entries) - 1)
@@ -596,43 +607,11 @@ class VirtualServer:
         self.env.invariants.applied(self.id, first, entries, digest)
         self.env.oracle.applied(first, entries, results)
 
-    def _pass_snapshots(self, now: float) -> None:
-        """Drive snapshot transfers, as `PeerHandler` does."""
-        self.snapshots.run_once(now)
-        for outcome in self.snapshots.take_outcomes():
-            if isinstance(outcome, SnapshotReceived):
-                self.node.snapshot_received(outcome, now)
-                self.snapshots.discard_unwanted(self.node.taking_state)
-            else:
-                self.env.counts["snapshots sent" if isinstance(outcome, SnapshotSent) else "transfers given up"] += 1
-                self.node.snapshot_sent(outcome, now)
-
-    def _tick(self, now: float) -> None:
-        self._next_tick_at = now + TICK_S
-        self._duties.tick(now, self.clock.wall())
-        self._propose(now)
-        self._proposals.expire(now)
-        self._reads.expire(now)
-        self._watches.tick(now)
-        configuration = self.node.configuration
-        members = [m for m in configuration.members if m.id != self.id] if configuration else []
-        connected = self.env.network.connected
-        self.node.check_links(frozenset(m.id for m in members if connected(self.name, m.name)), now)
-        self.node.resync.run_once(now)
-        self.maintenance.tick(now)
-        if self.env.options.admit:
-            self.parts.overview.run_once(now)
-            self.parts.autopilot.run_once(now)
-            self._operator.run_once(now)
-        else:
-            self.parts.autopilot.reports.tick(now)
-            self.parts.autopilot.placer.tick(now)
-
     def greeted(self, request: JoinRequest, hello: Hello) -> None:
         """Handle the join request and the Hello of a server that has no leader."""
         self.parts.autopilot.admissions.greeted(request)
-        self._levels.heard(request.member.public_key, hello)
-        self._operator.membership._roster.greeted(request.member.id, request.member.public_key)
+        self.parts.levels.heard(request.member.public_key, hello)
+        self.parts.operator.membership._roster.greeted(request.member.id, request.member.public_key)
 
     def _on_log_event(self, event: LogEvent) -> None:
         """Fail the run on an internal error, which a real server would only report to the client."""
@@ -646,56 +625,20 @@ class VirtualServer:
         if not self.up:
             return
         if isinstance(payload, ClientRequest):
-            self.act(self.incarnation, self._handle_request, payload)
+            self._floors[payload.client, payload.request.id] = payload.committed
+            self.socket.frames.append((payload.client.encode(), encode_request(payload.request)))
         else:
-            message = decode_peer(payload).message if isinstance(payload, bytes) else payload
-            self.act(self.incarnation, self._receive, message)
-
-    def _handle_request(self, sent: ClientRequest) -> None:
-        self._floors[sent.client, sent.request.id] = sent.committed
-        self._api.handle(sent.client.encode(), encode_request(sent.request), self.now())
-
-    def _receive(self, message: PeerMessage) -> None:
-        if isinstance(message, ServerReport):
-            self.parts.autopilot.reports.receive(message, self.now())
-            return
-        assert isinstance(message, Message | SnapshotChunk | SnapshotCredit | StateWanted | StateDigest)
-        if message.receiver != self.id:
-            return
-        if isinstance(message, SnapshotChunk):
-            self.snapshots.chunk(message)
-        elif isinstance(message, SnapshotCredit):
-            self.snapshots.credited(message, self.now())
-        elif isinstance(message, StateDigest):
-            self.maintenance.heard(message, self.now())
-            self.env.invariants.compared(message, self.node.configuration)
-        elif isinstance(message, StateWanted):
-            self.node.resync.wanted(message, self.now())
-        else:
-            self.node.receive(message, self.now())
+            self._links.buffered.append(decode_peer(payload).message if isinstance(payload, bytes) else payload)
+        self._wake()
 
     def _completed(self, completion: Completion) -> None:
         if isinstance(completion, LogCompacted) and completion.base.state_file == self.node.state_file:
             base, synced = completion.base.index, self._state_synced
             check(base <= synced, 9, "the log is compacted beyond the durable state", base=base, synced=synced)
-        if isinstance(completion, ChainFound):
-            self.snapshots.builder.chain_found(completion)
-        else:
-            self.node.completed(completion, self.now())
-
-    def _leadership_changed(self) -> None:
-        """Fail pending proposals and wake blocked reads, as `ClientHandler` does."""
-        leading, led = self.node.leading, self.node.raft.replica.leader is not None
-        if self._was_leading and not leading:
-            self._proposals.leadership_lost()
-        if (self._was_leading and not leading) or (self._was_led and not led):
-            self._watches.wake_blocked()
-        self._was_leading, self._was_led = leading, led
+        self._signal()
 
     def _machine_replaced(self) -> None:
-        self._reads.forget()
-        self._watches.wake_all()
-        self._changes.clear()
+        self.parts.clients.machine_replaced()
         machine, checker = self.node.machine, self.env.invariants
         if not self.node.has_state:
             checker.state_discarded(self.id)
@@ -704,29 +647,7 @@ class VirtualServer:
         checker.restored(self.id, machine.applied)
         checker.check_digest(self.id, machine.applied, machine.digest)
 
-    # --- output: the methods of `PeerLinks` and of the API's replies ---
-
-    def send(self, message: PeerMessage) -> bool:
-        env = self.env
-        if isinstance(message, ServerReport):
-            return env.options.reports and env.network.send(self.name, server_name(message.receiver), message)
-        assert isinstance(message, Message | SnapshotChunk | SnapshotCredit | StateWanted | StateDigest)
-        env.record(self.name, "send", message)
-        env.invariants.sending(self.id, message)
-        payload: object = encode_peer("sim", message) if env.options.paranoid else message
-        return env.network.send(self.name, server_name(message.receiver), payload)
-
-    def reaches(self, server: ServerId) -> bool:
-        """Return whether the connection to a server is up. In some runs this is wrong for live servers."""
-        name = server_name(server)
-        is_reachable = self.is_up(name) and self.env.network.connected(self.name, name)
-        return is_reachable and not self._connections.happens(self.env.tuning.broken)
-
-    def follow_roster(self) -> None:
-        pass
-
-    def address_of(self, member: Member, now: float) -> str:
-        return ""
+    # --- output ---
 
     def send_to(self, waiter: Waiter, body: ReplyBody) -> bool:
         if waiter.then is not None:
@@ -768,7 +689,3 @@ class VirtualServer:
     @property
     def term(self) -> Term:
         return self.node.raft.replica.term
-
-
-def _nothing() -> None:
-    """Do nothing. Scheduling this wakes the loop."""

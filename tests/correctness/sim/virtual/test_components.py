@@ -166,7 +166,7 @@ def test_power_failure_during_background_work_keeps_the_state_intact(seed: int, 
     machine = WatchedMachine.open(str(files.path(name)))
     assert isinstance(machine, WatchedMachine)
     machine.watched(lambda *_: None, lambda _: disk.state_synced(name), disk.health)
-    worker = VirtualWorker(env, disk.health, rng, lambda: disk.state_synced(name), lambda done: done())
+    worker = VirtualWorker(env, disk.health, rng, lambda: disk.state_synced(name), lambda: worker.run_once())
     safe = 0
 
     def moved(_: object) -> None:

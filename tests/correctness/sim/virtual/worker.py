@@ -20,8 +20,8 @@ Work = Callable[[], Any]
 class VirtualWorker:
     """Replaces `WorkerThread` for one incarnation.
 
-    `on_sync` is called after each job, since any job may have synced the state. `on_done` receives the callback to
-    run on the server's loop.
+    `on_sync` is called after each job, since any job may have synced the state. After `wake`, the loop
+    calls `run_once`.
     """
 
     def __init__(
@@ -30,13 +30,14 @@ class VirtualWorker:
         health: DiskHealth,
         rng: SeededRandom,
         on_sync: Callable[[], None],
-        on_done: Callable[[Callable[[], None]], None],
+        wake: Callable[[], None],
     ) -> None:
         self._env = env
         self._health = health
         self._rng = rng
         self._on_sync = on_sync
-        self._on_done = on_done
+        self._wake = wake
+        self._done: deque[Callable[[], None]] = deque()
         self._queue: deque[tuple[Work, Callable[[Any], None], Callable[[Exception], None]]] = deque()
         self._ended = False
 
@@ -44,6 +45,10 @@ class VirtualWorker:
         self._queue.append((work, then, failed))
         if len(self._queue) == 1:
             self._begin()
+
+    def run_once(self) -> None:
+        while self._done:
+            self._done.popleft()()
 
     def end(self) -> Work | None:
         """Stop, because the process is gone, and return the job in progress."""
@@ -72,6 +77,7 @@ class VirtualWorker:
         else:
             answer = partial(then, result)
         self._on_sync()
-        self._on_done(answer)
+        self._done.append(answer)
+        self._wake()
         if self._queue:
             self._begin()

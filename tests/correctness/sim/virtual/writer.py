@@ -1,7 +1,8 @@
 """A server's log writer on virtual time, with the production log store on real SQLite files.
 
 Jobs run in order, each all at once at its completion time. So at a power failure the current job has not run yet,
-and `Disk` decides whether it is lost, written without acknowledgement, or torn.
+and `Disk` decides whether it is lost, written without acknowledgement, or torn. An inline write takes no time, so
+one that a fault is waiting for goes to the thread.
 """
 
 from collections import deque
@@ -36,7 +37,7 @@ from tests.correctness.sim.virtual.environment import Environment
 
 
 class VirtualWriter:
-    """Replaces the node's `Writer` for one incarnation. `on_done` receives each completion."""
+    """Replaces `LogWriter` for one incarnation. `on_done` is called with each completion, except an inline write's."""
 
     def __init__(
         self,
@@ -60,6 +61,9 @@ class VirtualWriter:
         """The number of jobs at the head of the queue that are in progress."""
         self._ended = False
         self._waits_for_space = False
+        self._done: list[Completion] = []
+        self.usual_seconds = 0.0
+        """The latency that was drawn last, so that inline and queued writes alternate."""
 
     @property
     def pending_since(self) -> float | None:
@@ -73,6 +77,27 @@ class VirtualWriter:
         self._queue.append((job, self._clock()))
         if not self._busy and not self._ended:
             self._begin()
+
+    def write_at_once(self, writes: list[LogWrite]) -> bool:
+        health = self._health
+        if not (self._queue or self._ended or health.on_next_write or health.stalled_until > self._env.schedule.now):
+            try:
+                self._done.append(self._perform_with_upkeep([*writes]))
+                self._env.counts["inline writes"] += 1
+                self._draw_latency()
+                return True
+            except DiskFullError:
+                pass
+            except StorageError as error:
+                self._fail(error)
+                return True
+        for write in writes:
+            self.submit(write)
+        return False
+
+    def completions(self) -> list[Completion]:
+        done, self._done = self._done, []
+        return done
 
     def space_changed(self) -> None:
         self._health.limit(self.store._connection)
@@ -89,10 +114,26 @@ class VirtualWriter:
             self._busy = next((n for n, (job, _) in enumerate(self._queue) if not isinstance(job, LogWrite)), 0)
             self._busy = self._busy or len(self._queue)
         now, health = self._env.schedule.now, self._health
-        latency = self._env.tuning.write_latency * health.slowness * (0.25 + self._rng.expovariate(1.3))
-        done = max(now, health.stalled_until) + latency
+        done = max(now, health.stalled_until) + self._draw_latency()
         self._env.schedule.at(done, self._finish)
         health.busy(now, done)
+
+    def _draw_latency(self) -> float:
+        mean = self._env.tuning.write_latency * self._health.slowness
+        self.usual_seconds = mean * (0.25 + self._rng.expovariate(1.3))
+        return self.usual_seconds
+
+    def _report(self, completion: Completion) -> None:
+        self._done.append(completion)
+        self._on_done(completion)
+
+    def _perform_with_upkeep(self, group: list[Job]) -> Completion:
+        with self._health.writing():
+            completion = self.perform(group)
+            if self.log.upkeep_due:
+                with suppress(DiskFullError):
+                    self.log.upkeep()
+        return completion
 
     def _finish(self) -> None:
         if self._ended:
@@ -102,11 +143,7 @@ class VirtualWriter:
             return
         group = [job for job, _ in islice(self._queue, self._busy)]
         try:
-            with self._health.writing():
-                completion = self.perform(group)
-                if self.log.upkeep_due:
-                    with suppress(DiskFullError):
-                        self.log.upkeep()
+            completion = self._perform_with_upkeep(group)
         except DiskFullError as error:
             self._wait_for_space(error)
         except StorageError as error:
@@ -118,13 +155,13 @@ class VirtualWriter:
             self._busy = 0
             if self._queue:
                 self._begin()
-            self._on_done(completion)
+            self._report(completion)
 
     def _wait_for_space(self, error: DiskFullError) -> None:
         """Keep the group at the head of the queue and retry it, while reads continue, as the real writer does."""
         if not self._waits_for_space:
             self._waits_for_space = True
-            self._on_done(DiskFull(error))
+            self._report(DiskFull(error))
             waiting = list(islice(self._queue, self._busy, None))
             for job, since in waiting:
                 if isinstance(job, Reading):
@@ -146,7 +183,7 @@ class VirtualWriter:
     def _read(self, job: Reading) -> None:
         if not self._ended:
             try:
-                self._on_done(self.perform([job]))
+                self._report(self.perform([job]))
             except StorageError as error:
                 self._fail(error)
 
@@ -157,7 +194,7 @@ class VirtualWriter:
             self._env.invariants.base_interrupted(self.server, current.base)
         self._ended, self._busy = True, 0
         self.log.abandon()
-        self._on_done(WriterFailed(error))
+        self._report(WriterFailed(error))
 
     def perform(self, group: list[Job]) -> Completion:
         """Run jobs on the real files, and report them to the checker."""

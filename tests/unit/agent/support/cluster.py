@@ -92,7 +92,7 @@ class UnitCluster(SimulatedCluster):
     async def bootstrap(self) -> None:
         await super().bootstrap()
         await asyncio.sleep(2 * _FIRST_TICK_S)  # for the new leader's own entries
-        self.server.options = dataclasses.replace(self._options, tick_s=self._tick_s)
+        self.server.tick_s = self.server.loop.tick_s = self._tick_s
 
     def _abort(self) -> None:
         """Fail a test that hangs. Virtual time would pass forever."""

@@ -72,7 +72,7 @@ def test_each_iteration_evaluates_few_selectors(
 
     monkeypatch.setattr(logins, "selects", counted)
     request = sso.enqueue(login("a"))
-    for _ in range(10):
+    for _ in range(22):
         counts.append(0)
         sso.run_once()
     sso.run()

@@ -86,9 +86,11 @@ def test_wait_for_a_leader_is_bounded_in_time_and_bytes(leaderless: RequestHarne
     assert code(leaderless.request(write(KvPut("a", bytes(20_000))))) == "not-leader"
     number = leaderless.send(write(KvPut("a", b"1")))
     leaderless.now += 0.49
+    leaderless.clients.tick(leaderless.now)
     leaderless.run_once()
     assert leaderless.replies.to(number) == []
     leaderless.now += 0.02
+    leaderless.clients.tick(leaderless.now)
     leaderless.run_once()
     assert leaderless.codes(number) == ["not-leader"]
 
@@ -215,7 +217,7 @@ def test_reauthorized_write_is_proposed_in_the_same_iteration(make_server: MakeS
     server.persist()  # committed, and not yet applied
     server.enqueue(write(KvPut("a", b"1")), token="user")
     server.run_once()
-    assert server.disk.jobs
+    assert server.deps.writer.waiting
 
 
 # --- under the lease --------------------------------------------------------------------------------------------------

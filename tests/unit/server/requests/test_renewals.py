@@ -147,10 +147,10 @@ def test_new_leader_reports_no_session_as_gone_before_it_has_started_its_timers(
     run_until(server, lambda: not server.node.leading)
     server.peers_respond = True
     with monkeypatch.context() as patch:
-        patch.setattr(server.clients, "publish", lambda clock: None)
+        patch.setattr(server.clients, "publish", lambda clock: setattr(server.clients, "awake", False))
         server.become_leader()
         assert expect(Error, server.request(body)).code == "busy"
-    server.run_once()
+    server.run()
     expect(Renewed, server.request(body))
 
 

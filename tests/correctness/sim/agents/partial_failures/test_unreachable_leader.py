@@ -12,6 +12,7 @@ from coordd_agent.settings import EtcdSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.partial_failures.contract import RESUME_S
+from tests.correctness.sim.agents.simulation import FAILOVER_S
 from tests.correctness.sim.agents.switch import CLIENT_PORT
 
 pytestmark = pytest.mark.slow
@@ -77,14 +78,14 @@ async def test_watch_gets_events_and_progress(
         call.send(wire.WatchRequest(create_request={"key": b"a", "progress_notify": True}).SerializeToString())
         await receive_until(0)
         block_leader(cluster, host)
-        for number, delay_s in enumerate(DELAYS_S):
+        for number, delay_s in enumerate((FAILOVER_S, FRESH_S, FRESH_S)):
             written = await writer.kv_put("a", value := b"%d" % number)
             assert await asyncio.wait_for(receive_until(written.index), delay_s) == [value]
             written = await writer.kv_put("requested", value)
             call.send(wire.WatchRequest(progress_request={}).SerializeToString())
             assert await asyncio.wait_for(receive_until(written.index), FRESH_S) == []
             written = await writer.kv_put("periodic", value)
-            assert await asyncio.wait_for(receive_until(written.index), RESUME_S) == []
+            assert await asyncio.wait_for(receive_until(written.index), FAILOVER_S) == []
 
 
 async def test_range_of_a_replica_has_the_last_write(
