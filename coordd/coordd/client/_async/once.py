@@ -9,6 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from coordd.access.authorizer import authorizer_of
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.retrying import record, retry
@@ -71,8 +72,6 @@ async def done_turns_of(client: AsyncRequests, lock: AsyncLock) -> tuple[str, ..
 
 
 async def _warn_if_unrecordable(client: AsyncRequests, name: str) -> None:
-    from coordd.access.authorizer import authorizer_of
-
     try:
         rules, key = (await client.read(ResolveToken())).value, runs.last_key(name)
     except CoorddError as error:
