@@ -52,7 +52,7 @@ class FakeLocalRequests:
         self.bodies: list[tuple[LocalBody, float]] = []
         self.waiting: Callable[[], int] = lambda: 0
 
-    async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float) -> ReplyBody:
+    async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float, token: str = "") -> ReplyBody:
         self.bodies.append((body, budget_s))
         if isinstance(body, DeregisterService):
             raise ConflictError("it is in a file")
