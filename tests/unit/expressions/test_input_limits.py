@@ -1,8 +1,10 @@
 """Input at and beyond each limit on filters, regular expressions, events and prepared queries."""
 
+import itertools
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, NamedTuple
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pytest
 
@@ -37,9 +39,10 @@ def filter_nodes(expression: str) -> object:
 
 
 def filter_checks(count: int) -> object:
-    """Filter one item, whose searches are each far below their own limit."""
+    """Filter one item, whose searches each take 1 ms. On a real clock, a stall could exceed their own limit."""
     entry = {"Checks": [{"Output": "a" * 200}] * count}
-    return compiled("health entry", r"Checks.Output matches `\w+\s\d`")([entry])
+    with patch("coordd.expressions.patterns.time", SimpleNamespace(thread_time=itertools.count(0, 0.001).__next__)):
+        return compiled("health entry", r"Checks.Output matches `\w+\s\d`")([entry])
 
 
 def put_query(**fields: Any) -> None:
@@ -57,7 +60,7 @@ CASES = (
     Case(limits.FILTER, LARGE, lambda n: filter_nodes("Node == a".ljust(n)), 8192, 8193),
     Case(limits.FILTER, DEEP, lambda n: filter_nodes("not " * n + "Node == a"), 64, 65),
     Case(limits.FILTER_PATTERNS, LARGE, lambda n: filter_nodes(" or ".join(["Node matches `a{999}`"] * n)), 32, 33),
-    Case(limits.FILTER_TIME, LARGE, filter_checks, 10, 1_000_000, "matching takes too long"),
+    Case(limits.FILTER_TIME, LARGE, filter_checks, 900, 1100, "matching takes too long"),
     Case(limits.PATTERN, LARGE, lambda n: compile_pattern("a" * n), 1024, 1025),
     Case(limits.PATTERN, DEEP, lambda n: compile_pattern("(" * n + ")" * n), 31, 32, "nests too deeply"),
     Case(limits.PATTERN_REPEAT, LARGE, lambda n: compile_pattern(f"a{{{n}}}"), 1000, 1001, "invalid repeat count"),
@@ -99,11 +102,7 @@ CASES = (
 )
 
 
-@pytest.mark.parametrize(
-    "case",
-    [pytest.param(case, marks=[pytest.mark.slow] * (case.limit is limits.FILTER_TIME)) for case in CASES],
-    ids=lambda case: f"{case.limit.subject}-{case.excess}",
-)
+@pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.limit.subject}-{case.excess}")
 def test_input_beyond_a_limit_is_refused(case: Case) -> None:
     with memory_cap():
         case.send(case.accepted)
