@@ -40,7 +40,7 @@ def filter_nodes(expression: str) -> object:
 
 def filter_checks(count: int) -> object:
     """Filter one item, whose searches each take 1 ms. On a real clock, a stall could exceed their own limit."""
-    entry = {"Checks": [{"Output": "a" * 200}] * count}
+    entry = {"Checks": [{"Output": "a"}] * count}
     with patch("coordd.expressions.patterns.time", SimpleNamespace(thread_time=itertools.count(0, 0.001).__next__)):
         return compiled("health entry", r"Checks.Output matches `\w+\s\d`")([entry])
 
