@@ -63,9 +63,8 @@ def sync(
     if apply and too_large:
         raise InvalidError(f"nothing was changed: {too_large}")
     indexes = _apply(call, prefix, transactions) if apply else []
-    _show(call, prefix, plan, len(transactions), indexes, applied=apply)
-    if not call.render.json:
-        call.render.note(_undo_advice(call, prefix, transactions, indexes))
+    _show(call, prefix, plan, len(transactions), applied=apply)
+    call.render.note(_undo_advice(call, prefix, transactions, indexes))
     _note_kept(call, path, plan, hidden, prune=prune)
     call.render.note(too_large)
     if plan.changes and not apply:
@@ -118,13 +117,13 @@ def _note_kept(call: Call, path: str, plan: "Plan", hidden: set[str], *, prune: 
         )
 
 
-def _show(call: Call, prefix: str, plan: "Plan", transactions: int, indexes: list[int], *, applied: bool) -> None:
+def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: bool) -> None:
     from coordd_cli.sync.diff import change_document, change_lines, summary
 
     if call.render.json:
         changes = [change_document(change) for change in plan.changes]
         counts = {"unchanged": plan.unchanged, "kept": plan.kept, "transactions": transactions}
-        call.render.record({"prefix": prefix, "applied": applied, "changes": changes, **counts, "indexes": indexes})
+        call.render.record({"prefix": prefix, "applied": applied, "changes": changes, **counts})
         return
     for change in plan.changes:
         print(*change_lines(change), sep="\n")

@@ -2,7 +2,7 @@
 
 import json
 from pathlib import Path
-from unittest.mock import ANY, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -47,7 +47,6 @@ def test_difference_is_printed_then_applied(cli: Cli, server: SmallCluster, file
         "unchanged": 2,
         "kept": [],
         "transactions": 1,
-        "indexes": [ANY],
     }
     before = writes(server)
     assert cli(*sync, "--prune") == cli(*sync, "--prune", "--apply") == "no changes, 2 unchanged\n"
@@ -100,7 +99,7 @@ def test_interrupted_sync_reports_its_changes_and_their_undo(error: BaseExceptio
 
 def test_undo_advice_counts_only_keys_with_versions(cli: Cli, server: SmallCluster, file: Path) -> None:
     server.seed(EnableVersions("app/limit"))
-    assert "undo the 1 of 2 changes that have versions" in cli("kv", "sync", str(file), "app", "--apply")
+    assert "undo the 1 of 2 changes that have versions" in cli("kv", "sync", str(file), "app", "--apply", "-o", "json")
     assert "undo" not in cli("kv", "sync", str(file), "other", "--apply")
 
 
