@@ -43,7 +43,7 @@ class FairQueue(Generic[T]):
     """A set of waiting items. The caller bounds their number."""
 
     def __init__(self, *, aging: bool = True) -> None:
-        """With `aging`, debts shrink while others are served, so a stream of new owners starves nobody."""
+        """Start empty. With `aging`, debts shrink while others are served, so new owners can't starve old ones."""
         self._aging = aging
         self._tickets = 0
         self._root: _Flow[T] = _Flow()

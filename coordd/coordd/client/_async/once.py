@@ -9,8 +9,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from coordd.access.authorizer import authorizer_of
 from coordd.client._async.lock import AsyncLock, release_or_log
+from coordd.client._async.permissions import read_rules
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.retrying import record, retry
 from coordd.client._async.shell import IS_ASYNC
@@ -18,7 +18,6 @@ from coordd.client.arguments import as_callable, as_function, as_str
 from coordd.client.background import TaskStatus
 from coordd.client.recipes import runs
 from coordd.errors import CoorddError, DeniedError
-from coordd.messages.query import ResolveToken, TokenRules
 
 _log = logging.getLogger(__name__)
 
@@ -73,11 +72,11 @@ async def done_turns_of(client: AsyncRequests, lock: AsyncLock) -> tuple[str, ..
 
 async def _warn_if_unrecordable(client: AsyncRequests, name: str) -> None:
     try:
-        rules, key = (await client.read(ResolveToken())).value, runs.last_key(name)
+        rules, key = await read_rules(client, None), runs.last_key(name)
     except CoorddError as error:
         _log.warning("can't check whether the token may record runs of %r: %s", name, error)
     else:
-        if isinstance(rules, TokenRules) and not authorizer_of(rules).allows("key", key, "write"):
+        if not rules.allows("key", key, "write"):
             _log.warning("runs can't be recorded, so every host repeats them: the token may not write the key %r", key)
 
 

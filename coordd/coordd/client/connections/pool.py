@@ -56,12 +56,12 @@ class Connection:
 
     @property
     def works_on_this_thread(self) -> bool:
-        """A socket of gevent is bound to the hub of the thread that created it."""
+        """Return whether this thread may use the socket. gevent binds one to the thread that created it."""
         return not hasattr(self.socket, "hub") or self._thread == threading.get_native_id()
 
     @property
     def owns_descriptor(self) -> bool:
-        """A program that daemonizes closes all descriptors, and other files then get their numbers."""
+        """Return whether the descriptor is still this socket's. A program that daemonizes closes and reuses it."""
         return _inode(self.socket) == self._inode
 
     def is_expired(self, now: float) -> bool:
