@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from coordd.client import Client, request_types
+from coordd.client.protocol.routing import NO_SNAPSHOT
 from coordd.errors import (
     ConfigError,
     ConflictError,
@@ -26,7 +27,7 @@ from coordd.messages.client import Body, Consistency, Info, ReadResult, ServerIn
 from coordd.messages.command import Command
 from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
-from coordd.messages.query import Catalog, Query, Registered, RegisteredService
+from coordd.messages.query import Catalog, Keys, KvList, Query, Registered, RegisteredService
 from coordd.resolver.hosts import look_up
 from coordd_cli.released_advice import safe_errors, with_safe_advice
 from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket
@@ -73,7 +74,19 @@ class Link:
     def read(self, query: Query, kind: type[T], consistency: str = "") -> T:
         """Read from the cluster. `consistency` replaces the one in the settings."""
         chosen = cast(Consistency, consistency or self._resolved.settings.consistency)
-        result = self.client.read(query, consistency=chosen)
+        return self._value_of(self.client.read(query, consistency=chosen), kind)
+
+    def key_pages(self, prefix: str) -> Iterator[Sequence[str]]:
+        """Yield the names of the keys with a prefix, and request each page only when it is needed. The
+        pages are not a snapshot, and some may be empty."""
+        consistency, cursor = cast(Consistency, self._resolved.settings.consistency), NO_SNAPSHOT
+        while cursor:
+            request = request_types.read(KvList(prefix, keys_only=True, after=cursor), consistency=consistency)
+            page = self._value_of(self.client.ask(request), Keys)
+            yield page.keys
+            cursor = page.next
+
+    def _value_of(self, result: ReadResult, kind: type[T]) -> T:
         self.filtered = self.filtered or result.filtered
         return request_types.expect(result.value, kind)
 

@@ -47,7 +47,7 @@ from coordd.messages.local import (
     SetMaintenance,
     UpdateTtlCheck,
 )
-from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeInfo, ServiceInfo
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, KvList, NodeInfo, ServiceInfo
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
@@ -126,6 +126,17 @@ def test_prefix_of_any_size_is_deleted(cli: Cli, server: SmallCluster) -> None:
     done = cli.run("kv", "delete", "a/", "--recurse")
     assert done.returncode == 0, done.stderr
     assert cli.run("kv", "list", "--keys").stdout.split() == ["KEY", "b"]
+
+
+@pytest.mark.parametrize(("options", "pages", "shown"), [((), 1, "deleted"), (("-o", "json"), 3, '"keys": 5')])
+def test_recursive_delete_reads_further_pages_only_to_count(
+    cli: Cli, server: SmallCluster, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...], pages: int, shown: str
+) -> None:
+    monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 2)
+    for number in range(5):
+        server.seed(KvPut(f"a/{number}", b""))
+    assert shown in cli.run("kv", "delete", "a/", "--recurse", *options).stdout
+    assert sum(isinstance(body, Read) and isinstance(body.query, KvList) for body in server.seen) == pages
 
 
 def test_command_leaves_no_client_registration(cli: Cli, server: SmallCluster) -> None:

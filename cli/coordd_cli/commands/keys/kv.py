@@ -131,14 +131,8 @@ def _announce_deleting_all(call: Call) -> None:
 
 
 def _count(call: Call, prefix: str) -> int:
-    """Count the readable keys with a prefix, page by page. The reply to a deletion has no count."""
-    from coordd.client.protocol.routing import NO_SNAPSHOT
-
-    count, cursor = 0, NO_SNAPSHOT
-    while cursor:
-        page = call.link.read(KvList(prefix, keys_only=True, after=cursor), Keys)
-        count, cursor = count + len(page.keys), page.next
-    return count
+    """Count the readable keys with a prefix. The reply to a deletion has no count."""
+    return sum(map(len, call.link.key_pages(prefix)))
 
 
 def _own_name(call: Call, key: str) -> str:
@@ -168,10 +162,8 @@ def _content(call: Call, value: str) -> bytes:
 def _is_there(call: Call, key: str, recurse: bool) -> bool:
     """Return whether there is anything to delete. This is only for the message: it races with the
     delete."""
-    from coordd.client.protocol.routing import NO_SNAPSHOT
-
     if recurse:
-        return bool(call.link.read(KvList(key, keys_only=True, after=NO_SNAPSHOT), Keys).keys)
+        return any(call.link.key_pages(key))
     return bool(call.link.read(KvGet(key), KvPairs).pairs)
 
 
