@@ -1,5 +1,6 @@
 """Process setup. Call `begin()` before opening any file or socket."""
 
+import gc
 import os
 import signal
 import sys
@@ -15,10 +16,13 @@ _UNUSED_SIGNALS = (
 """Signals that coordd does not use, but whose default action would terminate it."""
 _SENT_BY_KERNEL = 0x80
 """`si_code` of a signal from the terminal, which the whole process group gets."""
+STARTUP_OBJECTS = 100_000
+"""Net allocations before the first garbage collection. The imports of a command make about half as many."""
+_GC_THRESHOLDS = gc.get_threshold()
 
 
 def begin(*handled_later: signal.Signals) -> None:
-    """Open missing standard streams, and ignore unused signals.
+    """Open missing standard streams, ignore unused signals, and defer the first garbage collection.
 
     As PID 1 of a container, this forks and returns in the child, while the parent stays behind as
     init. Signals in `handled_later` are ignored until the program installs its handlers.
@@ -30,6 +34,20 @@ def begin(*handled_later: signal.Signals) -> None:
         # Use an empty handler, because child processes would inherit SIG_IGN.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, _do_nothing)
+    _defer_first_collection()
+
+
+def _defer_first_collection() -> None:
+    """Skip the collections during imports, which find almost no garbage. The first collection restores
+    the thresholds, so a program that runs longer collects as usual."""
+    if _restore_thresholds not in gc.callbacks:
+        gc.callbacks.append(_restore_thresholds)
+    gc.set_threshold(STARTUP_OBJECTS)
+
+
+def _restore_thresholds(phase: str, info: dict[str, int]) -> None:
+    gc.set_threshold(*_GC_THRESHOLDS)
+    gc.callbacks.remove(_restore_thresholds)
 
 
 def _open_standard_streams() -> None:
