@@ -2,7 +2,7 @@
 .PHONY: demo install test test-all dev check coverage clients format generate lock bench sim screenshots deb release
 
 demo:
-	python3 -m venv .venv && .venv/bin/pip install . && .venv/bin/coordctl demo
+	python3 -m venv .venv && .venv/bin/pip install '.[cli]' && .venv/bin/coordctl demo
 
 test: install
 	.venv/bin/pytest -q -n 2 --dist loadgroup $(ARGS)
@@ -24,7 +24,7 @@ dev:
 
 # Locks the newest versions that pyproject.toml allows. Use the oldest supported Python, whose versions suit all.
 lock:
-	rm -rf build/lock && python3 -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[dev]' editables hatchling pip
+	rm -rf build/lock && python3 -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[cli,dev]' editables hatchling pip
 	{ head -n 1 requirements.lock && build/lock/bin/pip freeze --all --exclude coordd --exclude setuptools; } >build/lock/new
 	mv build/lock/new requirements.lock
 
