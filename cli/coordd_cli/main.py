@@ -1,108 +1,17 @@
-"""coordctl's entry point: global options and process exit."""
+"""coordctl's entry point. It sets up the process before the slow imports."""
 
-import codecs
-import errno
-import io
-import json
-import os
-import sys
-from typing import Annotated
-
-import typer
+import atexit
+import gc
 
 from coordd.processes.process import begin
-from coordd.processes.terminal import protect_terminal
-from coordd_cli.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
-from coordd_cli.parsing.completion import COMPLETE
-from coordd_cli.parsing.tree import CommandTree
-from coordd_cli.parsing.typer_compat import HAS_OWN_CLICK
-
-_UNWRITTEN = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
-
-app = typer.Typer(
-    name="coordctl",
-    cls=CommandTree,
-    no_args_is_help=True,
-    context_settings={"help_option_names": ["--help", "-h"]},
-    add_completion=False,
-    suggest_commands=HAS_OWN_CLICK,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,
-    help="""Service discovery, health, keys and locks.
-
-    All commands have the options below, before or after the command's name. Settings are taken from the first place that
-    names them: an option, the environment (COORD_AGENT, COORD_HTTP, COORD_SERVERS, COORD_TOKEN, COORD_TOKEN_FILE,
-    COORD_OUTPUT, COORD_TIMEOUT_S, COORD_CONSISTENCY, COORD_DATACENTER, COORD_DNS_ADDRESS, COORD_DATA_DIR),
-    ~/.config/coordd/coordctl.toml, /etc/coordd/coordctl.toml.
-
-    Exit codes: 0 ok, 1 error, 2 usage, 3 not found, 4 denied, 5 no leader, 6 lock lost, 7 outcome unknown, 124 timed
-    out.""",
-)
-
-
-def _print_version(wanted: bool) -> None:
-    if wanted:
-        from coordd.version import version
-
-        print(f"coordctl {version()}")
-        raise typer.Exit
-
-
-@app.callback()
-def options(
-    context: typer.Context,
-    agent: AGENT = None,
-    servers: SERVERS = None,
-    token_file: TOKEN_FILE = None,
-    output: OUTPUT = None,
-    timeout_s: TIMEOUT = None,
-    consistency: CONSISTENCY = None,
-    datacenter: DATACENTER = None,
-    version: Annotated[
-        bool,
-        typer.Option("--version", "-v", callback=_print_version, is_eager=True, help="Print the version and exit."),
-    ] = False,
-) -> None:
-    shared = {
-        "agent": agent,
-        "servers": servers,
-        "token_file": token_file,
-        "output": output,
-        "timeout_s": timeout_s,
-        "consistency": consistency,
-        "datacenter": datacenter,
-    }
-    remember_options(context, shared)
-
-
-def _escaped(error: UnicodeError) -> tuple[str, int]:
-    """Replace characters that the terminal lacks by escapes, with which JSON stays valid."""
-    assert isinstance(error, UnicodeEncodeError)
-    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
 
 def main() -> None:
     begin()
-    protect_terminal()
-    if isinstance(sys.stdout, io.TextIOWrapper) and codecs.lookup(sys.stdout.encoding).name != "utf-8":
-        codecs.register_error("as in JSON", _escaped)
-        sys.stdout.reconfigure(errors="as in JSON")
-    if COMPLETE in os.environ:
-        from coordd_cli.commands import completion
+    atexit.register(gc.freeze)  # otherwise the interpreter's exit traverses every module several times
+    from coordd_cli.program import run
 
-        sys.exit(completion.answer(typer.main.get_command(app), os.environ[COMPLETE]))
-    try:
-        try:
-            app(prog_name="coordctl")
-        finally:
-            sys.stdout.flush()
-    except OSError as error:
-        if error.errno == errno.EPIPE:  # `coordctl kv list | head -1`
-            os._exit(1)
-        if error.errno not in _UNWRITTEN:
-            raise
-        print(f"coordctl: the output can't be written: {os.strerror(error.errno).lower()}", file=sys.stderr, flush=True)
-        os._exit(1)  # the interpreter's own end would try to write it again
+    run()
 
 
 if __name__ == "__main__":

@@ -23,8 +23,8 @@ def page() -> str:
 def _page() -> str:
     import typer
 
-    from coordd_cli.main import app
-    from coordd_cli.parsing.tree import GROUPS
+    from coordd_cli.commands.index import GROUPS
+    from coordd_cli.program import app
 
     root = typer.main.get_command(app)
     assert isinstance(root, TyperGroup)

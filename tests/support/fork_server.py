@@ -28,7 +28,13 @@ from coordd.processes.guarded import on_death_of
 
 __all__ = ["Program", "run", "start"]
 
-PRELOADED = ("coordd.server.daemon", "coordd_agent.agent", "coordd_cli.connect", "coordd_cli.commands.keys.kv")
+PRELOADED = (
+    "coordd.server.daemon",
+    "coordd_agent.agent",
+    "coordd_cli.program",
+    "coordd_cli.connect",
+    "coordd_cli.commands.keys.kv",
+)
 """The modules that the programs import lazily."""
 MAX_REQUEST_BYTES = 1 << 17
 _NUMBER = struct.Struct("i")

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from coordd.backups.with_groups import Backup
     from coordd_cli.backups.prefix import Change
 
-backup = noun("Back up and restore the cluster's state.")
-snapshot = noun("The same as `backup`, under Consul's names.")
+backup = noun()
+snapshot = noun()
 
 
 def _readable(file: str) -> str:

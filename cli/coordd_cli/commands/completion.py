@@ -6,7 +6,7 @@ import typer
 
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing import typer_compat
-from coordd_cli.parsing.completion import COMPLETE
+from coordd_cli.parsing.typer_compat import COMPLETE
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -16,7 +16,6 @@ def completion(
     call: Call,
     shell: Annotated[str, typer.Argument(metavar="|".join(SHELLS), help="The shell to print the script for.")],
 ) -> None:
-    """Print a shell completion script. For bash, add eval "$(coordctl completion bash)" to ~/.bashrc."""
     from coordd_cli.parsing.shell_completion import COMPLETERS
 
     if shell not in SHELLS:

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-app = noun("Join remote datacenters, and show the state of their WAN links.")
+app = noun()
 
 _LINK_TIMEOUT_S = 30.0
 """How long `join` waits for the WAN link."""

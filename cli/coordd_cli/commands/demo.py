@@ -14,7 +14,6 @@ def demo(
     json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
     break_: Annotated[list[str] | None, typer.Option("--break", hidden=True, metavar="STEP")] = None,
 ) -> None:
-    """Run a demo cluster of three servers and two agents on this host, and show its features and fault tolerance."""
     from coordd_cli.demo.report import Report
     from coordd_cli.demo.steps import STEPS, play
 

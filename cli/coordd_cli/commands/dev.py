@@ -51,7 +51,6 @@ def dev(
         ),
     ] = None,
 ) -> None:
-    """Run a server, or several, and an agent until Ctrl-C. Everything is allowed, unless --acl is given."""
     from coordd_cli.dev.cluster import DevOptions, run
 
     options = DevOptions(

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from coordd_cli.consul.risks import AgentTokens
     from coordd_cli.consul.source_state import OldState
 
-app = noun("Import settings, services, keys and tokens from Consul.")
+app = noun()
 
 DIRECTORY = Path("/etc/coordd")
 KEY_FILE = "server.key"

@@ -54,10 +54,7 @@ def template(
         int, duration("Kill the command and its process group after this time, and retry it.", default="none")
     ] = 0,
 ) -> None:
-    """Render files from services and keys, and again whenever they change: coordctl template web.j2:web.conf --
-    COMMAND.
-
-    Templates use Jinja2, or consul-template's syntax with --consul. If no file changes, nothing is written and the
+    """Templates use Jinja2, or consul-template's syntax with --consul. If no file changes, nothing is written and the
     command does not run. A command that fails is retried. If a template can't be rendered from the current data,
     its file is left unchanged. SIGHUP reloads the templates.
     """

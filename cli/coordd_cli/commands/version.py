@@ -14,7 +14,6 @@ def help_(
     call: Call,
     words: Annotated[list[str] | None, typer.Argument(metavar="[COMMAND]...", help="Such as kv put.")] = None,
 ) -> None:
-    """Show the help of a command, like its --help option."""
     from coordd_cli.parsing.command_groups import show_help
 
     above = typer_compat.get_current_context().parent
@@ -24,5 +23,4 @@ def help_(
 
 @command
 def version(call: Call) -> None:
-    """Print the version of coordctl. `coordctl members` lists the versions of servers and agents."""
     call.render.done(f"coordctl {installed()}", version=installed())

@@ -68,9 +68,7 @@ def watch(
         int, duration("Kill the command and its process group after this time, and retry it.", default="none")
     ] = 0,
 ) -> None:
-    """Run a command whenever something changes, or print the changes: coordctl watch service web -- COMMAND.
-
-    On the first run, every item counts as added. The command reads a JSON document from standard input: `index`,
+    """On the first run, every item counts as added. The command reads a JSON document from standard input: `index`,
     `changes` (each with `change`, `id` and `item`) and `items`, the full current state. Changes in quick succession
     may be coalesced.
 

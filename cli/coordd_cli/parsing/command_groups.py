@@ -30,7 +30,8 @@ _BEFORE_SEPARATOR = "coordd.arguments_before_separator"
 _SEPARATOR_OMITTED = "coordd.separator_omitted"
 
 
-def noun(help: str) -> typer.Typer:
+def noun(help: str = "") -> typer.Typer:
+    """Declare a command with subcommands. The help of a top-level one is in `commands/index.py`."""
     made = typer.Typer(cls=Noun, invoke_without_command=True, help=help)
     made.callback()(without_verb)
     return made
@@ -43,7 +44,11 @@ class Noun(TyperGroup):
         root = ctx.find_root()
         if cmd_name in _EVERYWHERE and isinstance(root.command, Noun) and root.command is not self:
             return root.command.get_command(root, cmd_name)
-        return super().get_command(ctx, aliases.COMMANDS.get(" ".join(_words(ctx)), {}).get(cmd_name, cmd_name))
+        name = aliases.COMMANDS.get(" ".join(_words(ctx)), {}).get(cmd_name, cmd_name)
+        return self.commands[name] if name in self.commands else None  # noqa: SIM401 - `get` hides a KeyError of an import
+
+    def list_commands(self, ctx: typer_compat.Context) -> list[str]:
+        return list(self.commands)  # typer's method would build them
 
     def resolve_command(
         self, ctx: typer_compat.Context, args: list[str]
@@ -73,16 +78,14 @@ class Noun(TyperGroup):
 
     def format_commands(self, ctx: typer_compat.Context, formatter: typer_compat.HelpFormatter) -> None:
         """List the commands with whole sentences. click would cut them to one line."""
-        commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        width = max(map(len, commands))
+        width = max(map(len, self.commands))
         for heading, names in self.headings(ctx).items():
-            shown = [
-                (name.ljust(width), _first_sentence(command.help or ""))
-                for name in names
-                if (command := commands[name])
-            ]
             with formatter.section(heading):
-                formatter.write_dl(shown)
+                formatter.write_dl([(name.ljust(width), _first_sentence(self.help_of(name))) for name in names])
+
+    def help_of(self, name: str) -> str:
+        """Return the help of a subcommand, or at least its first paragraph."""
+        return self.commands[name].help or ""
 
 
 def show_help(context: typer_compat.Context, words: Sequence[str]) -> None:
@@ -108,12 +111,10 @@ def without_verb(call: Call) -> None:
 
 
 def complete(command: typer_compat.Command) -> None:
-    """Apply this module's rules to a command and all its subcommands."""
+    """Apply this module's rules to a command, but not to its subcommands."""
     if isinstance(command, TyperGroup):
         # The package click suggests a similar command by itself, and typer would repeat that.
         command.suggest_commands = typer_compat.HAS_OWN_CLICK
-        for inner in command.commands.values():
-            complete(inner)
         for parameter in command.params:
             if isinstance(parameter, TyperOption) and parameter.name in SHARED:
                 parameter.hidden = True

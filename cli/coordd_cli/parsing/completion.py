@@ -21,13 +21,12 @@ from coordd.messages.command import CheckStatus
 from coordd.messages.groups import ListGroups
 from coordd.types import server_name
 from coordd_cli.call import Call
+from coordd_cli.parsing.typer_compat import COMPLETE
 from coordd_cli.settings import resolve, system_file, user_file
 
 if TYPE_CHECKING:
     from coordd.messages.query import Query
 
-COMPLETE = "_COORDCTL_COMPLETE"
-"""The environment variable by which the shell asks for a completion."""
 SECONDS = 1.0
 MAX_NAMES = 500
 _SHARED = ("agent", "servers", "token_file")

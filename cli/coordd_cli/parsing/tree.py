@@ -1,80 +1,27 @@
-"""The commands of coordctl, and the modules that contain them.
+"""Build the tree of commands lazily: only the commands on the command line are imported and built.
 
-A module is loaded when one of its commands is used. Loading all of them takes longer than most
-commands take to run. A command with commands of its own, such as `kv`, is made by `noun`
-(`command_groups.py`). `complete` is called for each command when it is loaded.
+`commands/index.py` lists the top-level commands. A command with subcommands, such as `kv`, is made by
+`noun` (`command_groups.py`). typer would build all its subcommands at once, at a millisecond or two each.
 """
 
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from copy import copy
+from functools import cache, partial
 from importlib import import_module
-from typing import Any
+from inspect import getdoc
+from typing import Any, cast
 
 import typer
+from typer.core import TyperCommand
+from typer.models import CommandInfo, TyperInfo
 
-from coordd_cli import aliases
+from coordd_cli.commands.index import COMMANDS, GROUPS
 from coordd_cli.exits import ExitCode
 from coordd_cli.parsing import typer_compat
 from coordd_cli.parsing.command_groups import Noun, complete, explain_options
 from coordd_cli.render import Renderer
-
-GROUPS: Mapping[str, Mapping[str, str]] = {
-    "Getting started": {
-        "dev": "dev.dev",
-        "demo": "demo.demo",
-    },
-    "Keys and locks": {
-        "kv": "keys.sync.app",
-        "txn": "keys.txn.transact",
-        "lock": "locks.lock.app",
-        "elect": "locks.elect.elect",
-        "session": "locks.sessions.app",
-    },
-    "Services": {
-        "services": "services.services.services",
-        "checks": "services.services.checks",
-        "resolve": "services.resolve.resolve",
-        "watch": "watch.watch",
-        "template": "template.template",
-        "event": "events.event.event",
-    },
-    "Cluster": {
-        "members": "members.cluster.members",
-        "nodes": "members.cluster.nodes",
-        "timeline": "events.timeline.timeline",
-        "operator": "members.operator.app",
-        "backup": "backups.backup",
-        "snapshot": "backups.snapshot",
-        "group": "groups.group.app",
-        "datacenter": "datacenters.app",
-    },
-    "Access": {
-        "acl": "access.acl.app",
-        "keygen": "access.key_pairs.app",
-        "tls": "access.tls.app",
-    },
-    "This host": {
-        "info": "members.cluster.info",
-        "validate": "host.validate.validate",
-        "reload": "host.agent.reload",
-        "maint": "host.agent.maint",
-        "monitor": "host.agent.monitor",
-        "leave": "host.agent.leave",
-        "sql": "host.sql.sql",
-        "install-units": "host.install.install_units",
-    },
-    "Other": {
-        "import": "imports.app",
-        "debug": "host.debug.debug",
-        "completion": "completion.completion",
-        "help": "version.help_",
-        "version": "version.version",
-    },
-}
-"""The commands, in the order of `coordctl --help`, by its headings. Each has its module in
-`commands/`, and the name of the function or noun there."""
-COMMANDS = {name: place for commands in GROUPS.values() for name, place in commands.items()}
 
 
 class CommandTree(Noun):
@@ -82,6 +29,7 @@ class CommandTree(Noun):
 
     def __init__(self, **given: Any) -> None:
         super().__init__(**given)
+        _set_subcommands(self, {name: partial(_load, name) for name in COMMANDS})
         explain_options(self)
 
     def invoke(self, ctx: typer_compat.Context) -> Any:
@@ -94,19 +42,22 @@ class CommandTree(Noun):
             Renderer("json").error(error.format_message(), "usage", ExitCode.USAGE)
             raise typer.Exit(ExitCode.USAGE) from error
 
-    def list_commands(self, ctx: typer_compat.Context) -> list[str]:
-        return list(COMMANDS)
-
     def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
         return GROUPS
 
-    def get_command(self, ctx: typer_compat.Context, cmd_name: str) -> typer_compat.Command | None:
-        cmd_name = aliases.COMMANDS[""].get(cmd_name, cmd_name)
-        # The error for an unknown name suggests those that are loaded.
-        for name in (cmd_name,) if cmd_name in COMMANDS else COMMANDS:
-            if name not in self.commands:
-                self.commands[name] = _load(name)
-        return self.commands.get(cmd_name)
+    def help_of(self, name: str) -> str:
+        return COMMANDS[name].help
+
+    def shell_complete(self, ctx: typer_compat.Context, incomplete: str) -> list[Any]:
+        """Complete commands and options as click does, but without loading the commands."""
+        from click.shell_completion import CompletionItem
+
+        names = [
+            CompletionItem(name, help=TyperCommand(name, help=entry.help).get_short_help_str())
+            for name, entry in COMMANDS.items()
+            if name.startswith(incomplete)
+        ]
+        return [*names, *typer_compat.Command.shell_complete(self, ctx, incomplete)]
 
 
 def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
@@ -120,14 +71,67 @@ def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
     return (formats or [environ.get("COORD_OUTPUT", "")])[-1] == "json"
 
 
+class _LazyCommands(Mapping[str, typer_compat.Command]):
+    """The subcommands of a command by name. Each is built on first access."""
+
+    def __init__(self, builders: Mapping[str, Callable[[], typer_compat.Command]]) -> None:
+        self._builders = {name: cache(build) for name, build in builders.items()}
+
+    def __getitem__(self, name: str) -> typer_compat.Command:
+        return self._builders[name]()
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._builders
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._builders)
+
+    def __len__(self) -> int:
+        return len(self._builders)
+
+
+def _set_subcommands(noun: Noun, builders: Mapping[str, Callable[[], typer_compat.Command]]) -> None:
+    noun.commands = cast(MutableMapping[str, typer_compat.Command], _LazyCommands(builders))  # click only reads it
+
+
 def _load(name: str) -> typer_compat.Command:
-    module, _, member = COMMANDS[name].rpartition(".")
+    """Import and build a top-level command."""
+    entry = COMMANDS[name]
+    module, _, member = entry.target.rpartition(".")
     target = getattr(import_module(f"coordd_cli.commands.{module}"), member)
-    part = typer.Typer(rich_markup_mode=None)
     if isinstance(target, typer.Typer):
-        part.add_typer(target, name=name)
-    else:
-        part.command(name)(target)
-    group = typer.main.get_group(part)
-    complete(group)
-    return group.commands[name]
+        return _build_noun(TyperInfo(target, name=name, help=entry.help))
+    return _build_verb(CommandInfo(name, callback=target, help=f"{entry.help}\n\n{getdoc(target) or ''}"))
+
+
+def _build_verb(declared: CommandInfo) -> typer_compat.Command:
+    parent = typer.Typer(rich_markup_mode=None)
+    parent.registered_commands.append(declared)
+    return _build_only_child(parent)
+
+
+def _build_noun(declared: TyperInfo) -> typer_compat.Command:
+    """Build a noun, and leave its subcommands for later."""
+    assert declared.typer_instance is not None
+    verbs, nouns = declared.typer_instance.registered_commands, declared.typer_instance.registered_groups
+    bare = copy(declared)
+    bare.typer_instance = copy(declared.typer_instance)
+    bare.typer_instance.registered_commands, bare.typer_instance.registered_groups = [], []
+    parent = typer.Typer(rich_markup_mode=None)
+    parent.registered_groups.append(bare)
+    noun = _build_only_child(parent)
+    assert isinstance(noun, Noun)
+    builders = {_name_of(verb): partial(_build_verb, verb) for verb in verbs}
+    _set_subcommands(noun, builders | {str(inner.name): partial(_build_noun, inner) for inner in nouns})
+    return noun
+
+
+def _name_of(verb: CommandInfo) -> str:
+    assert verb.callback is not None
+    return verb.name or typer.main.get_command_name(verb.callback.__name__)
+
+
+def _build_only_child(parent: typer.Typer) -> typer_compat.Command:
+    (command,) = typer.main.get_group(parent).commands.values()
+    complete(command)
+    return command

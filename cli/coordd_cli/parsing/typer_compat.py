@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
+    "COMPLETE",
     "HAS_OWN_CLICK",
     "Command",
     "Context",
@@ -20,6 +21,8 @@ __all__ = [
     "get_current_context",
 ]
 
+COMPLETE = "_COORDCTL_COMPLETE"
+"""The environment variable by which the shell asks for a completion."""
 HAS_OWN_CLICK = find_spec("typer._click") is not None
 
 if TYPE_CHECKING or not HAS_OWN_CLICK:

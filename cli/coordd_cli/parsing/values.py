@@ -6,16 +6,18 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
 from coordd import limits
 from coordd.limits.limit import Limit
 from coordd.limits.reader import read_file, read_stream
-from coordd.messages.command import Fence
 from coordd.processes.file_access import is_file
 from coordd.settings.config import decode_text
+
+if TYPE_CHECKING:
+    from coordd.messages.command import Fence
 
 _UNITS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _NUMBER = r"\d+(?:\.\d+)?"
@@ -92,8 +94,10 @@ def pairs(strings: Iterable[str]) -> dict[str, str]:
     return result
 
 
-def parse_fence(text: str) -> Fence:
+def parse_fence(text: str) -> "Fence":
     """Convert `NAME:TOKEN`, where the name itself may contain colons. For typer's `parser`."""
+    from coordd.messages.command import Fence  # `coordctl --help` needs no messages
+
     name, colon, token = text.rpartition(":")
     if not colon or not name or not token.isascii() or not token.isdigit():
         raise typer.BadParameter(f"{text!r} is not NAME:TOKEN, a lock's name and the number from COORD_LOCK_TOKEN")

@@ -8,11 +8,14 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from coordd.errors import ConfigError
-from coordd.processes.log_output import Log
 from coordd.resolver.hosts import LookUp, is_numeric, is_wildcard, look_up
 from coordd.settings.formats import split_address, with_port
+
+if TYPE_CHECKING:  # `coordctl members` needs no structlog
+    from coordd.processes.log_output import Log
 
 _RETRY_S = 1.0
 _TABLES = Path("/proc/self/net")
@@ -20,7 +23,7 @@ _ROUTE_UP = 1
 
 
 def await_bind_address(
-    address: str, log: Log, *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep
+    address: str, log: "Log", *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep
 ) -> str:
     """Resolve `address` to a local IP address to listen on. At boot, DHCP or a VPN may assign the
     address late, and DNS may lag behind it. So this logs a warning and retries until the host has the

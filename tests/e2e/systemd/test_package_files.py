@@ -77,7 +77,7 @@ def test_two_builds_are_identical(package: Path, tmp_path: Path) -> None:
 def test_compiled_files_match_their_sources(tree: Path) -> None:
     """The daemons can't write compiled files, so they would compile a stale module at every start."""
     python = tree / "usr/lib/coordd/package/bin/python"
-    command = [python, "-I", "-B", "-v", "-c", "import coordd.server.main, coordd_cli.main"]
+    command = [python, "-I", "-B", "-v", "-c", "import coordd.server.main, coordd_cli.program"]
     log = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     assert re.search(r"coordd_cli/__pycache__/main\.\S+ matches", log)
     assert not re.findall(rf"code object from {tree}\S+\.py$", log, re.MULTILINE)

@@ -16,8 +16,8 @@ from unittest import mock
 import pytest
 import typer
 
-from coordd_cli.main import app
-from coordd_cli.parsing.completion import COMPLETE
+from coordd_cli.parsing.typer_compat import COMPLETE
+from coordd_cli.program import app
 
 TIMEOUTS = (
     "coordd.client.request_types._LEAVE_S",

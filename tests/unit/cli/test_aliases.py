@@ -5,8 +5,8 @@ import typer
 from typer.core import TyperGroup
 
 from coordd_cli import aliases
-from coordd_cli.main import app
 from coordd_cli.parsing import typer_compat
+from coordd_cli.program import app
 
 
 def parse(line: str) -> typer_compat.Context:

@@ -620,10 +620,30 @@ def test_sessions(cli: Cli) -> None:
     assert (done.returncode, done.stdout) == (0, "nothing to destroy: there is no session none\n")
 
 
-def loaded_by(*arguments: str, environment: Environment) -> set[str]:
-    command = [sys.executable, "-v", "-m", "coordd_cli.main", *arguments]
+REPORT_LOADED = """
+import atexit, sys, typer.core
+built, init = [], typer.core.TyperCommand.__init__
+def record(self, *args, **kwargs):
+    init(self, *args, **kwargs)
+    if self.callback:
+        built.append(self.name)
+typer.core.TyperCommand.__init__ = record
+atexit.register(lambda: print(*built, "|", *sys.modules, file=sys.stderr))
+from coordd_cli.main import main
+main()
+"""
+
+
+def loaded_by(*arguments: str, environment: Environment) -> tuple[list[str], set[str]]:
+    """Run coordctl, and return the commands that it has built and the modules that it has imported."""
+    command = [sys.executable, "-c", REPORT_LOADED, *arguments]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
-    return set(re.findall(r"^import '([\w.]+)'", done.stderr, re.MULTILINE))
+    built, _, modules = done.stderr.splitlines()[-1].partition("|")
+    return built.split(), set(modules.split())
+
+
+def command_modules(loaded: set[str]) -> set[str]:
+    return {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
 
 
 def test_help_explains_each_argument_once(environment: Environment) -> None:
@@ -640,16 +660,24 @@ def test_global_options_appear_only_in_the_top_level_help(environment: Environme
     )  # `dev` has its own option of this name
 
 
-def test_help_loads_neither_zeromq_nor_rich(environment: Environment) -> None:
-    loaded = loaded_by("--help", environment=environment)
-    assert {"typer", "coordd_cli.commands.keys.kv"} <= loaded
-    assert not loaded & {"zmq", "rich", "dnslib", "asyncio", "aiohttp", "sqlite3"}
+UNNEEDED = {"rich", "dnslib", "asyncio", "aiohttp", "sqlite3", "structlog"}
+TAB = {"_COORDCTL_COMPLETE": "bash_complete", "COMP_WORDS": "coordctl ", "COMP_CWORD": "1"}
 
 
-def test_command_imports_no_other_command(environment: Environment) -> None:
-    loaded = loaded_by("kv", "--help", environment=environment)
-    commands = {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
-    assert commands == {"keys", "keys.kv", "keys.mirror", "keys.sync", "keys.versions"}
+@pytest.mark.parametrize(
+    ("variables", "modules"), [({}, {"index"}), (TAB, {"index", "completion"})], ids=["help", "tab"]
+)
+def test_listing_loads_no_command(environment: Environment, variables: dict[str, str], modules: set[str]) -> None:
+    built, loaded = loaded_by("--help", environment={**environment, **variables})
+    assert (built, command_modules(loaded)) == ([], modules)
+    assert not loaded & {*UNNEEDED, "zmq", "coordd.messages"}
+
+
+def test_command_loads_no_other_command(server: SmallCluster, environment: Environment) -> None:
+    built, loaded = loaded_by(*server.option, "kv", "list", environment=environment)
+    assert built == ["list"]
+    assert command_modules(loaded) == {"index", "keys", "keys.kv", "keys.mirror", "keys.sync", "keys.versions"}
+    assert not loaded & UNNEEDED
 
 
 def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:

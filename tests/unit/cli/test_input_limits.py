@@ -35,9 +35,9 @@ from coordd_cli.call import SHARED
 from coordd_cli.commands.keys.txn import _words
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import from_http
-from coordd_cli.main import app
 from coordd_cli.parsing import typer_compat
 from coordd_cli.parsing.values import milliseconds, parse_fence
+from coordd_cli.program import app
 from coordd_cli.sync.source import read_source
 from tests.support import fork_server
 from tests.support.archives import consul_snapshot, header, packed

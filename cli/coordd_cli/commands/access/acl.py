@@ -43,7 +43,7 @@ from coordd_cli.parsing.token_options import (
 from coordd_cli.parsing.values import about_file, duration_in, read_document
 from coordd_cli.render import as_object
 
-app = noun("Manage ACL tokens and policies.")
+app = noun()
 token = noun("List, create, update and delete tokens.")
 policy = noun("List, read, write and delete policies, which define a token's permissions.")
 app.add_typer(token, name="token")

@@ -10,7 +10,7 @@ from coordd_cli.call import Call, command
 from coordd_cli.files import give_to_service
 from coordd_cli.parsing.command_groups import noun
 
-app = noun("Generate the keys that authenticate servers and agents.")
+app = noun()
 
 
 @app.command("generate")

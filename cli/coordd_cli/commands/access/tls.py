@@ -11,7 +11,7 @@ from coordd_cli.files import give_to_service
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
 
-app = noun("Create certificates for the agents' HTTPS API.")
+app = noun()
 ca = noun("Create a certificate authority (CA).")
 cert = noun("Create certificates signed by the CA.")
 app.add_typer(ca, name="ca")

@@ -22,7 +22,6 @@ def event(
         str, typer.Option(metavar="REGEX", help="With --service: only if the service has a matching tag.")
     ] = "",
 ) -> None:
-    """Fire a user event on all hosts, or list recent events. Applications read them over HTTP (/v1/event/list)."""
     if not name:
         if payload or node or service or tag:
             raise UsageError("an event needs a name: --name NAME")

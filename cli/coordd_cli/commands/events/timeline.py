@@ -44,10 +44,7 @@ def timeline(
     last: Annotated[int | None, duration("Only what has happened within this time.", is_maximum=True)] = None,
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of rows.")] = 100,
 ) -> None:
-    """Show what has happened to services, nodes, servers and locks, the newest first.
-
-    What happened to the service web in the last ten minutes? coordctl timeline --service web --last 10m
-    """
+    """What happened to the service web in the last ten minutes? coordctl timeline --service web --last 10m"""
     if sum((bool(service), bool(node), lock is not None, key is not None)) > 1:
         raise UsageError("give one of --service, --node, --lock and --key")
     since = 0 if last is None else time.time_ns() - last * 10**6

@@ -25,7 +25,7 @@ from coordd_cli.parsing.command_groups import noun
 if TYPE_CHECKING:
     from coordd_cli.commands.groups.moves import Clusters
 
-app = noun("Shard keys across Raft groups on the same servers.")
+app = noun()
 
 Name = Annotated[str, typer.Argument(help="The group's name.", autocompletion=completion.groups)]
 

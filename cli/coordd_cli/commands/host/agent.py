@@ -34,7 +34,6 @@ def maint(
     ] = "",
     reason: Note = "",
 ) -> None:
-    """Set or list maintenance mode, which removes this host or one of its services from DNS. Services keep running."""
     if enable and disable:
         raise UsageError("--enable and --disable are mutually exclusive")
     if enable or disable:
@@ -55,8 +54,6 @@ def maint(
 
 @command
 def reload(call: Call) -> None:
-    """Reload the agent's configuration, token and service files. If a file is invalid, its previous contents stay
-    in effect. Warnings name what was ignored, and settings that need a restart."""
     try:
         reply = call.link.local(Reload(), Ok)
     except InvalidError as error:
@@ -73,8 +70,6 @@ def reload(call: Call) -> None:
 
 @command
 def leave(call: Call) -> None:
-    """Remove this host from the catalog and stop its agent. An agent that is merely stopped stays in the catalog as
-    failed."""
     call.link.local(Leave(), Ok)
     call.render.done("this host has left the cluster, and its agent is stopping", left=True)
 
@@ -89,7 +84,6 @@ def monitor(
         bool, typer.Option("--log-json", help="Print each line as JSON, as --output json does.")
     ] = False,
 ) -> None:
-    """Print the agent's recent log lines, then stream new ones until interrupted."""
     exit_on_sigterm()
     as_json, after = log_json or call.render.json, 0
     while True:

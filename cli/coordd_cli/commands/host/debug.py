@@ -27,10 +27,7 @@ def debug(
     call: Call,
     file: Annotated[Path | None, typer.Argument(help="The output file; coordd-debug-TIME.tar.gz by default.")] = None,
 ) -> None:
-    """Write an archive for a bug report: versions, metrics and a summary of recent log entries.
-
-    It contains server names and addresses, but no values of keys, tokens or settings. Review it before you send it.
-    """
+    """It contains server names and addresses, but no values of keys, tokens or settings. Review it before you send it."""
     path = file or Path(f"coordd-debug-{time.strftime('%Y%m%d-%H%M%S')}.tar.gz")
     parts = {
         "host.json": _host(),

@@ -35,9 +35,7 @@ def install_units(
     call: Call,
     root: Annotated[Path, typer.Option(metavar="DIR", help="Write under this directory, as if it were /.")] = Path("/"),
 ) -> None:
-    """Install the systemd units, and the files that create their user and directories.
-
-    They replace the units of an earlier version, so make your own changes with `systemctl edit`. Nothing is
+    """They replace the units of an earlier version, so make your own changes with `systemctl edit`. Nothing is
     started.
 
     Files in /etc/coordd that were protected only by the directory's mode get a restrictive mode of their own.

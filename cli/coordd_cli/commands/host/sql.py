@@ -40,10 +40,7 @@ def sql(
     rows: Annotated[int, typer.Option(min=1, help="Maximum number of rows to print.")] = 1000,
     within: Annotated[int, duration("Query timeout.", default="10s", is_maximum=True)] = 10_000,
 ) -> None:
-    """Query a server's replicated state with read-only SQL. The server may be running.
-
-    Secrets, and ids that work like secrets, are shown as null. You need permission to read the files, but no token.
-    """
+    """Secrets, and ids that work like secrets, are shown as null. You need permission to read the files, but no token."""
     from coordd import inspection
 
     if schema and query:

@@ -49,10 +49,7 @@ def validate(
         ),
     ] = False,
 ) -> None:
-    """Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid.
-
-    Warnings name what the program would ignore, such as a misspelled block. They do not change the exit code.
-    """
+    """Warnings name what the program would ignore, such as a misspelled block. They do not change the exit code."""
     files = [file for path in paths or [Path("/etc/coordd")] for file in _files(path)]
     by_file = {file: validate_file(file, not no_files) for file in files}
     errors = [fault for report in by_file.values() for fault in report.errors]

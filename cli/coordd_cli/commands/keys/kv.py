@@ -24,7 +24,7 @@ from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import about_file, parse_fence, read_bytes, read_text
 from coordd_cli.render import escaped, shortened
 
-app = noun("Read and write keys.")
+app = noun()
 
 Key = Annotated[str, typer.Argument(help="The key.", autocompletion=completion.keys)]
 Prefix = Annotated[str, typer.Argument(help="Only keys with this prefix.", autocompletion=completion.keys)]

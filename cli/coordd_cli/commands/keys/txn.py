@@ -37,9 +37,7 @@ def transact(
         ),
     ] = None,
 ) -> None:
-    """Change several things together, or nothing: coordctl txn 'if key limit 42' 'put limit 11' 'delete old'.
-
-    \b
+    """\b
     A step is one of
       if key KEY exists|absent|INDEX        INDEX: its modify index; 0 if absent
       if service NODE/ID exists|absent|INDEX

@@ -38,10 +38,7 @@ def elect(
     ] = False,
     pass_exit: PASS_EXIT = False,
 ) -> None:
-    """Run a command while this host is the leader: coordctl elect NAME -- COMMAND. Without a command, print the
-    leader.
-
-    One of the hosts that run this is elected, and the others wait in a queue. The command gets its fencing token in
+    """One of the hosts that run this is elected, and the others wait in a queue. The command gets its fencing token in
     COORD_LOCK_TOKEN, and is killed before another host can be elected (exit code 6). Printing the leader requires
     only read permission on the key NAME/.lock.
     """

@@ -107,7 +107,7 @@ class _Run(TyperCommand):
         return super().make_context(info_name, args, parent, **extra)
 
 
-app = typer.Typer(cls=_Locks, invoke_without_command=True, help="Run a command while holding a lock, or inspect locks.")
+app = typer.Typer(cls=_Locks, invoke_without_command=True)
 app.callback()(without_verb)
 
 

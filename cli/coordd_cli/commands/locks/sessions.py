@@ -12,7 +12,7 @@ from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
 
-app = noun("List and destroy sessions.")
+app = noun()
 
 
 @app.command("list")

@@ -23,7 +23,7 @@ _SERVER_STATES = {"warning": "unhealthy", "critical": "failed"}
 _STATES = {"passing": "alive", "warning": "leaving", "critical": "failed"}
 
 
-nodes = noun("List the hosts of the catalog, or remove one.")
+nodes = noun()
 
 
 @nodes.command("list")
@@ -58,8 +58,6 @@ def deregister(
 
 @command
 def members(call: Call) -> None:
-    """List servers and agents with their state, including the servers of Raft groups. Each server is probed
-    directly."""
     from coordd_cli.commands.groups.moves import groups_beside
 
     servers = call.link.request(ServersRequest(), Servers).servers
@@ -183,7 +181,6 @@ def info(
         str, typer.Argument(metavar="[FIELD]", help="Print only this field, for scripts. Booleans are True or False.")
     ] = "",
 ) -> None:
-    """Show the status of the agent, or with --server of a server."""
     metrics = call.link.request(InfoRequest(), Info).figures
     if not figure:
         call.render.record(dict(sorted(metrics.items())))

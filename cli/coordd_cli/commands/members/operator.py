@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 _CONFIG = Path("/etc/coordd/server.toml")
 
-app = noun("Manage the servers of the cluster.")
+app = noun()
 raft = noun("List, add and remove servers, transfer leadership, and inspect the Raft log.")
 app.add_typer(raft, name="raft")
 app.add_typer(upgrade.app, name="upgrade")

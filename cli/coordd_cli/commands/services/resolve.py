@@ -40,7 +40,6 @@ def resolve(
         int, typer.Option(min=0, max=65535, help="The agent's DNS port, if it is not detected automatically.")
     ] = 0,
 ) -> None:
-    """Query the agent's DNS server. Exit code 3 if there is no such name or record."""
     from coordd.resolver import dns_query
 
     if record_type.upper() not in dns_query.record_types():

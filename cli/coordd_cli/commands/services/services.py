@@ -40,8 +40,8 @@ from coordd_cli.render import shortened
 _DEFINITIONS = (".json", ".hcl", ".toml")
 """Endings of definition files, which `consul services register` takes in place of a name."""
 
-services = noun("Register and list services.")
-checks = noun("List health checks, and update TTL checks.")
+services = noun()
+checks = noun()
 
 
 Note = Annotated[str, typer.Option(help="A human-readable note to show with the status.")]
