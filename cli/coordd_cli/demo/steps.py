@@ -122,8 +122,10 @@ def register(stage: Stage) -> None:
     agent = stage.via_agent("h1", "h1")
     url = f"http://127.0.0.1:{stage.http_port}/"
     port = str(stage.http_port)
-    stage.run(*agent, "services", "register", "web", "--port", port, "--tag", "v1", "--http", url, "--interval", "1s")
-    stage.run(*agent, "services", "register", "api", "--port", "9000")
+    stage.run_all(
+        [*agent, "services", "register", "web", "--port", port, "--tag", "v1", "--http", url, "--interval", "1s"],
+        [*agent, "services", "register", "api", "--port", "9000"],
+    )
 
     def passing(instances: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
         return instances if [instance["status"] for instance in instances] == ["passing"] else None
@@ -211,12 +213,11 @@ def kill_leader(stage: Stage) -> None:
 
 def show_survival(stage: Stage) -> None:
     token = stage.as_token()
-    locks = stage.run(*token, "lock", "list", "--output", "json").json()
-    held: dict[str, Any] = next((lock for lock in locks if lock["name"] == "backup-long"), {})
-    value = stage.run(*token, "kv", "get", "backup/done").output
+    locks, key = stage.run_all([*token, "lock", "list", "--output", "json"], [*token, "kv", "get", "backup/done"])
+    held: dict[str, Any] = next((lock for lock in locks.json() if lock["name"] == "backup-long"), {})
     facts = {
         "lock": held.get("token") == stage.notes["token"] and stage.notes["holder"].poll() is None,
-        "key": value == "yesterday",
+        "key": key.output == "yesterday",
         "service": bool(stage.ask_dns("h2", "web.service.coord", "A").answers),
     }
     stage.show(", ".join(f"{what}: {'there' if there else 'LOST'}" for what, there in facts.items()))
@@ -294,7 +295,7 @@ def add_server(stage: Stage) -> None:
     (host,) = stage.add_servers("s4")
     host.configure("demo", {"join": {"address": member.client_address, "public_key": member.public_key}})
     stage.start_daemon(host)
-    host.wait_ready()
+    # add-peer itself waits for the server. A server whose key is refused first would reconnect only after two seconds.
     where = ["--raft", host.raft_address, "--client", host.client_address, "--public-key", host.public_key]
     arguments = [*stage.as_token(), "operator", "raft"]
     added = stage.run(*arguments, "add-peer", host.name, *where)
