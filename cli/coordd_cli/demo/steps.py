@@ -295,7 +295,7 @@ def add_server(stage: Stage) -> None:
     (host,) = stage.add_servers("s4")
     host.configure("demo", {"join": {"address": member.client_address, "public_key": member.public_key}})
     stage.start_daemon(host)
-    # add-peer itself waits for the server. A server whose key is refused first would reconnect only after two seconds.
+    host.wait_ready()
     where = ["--raft", host.raft_address, "--client", host.client_address, "--public-key", host.public_key]
     arguments = [*stage.as_token(), "operator", "raft"]
     added = stage.run(*arguments, "add-peer", host.name, *where)
