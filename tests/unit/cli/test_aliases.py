@@ -4,7 +4,7 @@ import pytest
 import typer
 from typer.core import TyperGroup
 
-from coordd_cli import aliases
+from coordd_cli import aliases, main
 from coordd_cli.parsing import typer_compat
 from coordd_cli.program import app
 
@@ -20,6 +20,10 @@ def parse(line: str) -> typer_compat.Context:
             return command.make_context(name, args, parent=context)
         context = typer_compat.Context(command, info_name=name, parent=context)
     return context
+
+
+def test_app_keeps_its_released_place() -> None:
+    assert main.app is app
 
 
 @pytest.mark.parametrize(
