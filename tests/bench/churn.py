@@ -9,6 +9,7 @@ import http.client
 import itertools
 import json
 import shutil
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -33,7 +34,7 @@ class Churn(contextlib.ExitStack):
         super().__init__()
         self.counts = Counter[str]()
         """What has come and gone so far, by kind."""
-        self.agent = AgentProcess(cluster, "resident")
+        self.agent = AgentProcess(cluster, "resident", python=sys.executable)  # its memory is measured
         self._visitor = AgentProcess(cluster, "visitor")
         """The directory and ports of each agent that comes and goes."""
         self._token, self._token_file = token, cluster.directory / "agent-token"

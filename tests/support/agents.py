@@ -60,9 +60,13 @@ class AgentProcess(LocalAgent):
         address: str = "127.0.0.1",
         sync_interval_s: int = 5,
         source: str = "",
+        python: str = "",
     ) -> None:
-        """Configure the agent. `source` is the PYTHONPATH of another version of coordd."""
-        self._source = source
+        """Configure the agent. `source` is the PYTHONPATH of another version of coordd.
+
+        `python` is an interpreter to start it in. By default it is forked, and holds the modules of all programs.
+        """
+        self._source, self._python = source, python
         dns_port, http_port = own_ports(2)
         super().__init__(cluster.directory / f"agent-{name}", name, (dns_port, http_port))
         self.cluster = cluster
@@ -97,7 +101,8 @@ class AgentProcess(LocalAgent):
         Its modules may already be imported. Without `registers`, as in an outage, wait only until it listens.
         """
         assert not self.running, f"{self.name} is already running"
-        self.launcher = None if self.wrapper else python_launcher(os.environ, preload=[first], source=self._source)
+        launcher = python_launcher(os.environ, preload=[first], source=self._source, python=self._python)
+        self.launcher = None if self.wrapper else launcher
         super().start()
         self.wait_ready()
         if registers:

@@ -113,6 +113,8 @@ class ServerProcess(LocalServer):
         super().__init__(directory, name, (raft_port, client_port))
         self.environment: dict[str, str] = {}
         """Additional environment variables. PYTHONPATH selects another version."""
+        self.python = ""
+        """The interpreter of another installation."""
         self.error_output: int | None = None
         """A file descriptor for standard error, in place of the log file."""
 
@@ -123,6 +125,7 @@ class ServerProcess(LocalServer):
             os.environ | self.environment,
             preload=preload or (),
             source=self.environment.get("PYTHONPATH", ""),
+            python=self.python,
             stderr=self.error_output,
             fork="PYTEST_CURRENT_TEST" in os.environ,  # benchmarks start servers as users do
             json_log=False,

@@ -25,6 +25,7 @@ def python_launcher(
     *,
     preload: Sequence[str] = (),
     source: str = "",
+    python: str = "",
     stderr: int | None = None,
     fork: bool = True,
     json_log: bool = True,
@@ -33,6 +34,7 @@ def python_launcher(
 
     Args:
         source: the PYTHONPATH of another version of coordd.
+        python: an interpreter to start anew, such as that of another installation.
         stderr: a file descriptor to use in place of the log file.
         fork: use the fork server, which is faster but has already imported the program's modules.
     """
@@ -40,12 +42,12 @@ def python_launcher(
 
     def launch(program: LocalProgram) -> Daemon:
         options = ["--config", str(program.config), *(["--log-format", "json"] if json_log else [])]
-        command = python_command(program.command, options, preload)
+        command = python_command(program.command, options, preload, python)
         with program.log_file.open("ab") as log:
             log_start, output = log.tell(), log.fileno() if stderr is None else stderr
             if fork:
                 # Another version needs a new interpreter. Through the fork server, it still dies with the tests.
-                first = exec_statement(command) if source else "\n".join(preload)
+                first = exec_statement(command) if source or python else "\n".join(preload)
                 process: object = fork_server.start(program.command, options, environment, stderr=output, first=first)
             else:
                 process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=output, env=environment)
@@ -54,10 +56,10 @@ def python_launcher(
     return launch
 
 
-def python_command(name: str, arguments: Sequence[str], preload: Sequence[str] = ()) -> list[str]:
+def python_command(name: str, arguments: Sequence[str], preload: Sequence[str] = (), python: str = "") -> list[str]:
     """Return a command line that runs the `preload` statements, and then coordd, coordd-agent or coordctl."""
     code = "\n".join([*preload, f"from {MODULES[name]} import main", "raise SystemExit(main())"])
-    return [sys.executable, "-c", code, *arguments]
+    return [python or sys.executable, "-c", code, *arguments]
 
 
 def exec_statement(command: list[str]) -> str:

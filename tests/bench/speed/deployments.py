@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import tempfile
 import urllib.error
 import urllib.request
@@ -49,7 +50,8 @@ def coordd_servers(count: int = 3, *, source: str = "", settings: str = "") -> I
 
 @contextmanager
 def agent_of(cluster: ServerCluster, *, etcd_api: bool, source: str = "") -> Iterator[Deployment]:
-    agent = AgentProcess(cluster, "a", source=source)
+    """Run an agent of the servers' installation, in a new interpreter as users do."""
+    agent = AgentProcess(cluster, "a", source=source, python=cluster.servers[0].python or sys.executable)
     address = f"127.0.0.1:{own_ports(1)[0]}"
     if etcd_api:
         with (agent.directory / "agent.toml").open("a") as config:
