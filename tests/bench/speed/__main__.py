@@ -5,6 +5,9 @@ its rounds. The table has the lowest and the highest value of the runs, and call
 CPU time is the median in µs per request, for the agent, the leader and each follower, without their idle usage.
 The last column has the cores that the load generator used, for coordd and for the peer. Near 1, it limits the rate.
 
+With --against, another installation of coordd takes the place of etcd and Consul in every row. This checkout generates
+the load for both.
+
 etcd and Consul come from Debian's packages, and `kube-apiserver` from conda-forge. The Consul suites need wrk and dnsperf.
 """
 
@@ -13,9 +16,10 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 
+from tests.bench.installation import add_installation_options
+from tests.bench.speed import table
 from tests.bench.speed.measure import Result, compare, idle_usage
-from tests.bench.speed.suites import SUITES
-from tests.bench.speed.table import HEADER, row
+from tests.bench.speed.suites import SUITES, Sides
 from tests.support.packages import LeftOutError
 
 
@@ -23,7 +27,7 @@ def _run(options: argparse.Namespace) -> Iterator[Result]:
     for suite in options.suites:
         idle: list[dict[str, float]] = []
         try:
-            for case in SUITES[suite]():
+            for case in SUITES[suite](Sides(options.installation, options.against)):
                 if options.only in case.name:
                     idle = idle or [idle_usage(case.ours), idle_usage(case.peer)]
                     yield compare(case, idle, options.rounds, options.seconds)
@@ -38,13 +42,15 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="length of one measurement")
+    add_installation_options(parser, "compare with this installation of coordd, in place of etcd and Consul")
     options = parser.parse_args()
+    header, row = (table.AGAINST_HEADER, table.against_row) if options.against else (table.HEADER, table.row)
     results: dict[str, list[Result]] = defaultdict(list)
     for number in range(1, options.runs + 1):
         for result in _run(options):
             results[result.name].append(result)
             print(f"run {number}: {row([result])}", file=sys.stderr)
-    print(HEADER, *map(row, results.values()), sep="\n")
+    print(header, *map(row, results.values()), sep="\n")
 
 
 if __name__ == "__main__":

@@ -28,6 +28,8 @@ class Deployment(NamedTuple):
     """For clients of the API under test."""
     roles: Callable[[], Roles]
     dns_port: int = 0
+    local_socket: str = ""
+    """The endpoint of coordd's agent for `coordctl` and the library."""
 
 
 def server_roles(cluster: ServerCluster, token: str = "") -> Roles:
@@ -37,13 +39,18 @@ def server_roles(cluster: ServerCluster, token: str = "") -> Roles:
 
 
 @contextmanager
-def coordd_servers(count: int = 3, *, source: str = "", settings: str = "") -> Iterator[ServerCluster]:
-    """`source` is the PYTHONPATH of another version of coordd, and `settings` is TOML for every server."""
+def coordd_servers(
+    count: int = 3, *, source: str = "", python: str = "", settings: str = ""
+) -> Iterator[ServerCluster]:
+    """`source` is the PYTHONPATH of another version of coordd, `python` the interpreter of another installation, and
+    `settings` TOML for every server."""
     with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory), count, settings) as cluster:
         del cluster.settings["storage"]["reserve_mib"]  # measure the default, on which the rate of checkpoints depends
         cluster.configure()
-        for server in cluster.servers if source else ():
-            server.environment["PYTHONPATH"] = source
+        for server in cluster.servers:
+            server.python = python
+            if source:
+                server.environment["PYTHONPATH"] = source
         cluster.bootstrap()
         yield cluster
 
@@ -62,15 +69,16 @@ def agent_of(cluster: ServerCluster, *, etcd_api: bool, source: str = "") -> Ite
             address if etcd_api else agent.http,
             lambda: {"agent": [agent.process.pid], **server_roles(cluster)},
             agent.dns_port,
+            f"ipc://{agent.socket}",
         )
     finally:
         agent.stop()
 
 
 @contextmanager
-def coordd_agent(servers: int, *, etcd_api: bool, source: str = "") -> Iterator[Deployment]:
+def coordd_agent(servers: int, *, etcd_api: bool, source: str = "", python: str = "") -> Iterator[Deployment]:
     with (
-        coordd_servers(servers, source=source) as cluster,
+        coordd_servers(servers, source=source, python=python) as cluster,
         agent_of(cluster, etcd_api=etcd_api, source=source) as agent,
     ):
         yield agent

@@ -3,12 +3,14 @@
 import asyncio
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from coordd.messages.client import Consistency
+from tests.bench.installation import Installation
 from tests.bench.load import Load
 from tests.bench.speed import consul_loads, deployments, loads
 from tests.bench.speed.deployments import Deployment
@@ -21,6 +23,24 @@ CONSUL_PORT = 20100
 """The first of the five ports that Consul takes."""
 
 
+class Sides(NamedTuple):
+    ours: Installation
+    against: Installation | None
+    """Another installation of coordd, which takes the place of etcd and Consul."""
+
+    @contextmanager
+    def deploy(
+        self, peer: Callable[[], AbstractContextManager[Deployment]], *, servers: int, etcd_api: bool
+    ) -> Iterator[tuple[Deployment, Deployment]]:
+        """Run our servers with an agent, and either the same of the other installation or the peer."""
+        coordd = partial(deployments.coordd_agent, servers, etcd_api=etcd_api)
+        with (
+            coordd(python=self.ours.python) as ours,
+            coordd(python=self.against.python) if self.against else peer() as theirs,
+        ):
+            yield ours, theirs
+
+
 def _target(deployment: Deployment, load: Callable[[str, float], float]) -> Target:
     return Target(partial(load, deployment.address), deployment.roles)
 
@@ -31,8 +51,8 @@ def _require_programs(*names: str) -> None:
             raise LeftOutError(f"{name} is not installed")
 
 
-def etcd_api() -> Iterator[Case]:
-    with deployments.coordd_agent(3, etcd_api=True) as ours, deployments.etcd() as peer:
+def etcd_api(sides: Sides) -> Iterator[Case]:
+    with sides.deploy(deployments.etcd, servers=3, etcd_api=True) as (ours, peer):
         for deployment in (ours, peer):
             loads.fill_etcd(deployment.address)
         for name, load in {
@@ -44,19 +64,19 @@ def etcd_api() -> Iterator[Case]:
             yield Case(name, _target(ours, load), _target(peer, load))
 
 
-def consul_api() -> Iterator[Case]:
+def consul_api(sides: Sides) -> Iterator[Case]:
     """Compare with one server on each side."""
     _require_programs("wrk")
-    with deployments.coordd_agent(1, etcd_api=False) as ours, deployments.consul_server(CONSUL_PORT) as peer:
+    with sides.deploy(partial(deployments.consul_server, CONSUL_PORT), servers=1, etcd_api=False) as (ours, peer):
         for name, connections in (("64 connections", 64), ("1 connection", 1)):
             load = partial(consul_loads.puts, connections=connections)
             yield Case(f"Consul PUT, {name}", _target(ours, load), _target(peer, load))
 
 
-def consul_agent_reads() -> Iterator[Case]:
+def consul_agent_reads(sides: Sides) -> Iterator[Case]:
     """Compare two agents with three servers each. Reads have the default consistency, unless they are cached."""
     _require_programs("wrk", "dnsperf")
-    with deployments.coordd_agent(3, etcd_api=False) as ours, deployments.consul_agent() as peer:
+    with sides.deploy(deployments.consul_agent, servers=3, etcd_api=False) as (ours, peer):
         for deployment in (ours, peer):
             consul_loads.fill_keys(deployment.address)
             consul_loads.fill_catalog(deployment.address)
@@ -71,11 +91,11 @@ def consul_agent_reads() -> Iterator[Case]:
         yield Case("Consul agent: DNS, 64 queries in flight", *dns)
 
 
-def consul_agent_writes() -> Iterator[Case]:
+def consul_agent_writes(sides: Sides) -> Iterator[Case]:
     """Compare two agents with three servers each. The deployments are new, because Consul's agent uses the leader
     only for two minutes."""
     _require_programs("wrk")
-    with deployments.coordd_agent(3, etcd_api=False) as ours, deployments.consul_agent() as peer:
+    with sides.deploy(deployments.consul_agent, servers=3, etcd_api=False) as (ours, peer):
         for deployment in (ours, peer):
             consul_loads.fill_keys(deployment.address)
         for name, load in {
@@ -87,50 +107,63 @@ def consul_agent_writes() -> Iterator[Case]:
             yield Case(f"Consul agent: {name}", _target(ours, load), _target(peer, load))
 
 
-def native() -> Iterator[Case]:
-    """Compare coordd's own protocol, encrypted and with access control, with etcd's gRPC without either."""
-    with deployments.coordd_servers() as cluster, deployments.etcd() as peer:
+_WRITERS = (1, 64, 256)
+_CONSISTENCIES: tuple[Consistency, ...] = ("default", "stale")
+_NATIVE_LOADS = (
+    *(f"write, {clients} client{'s' * (clients > 1)}" for clients in _WRITERS),
+    *(f"{consistency} read, 64 clients" for consistency in _CONSISTENCIES),
+    "lock and unlock, 64 clients",
+)
+
+
+def _native_targets(installation: Installation) -> Generator[Target, None, None]:
+    """Yield a target for each of `_NATIVE_LOADS`. Its clients stay connected until the next one is requested."""
+    with deployments.coordd_servers(python=installation.python) as cluster:
         management, token = tokens(cluster)
         loads.fill_native(cluster, management)
-        loads.fill_etcd(peer.address)
         roles = partial(deployments.server_roles, cluster, management)
-
-        def connect(clients: int, reads: Consistency | None = None) -> closing[Load]:
+        for clients, reads in (*((count, None) for count in _WRITERS), *((64, each) for each in _CONSISTENCIES)):
             leader = cluster.leader(management)
-            return closing(Load(leader.client_address, leader.keys.public, token, clients, seed=1, reads=reads))
-
-        for clients in (1, 64, 256):
-            with connect(clients) as load:
-                theirs = _target(peer, partial(loads.etcd_puts, clients=clients))
-                yield Case(
-                    f"native write, {clients} client{'s' * (clients > 1)}", Target(load.run_briefly, roles), theirs
-                )
-        for consistency in ("default", "stale"):
-            with connect(64, consistency) as load:
-                theirs = _target(peer, partial(loads.etcd_ranges, keys=1, serializable=consistency == "stale"))
-                yield Case(f"native {consistency} read, 64 clients", Target(load.run_briefly, roles), theirs)
-        yield Case(
-            "native lock and unlock, 64 clients",
-            Target(lambda seconds: asyncio.run(loads.native_locks(cluster, management, seconds)), roles),
-            _target(peer, lambda address, seconds: asyncio.run(loads.etcd_locks(address, seconds))),
-        )
+            with closing(Load(leader.client_address, leader.keys.public, token, clients, seed=1, reads=reads)) as load:
+                yield Target(load.run_briefly, roles)
+        yield Target(lambda seconds: asyncio.run(loads.native_locks(cluster, management, seconds)), roles)
 
 
-def kubernetes() -> Iterator[Case]:
+def _etcd_targets() -> Generator[Target, None, None]:
+    """Yield etcd's counterpart of each of `_NATIVE_LOADS`."""
+    with deployments.etcd() as peer:
+        loads.fill_etcd(peer.address)
+        for clients in _WRITERS:
+            yield _target(peer, partial(loads.etcd_puts, clients=clients))
+        for consistency in _CONSISTENCIES:
+            yield _target(peer, partial(loads.etcd_ranges, keys=1, serializable=consistency == "stale"))
+        yield _target(peer, lambda address, seconds: asyncio.run(loads.etcd_locks(address, seconds)))
+
+
+def native(sides: Sides) -> Iterator[Case]:
+    """Compare coordd's own protocol, encrypted and with access control, with etcd's gRPC without either."""
+    with (
+        closing(_native_targets(sides.ours)) as ours,
+        closing(_native_targets(sides.against) if sides.against else _etcd_targets()) as peer,
+    ):
+        for name, *targets in zip(_NATIVE_LOADS, ours, peer, strict=True):
+            yield Case(f"native {name}", *targets)
+
+
+def kubernetes(sides: Sides) -> Iterator[Case]:
     """Compare two real API servers, one on each store. The CPU times are those of the stores."""
     with ExitStack() as stack:
-        sides = []
-        for start in (partial(deployments.coordd_agent, 3, etcd_api=True), deployments.etcd):
-            store = stack.enter_context(start())
+        workloads = []
+        for store in stack.enter_context(sides.deploy(deployments.etcd, servers=3, etcd_api=True)):
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             port = stack.enter_context(api_server.api_server([f"--etcd-servers=http://{store.address}"], directory))
-            sides.append((api_server.Workload(port), store.roles))
+            workloads.append((api_server.Workload(port), store.roles))
         for name, clients, request in api_server.LOADS:
-            ours, peer = (Target(partial(workload.run, request, clients), roles) for workload, roles in sides)
+            ours, peer = (Target(partial(workload.run, request, clients), roles) for workload, roles in workloads)
             yield Case(f"Kubernetes {name}", ours, peer)
 
 
-SUITES: dict[str, Callable[[], Iterator[Case]]] = {
+SUITES: dict[str, Callable[[Sides], Iterator[Case]]] = {
     "etcd": etcd_api,
     "consul": consul_api,
     "consul-agent-reads": consul_agent_reads,

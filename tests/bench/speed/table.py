@@ -9,6 +9,10 @@ HEADER = """\
 | Load | coordd, per second | Peer | Ratio | Faster | CPU, µs: agent, leader, follower | Peer: the same | Generator, cores |
 |---|---|---|---|---|---|---|---|"""
 
+AGAINST_HEADER = """\
+| Load | Per second | Other installation | Ratio | Its range in all rounds | CPU, µs: agent, leader, follower | Other: the same |
+|---|---|---|---|---|---|---|"""
+
 
 def row(runs: Sequence[Result]) -> str:
     ratios = [round(statistics.median(run.ratios), 2) for run in runs]
@@ -16,8 +20,8 @@ def row(runs: Sequence[Result]) -> str:
     medians = [median_sample(samples) for samples in sides]
     cells = (
         runs[0].name,
-        *(_range([sample.rate for sample in samples], ",.0f") for samples in sides),
-        _range(ratios, ".2f"),
+        *(format_range([sample.rate for sample in samples], ",.0f") for samples in sides),
+        format_range(ratios, ".2f"),
         "coordd" if min(ratios) > 1 else "peer" if max(ratios) < 1 else "neither",
         *map(_cpu, medians),
         ", ".join(f"{sample.generator_us * sample.rate / 1e6:.2f}" for sample in medians),
@@ -25,7 +29,21 @@ def row(runs: Sequence[Result]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def _range(values: Sequence[float], spec: str) -> str:
+def against_row(runs: Sequence[Result]) -> str:
+    """Format a comparison of two installations. The range of the rounds shows the noise of even a single run."""
+    ratios = [ratio for run in runs for ratio in run.ratios]
+    medians = median_sample([run.ours for run in runs]), median_sample([run.peer for run in runs])
+    cells = (
+        runs[0].name,
+        *(f"{sample.rate:,.0f}" for sample in medians),
+        f"{statistics.median(ratios):.2f}",
+        format_range(ratios, ".2f"),
+        *map(_cpu, medians),
+    )
+    return f"| {' | '.join(cells)} |"
+
+
+def format_range(values: Sequence[float], spec: str) -> str:
     low, high = format(min(values), spec), format(max(values), spec)
     return low if low == high else f"{low}\N{EN DASH}{high}"
 

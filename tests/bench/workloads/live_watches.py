@@ -9,14 +9,16 @@ import select
 import selectors
 import statistics
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from typing import NamedTuple
 
 from coordd_agent.etcd.connection import wire
 from tests.bench.etcd import PUT
 from tests.bench.grpc_calls import Caller
 from tests.bench.load import KEYS, VALUE_BYTES
 from tests.bench.shared import cpu_seconds
+from tests.bench.speed.deployments import Deployment
 from tests.bench.workloads import stores
 from tests.bench.workloads.stores import Results, Run
 from tests.support.etcd_client import prefix
@@ -106,19 +108,35 @@ class _Load:
         return bool(ready)
 
 
-def _percentiles(seconds: Iterator[tuple[int, float]]) -> str:
+class FanOut(NamedTuple):
+    """Times are in ms. A pair has the median and the 99th percentile."""
+
+    cpu: dict[str, float]
+    """CPU time for a put and its events, by role."""
+    put: tuple[float, float]
+    delay: tuple[float, float]
+
+
+def _percentiles(seconds: Iterable[tuple[int, float]]) -> tuple[float, float]:
     cuts = statistics.quantiles((each * 1000 for number, each in seconds if number >= _WARM_UP_PUTS), n=100)
-    return f"{cuts[49]:.1f}; {cuts[98]:.1f} ms"
+    return cuts[49], cuts[98]
+
+
+def fan_out(deployment: Deployment, seconds: float) -> FanOut:
+    """Connect new watchers, warm up for a second, and measure for `seconds`."""
+    puts = _WARM_UP_PUTS + max(2, round(seconds * RATE))
+    pids = {role: pids[0] for role, pids in deployment.roles().items()}
+    with closing(_Load(deployment.address, puts)) as load:
+        before = {role: cpu_seconds(pid) for role, pid in pids.items()}
+        load.run()
+        cpu = {role: (cpu_seconds(pid) - before[role]) * 1000 / puts for role, pid in pids.items()}
+        return FanOut(cpu, _percentiles(load.latencies.items()), _percentiles(load.delays()))
 
 
 def watch(run: Run) -> Results:
-    puts = _WARM_UP_PUTS + max(2, round(run.seconds * RATE))
-    with stores.start(run, 3) as store, closing(_Load(store.deployment.address, puts)) as load:
-        roles = store.deployment.roles()
-        pids = [roles[role][0] if role in roles else None for role in ("agent", "leader", "follower")]
-        before = {pid: cpu_seconds(pid) for pid in pids if pid}
-        load.run()
-        cpu_ms = (f"{(cpu_seconds(pid) - before[pid]) * 1000 / puts:.2f}" if pid else "-" for pid in pids)
-        yield "CPU time for a put and its events: agent, leader, follower", f"{', '.join(cpu_ms)} ms"
-        yield f"a put, at {RATE} a second: median; 99th percentile", _percentiles(iter(load.latencies.items()))
-        yield f"its delay to each of {WATCHERS} watchers: the same", _percentiles(load.delays())
+    with stores.start(run, 3) as store:
+        cpu, put, delay = fan_out(store.deployment, run.seconds)
+    cpu_ms = (f"{cpu[role]:.2f}" if role in cpu else "-" for role in ("agent", "leader", "follower"))
+    yield "CPU time for a put and its events: agent, leader, follower", f"{', '.join(cpu_ms)} ms"
+    yield f"a put, at {RATE} a second: median; 99th percentile", f"{put[0]:.1f}; {put[1]:.1f} ms"
+    yield f"its delay to each of {WATCHERS} watchers: the same", f"{delay[0]:.1f}; {delay[1]:.1f} ms"

@@ -1,0 +1,73 @@
+"""Measure the times that people wait for, beside etcd 3.5.16 and Consul 1.8.7, and print a Markdown table.
+
+    python -m tests.bench.latency
+    python -m tests.bench.latency commands --against ../older-checkout/.venv/bin --peers
+
+commands  `kv get`, `lock x -- true`, `--help` and Tab after the program's name, beside etcdctl and consul
+handover  from the release of a lock until its waiter has it
+watch     200 puts a second reach 64 watchers of etcd's API
+list      the first page of 12,800 values of 4 kB at one server, in a first list and in a later one
+demo      `coordctl demo`; it runs only if it is named
+
+All stores of a case run at the same time, and take turns. Except in `list`, each has three servers. Clients use an
+agent of coordd or Consul, and etcd's leader. Times are medians in ms. A ratio is coordd's time over the other's in the
+same round, so below 1 coordd is faster; the table has the median and the range of the rounds.
+"""
+
+import argparse
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import get_args
+
+from tests.bench.installation import Installation, add_installation_options
+from tests.bench.latency import commands, handover, lists, watches
+from tests.bench.latency.rounds import Case, Peer, Round, Sample, Settings, Store, alternate, header, rows
+from tests.support.packages import LeftOutError
+
+CASES = {
+    "commands": Case(commands.commands, ("etcd", "consul")),
+    "handover": Case(handover.handover, ("etcd", "consul")),
+    "watch": Case(watches.watch, ("etcd",)),
+    "list": Case(lists.first_list),
+    "demo": Case(commands.demo),
+}
+
+
+def _measure(case: Case, stores: Mapping[str, Store], settings: Settings) -> dict[str, list[Sample]]:
+    with ExitStack() as stack:
+        sides: dict[str, Round] = {}
+        for label, store in stores.items():
+            if isinstance(store, Installation) or store in case.peers:
+                try:
+                    sides[label] = stack.enter_context(case.start(store, settings))
+                except LeftOutError as error:
+                    print(f"{label}: skipped, {error}", file=sys.stderr)
+        return alternate(sides, settings.rounds)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.bench.latency", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("cases", nargs="*", metavar="CASE", help="default: all except demo")
+    parser.add_argument("--peers", nargs="*", choices=get_args(Peer), default=get_args(Peer), help="default: both")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--seconds", type=float, default=2.0, help="minimum length of a round, except in list and demo")
+    parser.add_argument("--scale", type=float, default=1.0, help="factor for the number of keys in list")
+    add_installation_options(parser, "also measure this installation of coordd, as `other`")
+    options = parser.parse_args()
+    if unknown := set(options.cases) - set(CASES):
+        parser.error(f"unknown case {min(unknown)!r}: choose from {', '.join(CASES)}")
+    stores: dict[str, Store] = {"coordd": options.installation}
+    if options.against:
+        stores["other"] = options.against
+    stores |= {peer: peer for peer in options.peers}
+    settings = Settings(options.rounds, options.seconds, options.scale)
+    print(header(list(stores)))
+    for name in options.cases or [name for name in CASES if name != "demo"]:
+        print(*rows(list(stores), _measure(CASES[name], stores, settings)), sep="\n", flush=True)
+
+
+if __name__ == "__main__":
+    main()
