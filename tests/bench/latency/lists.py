@@ -1,4 +1,4 @@
-"""Measures the first page of a large prefix that a server has never listed, and of the same list repeated.
+"""Measures the first page of a large prefix that a server has never listed, and the same page in a later list.
 
 A server caches the index of each prefix. All keys begin with a long run of one character, so each round can list a
 new prefix that has the same keys.
@@ -17,7 +17,7 @@ from tests.bench.latency.rounds import Round, Sample, Settings, Store
 from tests.bench.shared import cpu_seconds
 from tests.bench.speed import deployments
 
-KEYS, VALUE_BYTES = 12_800, 4_000
+KEYS, VALUE_BYTES = 30_000, 4_000
 _KEYS_PER_TXN = 64
 _SETTLE_S = 2.0
 """The server commits and checkpoints some time after the last write."""
@@ -35,18 +35,19 @@ def first_list(store: Store, settings: Settings) -> Iterator[Round]:
         time.sleep(_SETTLE_S)
         pid = cluster.servers[0].pid
 
-        def first_page(prefix: str) -> tuple[float, float]:
+        def first_page(prefix: str, after: str) -> tuple[float, float]:
             """Return the server's CPU time and the latency, in ms."""
             cpu_s, began = cpu_seconds(pid), time.perf_counter()
-            page = client.ask(request_types.read(KvList(prefix, after="")))
+            page = client.ask(request_types.read(KvList(prefix, after=after)))
             if not request_types.expect(page.value, KvPairs).pairs:
                 raise RuntimeError(f"the list of {prefix} is empty")
             return (cpu_seconds(pid) - cpu_s) * 1000, (time.perf_counter() - began) * 1000
 
         def list_twice() -> Sample:
             prefix, sample = prefixes.pop(), {}
-            times = zip(("server's CPU time", "latency"), first_page(prefix), first_page(prefix), strict=True)
-            for name, first, later in times:
+            # Both cursors precede all keys. With the same one, the server would return its cached response.
+            times = first_page(prefix, ""), first_page(prefix, prefix)
+            for name, first, later in zip(("server's CPU time", "latency"), *times, strict=True):
                 sample[f"first list: {name}"] = first
                 sample[f"later list: {name}"] = later
                 sample[f"first list over later list: {name}, as a factor"] = first / later
