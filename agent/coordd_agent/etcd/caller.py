@@ -216,10 +216,15 @@ class Backend:
         """Refresh the leader and the latest revision. `now` bypasses the 5 s cache. Raises:
         CoorddError if neither is known."""
         if now or not self.is_fresh:
-            if self._refresh_task is None or self._refresh_task.done():
-                self._refresh_task = asyncio.get_running_loop().create_task(self._fetch_status())
+            task = self.start_refresh()
             if now or not self.id:
-                await asyncio.shield(self._refresh_task)
+                await asyncio.shield(task)
+
+    def start_refresh(self) -> asyncio.Task[None]:
+        """Return the running refresh, or start one."""
+        if self._refresh_task is None or self._refresh_task.done():
+            self._refresh_task = asyncio.get_running_loop().create_task(self._fetch_status())
+        return self._refresh_task
 
     async def _fetch_status(self) -> None:
         self._refreshed_at = time.monotonic()
@@ -267,6 +272,7 @@ class Caller:
         "host",
         "stream_request",
         "token",
+        "try_send",
         "user_agent",
     )
 
@@ -281,6 +287,9 @@ class Caller:
         """The client's address, or "" if the client runs on this host."""
         self.user_agent = ""
         """The `user-agent` header of a gRPC stream."""
+        self.try_send: Callable[[bytes], bool] | None = None
+        """On a gRPC stream, sends an encoded response unless it would have to wait, and returns whether it did.
+        The handler may call this only while the call waits for the handler's next response."""
         self._method = method
         self.token = token or cluster.default_token()
         self._deadline = time.monotonic() + budget_s

@@ -31,7 +31,7 @@ _RECENT_S = 1.0
 _EVENT_BYTES = 200
 """Memory of an event without its encoding."""
 _DELIVERY_ITERATIONS = 3
-"""Loop iterations that an event needs from its buffer to the client's connection."""
+"""Loop iterations that an event needs at most from its buffer to the client's connection."""
 
 _Name: TypeAlias = tuple[str, KeyRange, bool]
 """The token, the range, and whether events have previous values."""
@@ -44,8 +44,11 @@ class EventBuffer:
         self.floor: Index | None = None
         """All events after this revision are in `events`. None until the feed has started."""
         self.users = 0
-        self.waiters: set[asyncio.Future[None]] = set()
+        self.waiters: dict[EventReader, Callable[[], None]] = {}
         self._owner = owner
+        self._last_page: tuple[Index, KeyDelta, Page] | None = None
+        """The last result of `page_after`, with its argument and the feed's state. Watches that are up to
+        date all ask for the same page."""
         feed.add(self, name[1])
         feed.started.then(self._on_started)
 
@@ -59,7 +62,7 @@ class EventBuffer:
         return not self.feed.is_closed and self.feed.state is not None and self.feed.state.revision > 0
 
     def changed(self, changes: Sequence[KeyChange]) -> None:
-        events = self._owner.encode(changes, self.name[2])
+        events, self._last_page = self._owner.encode(changes, self.name[2]), None
         if events or not self.is_live:
             self._wake()
         if events:
@@ -71,21 +74,14 @@ class EventBuffer:
 
     def _wake(self) -> None:
         if self.waiters:
-            self._owner.pacer.wake(self.waiters)
-            self.waiters.clear()
+            waiters, self.waiters = self.waiters, {}
+            self._owner.pacer.wake(waiters.values())
 
-    async def wait(self, seconds: float | None) -> None:
-        """Wait until there are new events, the feed closes, or the time is over."""
-        loop = asyncio.get_running_loop()
-        waiter: asyncio.Future[None] = loop.create_future()
-        timer = None if seconds is None else loop.call_later(seconds, self._owner.pacer.wake, (waiter,))
-        self.waiters.add(waiter)
-        try:
-            await waiter
-        finally:
-            self.waiters.discard(waiter)
-            if timer is not None:
-                timer.cancel()
+    def evict(self) -> Event:
+        """Remove the oldest event, and return it."""
+        event = self.events.popleft()
+        self.floor, self._last_page = event.revision, None
+        return event
 
     def page_after(self, revision: Index) -> Page | None:
         """Return the next events after a revision, or None if the buffer does not reach back to it.
@@ -93,6 +89,8 @@ class EventBuffer:
         state = self.feed.state
         if state is None or not state.revision or self.floor is None or revision < self.floor:
             return None
+        if (last := self._last_page) is not None and last[0] == revision and last[1] is state:
+            return last[2]
         events = list(takewhile(lambda event: event.revision > revision, reversed(self.events)))[::-1]
         size, end = 0, state.revision
         for count, event in enumerate(events):
@@ -100,7 +98,9 @@ class EventBuffer:
                 events, end = events[:count], events[count - 1].revision
                 break
             size += len(event.encoded)
-        return Page(KvEvents((), end, more=end < state.revision, cluster=state.cluster), tuple(events), self.feed.group)
+        page = Page(KvEvents((), end, more=end < state.revision, cluster=state.cluster), tuple(events), self.feed.group)
+        self._last_page = revision, state, page
+        return page
 
 
 class EventBuffers:
@@ -181,9 +181,7 @@ class EventBuffers:
 
     def _evict(self) -> None:
         _, buffer = self._order.popleft()
-        event = buffer.events.popleft()
-        buffer.floor = event.revision
-        self._bytes -= _EVENT_BYTES + len(event.encoded)
+        self._bytes -= _EVENT_BYTES + len(buffer.evict().encoded)
 
     def _expire(self) -> None:
         too_old = time.monotonic() - KEEP_S
@@ -207,6 +205,7 @@ class EventReader:
 
     def close(self) -> None:
         if self.buffer is not None:
+            self.buffer.waiters.pop(self, None)
             self._buffers.release(self.buffer)
             self.buffer = None
 
@@ -232,38 +231,47 @@ class EventReader:
         """Return the next events after a revision, or None if only the history has them."""
         return None if self.buffer is None else self.buffer.page_after(revision)
 
-    async def next_page(self, read: Read, *, reports_progress: bool) -> Page:
-        """Answer a blocking read of events. Only with `reports_progress` does its timeout apply to
-        a buffer. Raises: CoorddError."""
+    def try_wait(self, callback: Callable[[], None]) -> bool:
+        """Have `callback` called once, after the next event or the end of the feed. Return False if the
+        buffer gets no more events."""
+        if (buffer := self.buffer) is None or not buffer.is_live:
+            return False
+        buffer.waiters[self] = callback
+        return True
+
+    def wake(self) -> None:
+        """End the wait of `try_wait` early, if there is one."""
+        if self.buffer is not None and (callback := self.buffer.waiters.pop(self, None)) is not None:
+            self._buffers.pacer.wake((callback,))
+
+    async def next_page(self, read: Read, *, confirm: bool) -> Page | None:
+        """Answer a read of events with the help of the servers. Only a read of the history blocks.
+
+        If the buffer is live and has no new events, return None. With `confirm`, return an empty page
+        instead if the leader confirms the buffer's feed. Raises: CoorddError.
+        """
         query = read.query
         assert isinstance(query, ListKvEvents)
         if self.skips_buffer:
             first_page, self.skips_buffer = await self._history(Read(query)), False
             return first_page
-        deadline = time.monotonic() + read.wait_ms / 1000
-        while True:
-            page = None if query.place else self.peek(query.revision)
-            if page is not None and page.events:
+        page = None if query.place else self.peek(query.revision)
+        if page is not None and page.events:
+            return page
+        if self.buffer is None or self.buffer.feed.is_closed:
+            if page is not None and page.changes.revision > query.revision:
                 return page
-            if self.buffer is None or self.buffer.feed.is_closed:
-                if page is not None and page.changes.revision > query.revision:
-                    return page
-                self._reopen()
-                page = None
-            if self.buffer is not None and self.buffer.feed.state is None:
-                await self._buffers.pacer.wait(self.buffer.feed.started)
-                await self.start()
-            if (buffer := self.buffer) is None or not buffer.is_live:
-                return await self._history(read)
-            if page is None:
-                return await self._history(Read(query))
-            if not reports_progress:
-                await buffer.wait(None)
-            elif (left := deadline - time.monotonic()) > 0:
-                await buffer.wait(left)
-            elif time.monotonic() - buffer.feed.synced_at < min(_RECENT_S, read.wait_ms / 1000):
-                return page
-            elif not await self._buffers.pacer.wait(buffer.feed.sync()):
-                await buffer.wait(_RECENT_S)
-            elif (page := self.peek(query.revision)) is not None:
-                return page
+            self._reopen()
+            page = None
+        if self.buffer is not None and self.buffer.feed.state is None:
+            await self._buffers.pacer.wait(self.buffer.feed.started)
+            await self.start()
+        if (buffer := self.buffer) is None or not buffer.is_live:
+            return await self._history(read)
+        if page is None:
+            return await self._history(Read(query))
+        if not confirm:
+            return None
+        if time.monotonic() - buffer.feed.synced_at < min(_RECENT_S, read.wait_ms / 1000):
+            return page
+        return self.peek(query.revision) if await self._buffers.pacer.wait(buffer.feed.sync()) else None

@@ -4,6 +4,10 @@ A watch stores only its position. It reads the changes after that position, send
 again once the client has consumed them. So a slow client delays only its own stream. Recent changes
 are pushed by the leader (`event_buffers.py`), and older ones come from the history (`pages.py`).
 
+One synchronous step delivers all events (`_Watch._step`). It writes a small response straight to
+the connection if the client's window allows, and queues any other. A watch has a task only while it
+asks the servers.
+
 A progress response with the revision R applies to all watches of its stream: clients resume each of
 them at R + 1. So every event up to R must precede the response, and no later event may. Watches
 advance independently, so the stream sets a barrier at R. It holds back later events until all
@@ -23,7 +27,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import partial
 from itertools import repeat
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
@@ -59,7 +63,13 @@ _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
 _IDLE_SLICE = 1024
 """Idle watches that a progress request advances in one loop iteration."""
+_MAX_IMMEDIATE_BYTES = 16 * 1024
+"""Larger responses are always queued, so their events are copied only when the client can take them."""
+_CONFIRM_RETRY_S = 1.0
+"""How long a progress notification waits after the leader has failed to confirm the feed."""
 _NO_WATCH = -1
+_REVISION = attrgetter("revision")
+_FRAGMENT = wire.WatchResponse(fragment=True).SerializeToString()
 _STATUS_NAMES = {
     3: "InvalidArgument",
     7: "PermissionDenied",
@@ -69,32 +79,43 @@ _STATUS_NAMES = {
 }
 
 
-async def follow(
-    caller: Caller,
-    query: ListKvEvents,
-    wait_ms: int = WAIT_MS,
-    next_page: Callable[[Read], Awaitable[Page]] | None = None,
-) -> AsyncGenerator[Page]:
-    """Yield every page of changes after the query's position, by default from the history.
+class _Cursor:
+    """The position of a reader in the changes of one cluster."""
 
-    An empty page reports the cluster's revision at least every `wait_ms`. Transient errors do not
+    def __init__(self, query: ListKvEvents, group: int | None = None, cluster_id: str = "") -> None:
+        """Start at the query's position. Without `group` and `cluster_id`, the first page determines them."""
+        self.revision, self.place = query.revision, query.place
+        self._query, self._group, self._cluster_id = query, group, cluster_id
+        self._index = query.revision or 1
+
+    def next_read(self, wait_ms: int) -> Read:
+        return Read(replace(self._query, revision=self.revision, place=self.place), index=self._index, wait_ms=wait_ms)
+
+    def move_past(self, page: Page) -> None:
+        """Raises: CompactedError if the page is from another cluster, whose revisions are unrelated."""
+        changes = page.changes
+        if self._group not in (None, page.cluster) or changes.is_of_another(self._cluster_id):
+            raise CompactedError("the keys are in another cluster now", str(changes.revision))
+        self._group, self._cluster_id = page.cluster, changes.cluster or self._cluster_id
+        # Never move backwards: the watch may start at a future revision, or the server may lag.
+        if changes.revision >= self.revision:
+            self.revision, self.place = changes.revision, changes.place
+        self._index = 0 if changes.more else changes.revision or 1
+
+
+async def follow(caller: Caller, query: ListKvEvents) -> AsyncGenerator[Page]:
+    """Yield every page of changes after the query's position, from the history.
+
+    An empty page reports the cluster's revision at least every `WAIT_MS`. Transient errors do not
     stop the iteration. Raises: CompactedError, including when the keys move to another cluster with
     unrelated revisions; any other permanent CoorddError.
     """
-    index = max(1, query.revision)
-    cluster: int | None = None
-    cluster_id = ""
+    cursor = _Cursor(query)
     while True:
-        page = await caller.retry(partial(next_page or caller.next_page, Read(query, index=index, wait_ms=wait_ms)))
+        page = await caller.retry(partial(caller.next_page, cursor.next_read(WAIT_MS)))
         caller.cluster.observe_events(page.cluster, page.changes)
-        if cluster not in (None, page.cluster) or page.changes.is_of_another(cluster_id):
-            raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
-        cluster, cluster_id = page.cluster, page.changes.cluster or cluster_id
+        cursor.move_past(page)
         yield page
-        # Never move backwards: the watch may start at a future revision, or the server may lag.
-        if page.changes.revision >= query.revision:
-            query = replace(query, revision=page.changes.revision, place=page.changes.place)
-        index = 0 if page.changes.more else max(1, page.changes.revision)
 
 
 class _Timeline:
@@ -102,8 +123,8 @@ class _Timeline:
     revisions."""
 
     def __init__(self, group: int, cluster_id: str) -> None:
-        self._group = group
-        self._cluster_id = cluster_id
+        self.group = group
+        self.cluster_id = cluster_id
         self.sent: Index = 0
         """The highest revision in any response."""
         self.barrier: Index | None = None
@@ -116,7 +137,7 @@ class _Timeline:
         return self.is_source(cluster_of(result.index), expect(result.value, KvEvents))
 
     def is_source(self, group: int, page: KvEvents) -> bool:
-        return group == self._group and not page.is_of_another(self._cluster_id)
+        return group == self.group and not page.is_of_another(self.cluster_id)
 
     @contextlib.contextmanager
     def barrier_at(self, revision: Index) -> Iterator[None]:
@@ -133,6 +154,9 @@ class _Timeline:
 
 
 class _Watch:
+    """Sends the events of one range. Between two calls of `_step`, it waits for exactly one of these, which
+    calls `_step` again: its buffer, its task that asks the servers, the stream's queue, or a barrier."""
+
     def __init__(
         self,
         stream: "_Stream",
@@ -147,6 +171,7 @@ class _Watch:
         self._held = held
         self.reader = reader
         self.watch_id = watch_id
+        self._encoded_id = wire.WatchResponse(watch_id=watch_id).SerializeToString()
         self.query = query
         self.timeline = timeline
         self.position = query.revision
@@ -155,73 +180,150 @@ class _Watch:
         self._replays = reader.skips_buffer
         self.request = request
         self._filters = frozenset(request.filters)
+        self._cursor = _Cursor(query, timeline.group, timeline.cluster_id)
+        self._compacted: Index | None = None
+        """The compacted revision as of the first page. Later compactions don't affect the watch."""
+        self._pending: list[Event] = []
+        """The events that were read, but not sent."""
+        self._complete = self.position
+        """The revision up to which all events were read."""
         self._progress_s = stream.caller.cluster.progress_s if request.progress_notify else math.inf
         self._progress_at = time.monotonic() + self._progress_s
+        """When a progress notification is due. It also needs a recent page."""
+        self._confirm_at = self._progress_at
+        """When an idle watch asks the servers for that page."""
+        self._must_notify = False
         self._advanced = asyncio.Event()
-        self._task: asyncio.Task[None] | None = stream.start(self._run, is_watch=True)
-        self._task.add_done_callback(self._on_done)
+        self._is_cancelled = False
+        self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        asyncio.get_running_loop().call_soon(self._step)
 
     def cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def _on_done(self, _: asyncio.Task[None]) -> None:
-        self._task = None  # its traceback refers to this watch, and collecting many cycles blocks the loop
+        """Stop for good, and release all resources."""
+        self._is_cancelled = True
+        for waiting in (self._task, self._timer):
+            if waiting is not None:
+                waiting.cancel()
+        self._task = self._timer = None  # they refer to this watch, and collecting many cycles blocks the loop
+        self._pending.clear()
         self._advanced.set()
         self.reader.close()
         self._held.release(self._held.count)
         self._stream.release(self)
 
-    async def _run(self) -> None:
-        pending: list[Event] = []
-        compacted: Index | None = None  # as of the first page: later compactions don't affect the watch
+    def _step(self) -> None:
+        """Send events until the watch has to wait."""
+        if self._is_cancelled or self._stream.is_closed:
+            return
+        reader, cursor = self.reader, self._cursor
         try:
-            wait_ms = min(WAIT_MS, int(self._progress_s * 1000)) if self._progress_s < math.inf else WAIT_MS
-            next_page = partial(self.reader.next_page, reports_progress=self.request.progress_notify)
-            async for page in follow(self._stream.caller, self.query, wait_ms, next_page):
-                if not self.timeline.is_source(page.cluster, page.changes):  # `follow` trusts its first page
-                    raise CompactedError("the keys are in another cluster now", str(page.changes.revision))
-                compacted = page.changes.compacted if compacted is None else compacted
-                if page.events and page.events[0].revision < compacted and self._replays:
-                    raise CompactedError("the watch's start revision is compacted", str(compacted))
-                if page.changes.revision < self.query.revision:
-                    continue  # a progress notification must not name a revision in the future
-                pending += self._filter(page.events)
-                await self._send(pending, max(self.position, _complete_revision(page.changes)))
+            if not self._send():
+                return
+            while not (cursor.place or reader.skips_buffer) and (page := reader.peek(cursor.revision)) is not None:
+                if page.events:
+                    self._accept(page)
+                    if not self._send():
+                        return
+                if not page.changes.more:
+                    if self._try_wait_for_buffer():
+                        return
+                    break
+            self._start(self._fetch)
+        except Exception as error:
+            self._start(partial(self._fail, error))
+
+    def _try_wait_for_buffer(self) -> bool:
+        """Wait for the next event. Return False if the buffer gets none, or a progress notification is due."""
+        if self._timer is None and self._confirm_at < math.inf:
+            if (left := self._confirm_at - time.monotonic()) <= 0:
+                return False
+            self._timer = asyncio.get_running_loop().call_later(left, self._on_timer)
+        return self.reader.try_wait(self._step)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.reader.wake()
+
+    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._stream.run(work))
+
+    async def _fetch(self) -> None:
+        """Get the next page with the help of the servers."""
+        wait_s = min(WAIT_MS / 1000, self._progress_s)
+        read = self._cursor.next_read(int(wait_s * 1000))
+        next_page = partial(self.reader.next_page, read, confirm=time.monotonic() >= self._confirm_at)
+        try:
+            if (page := await self._stream.caller.retry(next_page)) is not None:
+                self._accept(page)
         except CoorddError as error:
-            await self._stream.fail(self, error)
+            await self._fail(error)
+            return
+        self._confirm_at = max(self._progress_at, time.monotonic() + (_CONFIRM_RETRY_S if page is None else wait_s))
+        self._task = None
+        self._step()
 
-    def _filter(self, events: Sequence[Event]) -> Sequence[Event]:
-        """Return the events that pass the filters. Each filter is the number of an event type to
-        omit."""
-        return [event for event in events if event.type not in self._filters] if self._filters else events
+    async def _fail(self, error: Exception) -> None:
+        if not isinstance(error, CoorddError):
+            raise error
+        await self._stream.fail(self, error)
+        self._task = None
+        self.cancel()
 
-    async def _send(self, pending: list[Event], revision: Index) -> None:
-        """Send the events up to `revision` and remove them from `pending`. If there are none, send
-        a progress notification when it is due."""
-        while (pending and pending[0].revision <= revision) or time.monotonic() >= self._progress_at:
-            header = await self._stream.header()
-            barrier = self.timeline.barrier
-            header.revision = revision if barrier is None else min(revision, barrier)
-            count = bisect_right(pending, header.revision, key=attrgetter("revision"))
-            self._advance(header.revision)
-            if not count and header.revision < revision:
-                await self._stream.pacer.wait(self.timeline.lifted)
-                continue
+    def _accept(self, page: Page) -> None:
+        """Add the events of the next page that pass the filters to `_pending`. Raises: CompactedError."""
+        changes, events = page.changes, page.events
+        self._stream.caller.cluster.observe_events(page.cluster, changes)
+        self._cursor.move_past(page)
+        if self._compacted is None:
+            self._compacted = changes.compacted
+        if self._replays and events and events[0].revision < self._compacted:
+            raise CompactedError("the watch's start revision is compacted", str(self._compacted))
+        if changes.revision < self.query.revision:
+            return  # a progress notification must not name a revision in the future
+        if filters := self._filters:  # each filter is the number of an event type to omit
+            events = tuple([event for event in events if event.type not in filters])
+        self._pending += events
+        self._complete = max(self.position, _complete_revision(changes))
+        self._must_notify = time.monotonic() >= self._progress_at
+
+    def _send(self) -> bool:
+        """Send the pending events of complete revisions, or else a progress notification if one is due.
+        Return False if the watch now waits for the stream's queue or for a barrier."""
+        pending, stream, timeline = self._pending, self._stream, self.timeline
+        while (pending and pending[0].revision <= self._complete) or self._must_notify:
+            revision = self._complete if timeline.barrier is None else min(self._complete, timeline.barrier)
+            count = bisect_right(pending, revision, key=_REVISION)
+            self._advance(revision)
+            if not count and revision < self._complete:
+                timeline.lifted.then(lambda _: stream.pacer.wake((self._step,)))
+                return False
             events, pending[:count] = pending[:count], ()
-            self.timeline.sent = max(self.timeline.sent, header.revision)
-            await self._stream.enqueue(
-                _EncodedResponse(wire.WatchResponse(header=header, watch_id=self.watch_id, fragment=more), part)
-                for part, more in (_fragments(events) if self.request.fragment else ((events, False),))
-            )
-            self._progress_at = time.monotonic() + self._progress_s
-            if header.revision == revision:
-                break
-        self._advance(revision)
+            if revision > timeline.sent:
+                timeline.sent = revision
+            if not (cluster := stream.caller.cluster).is_fresh:
+                cluster.start_refresh()
+            head = cluster.encoded_header(revision) + self._encoded_id
+            if not stream.try_send(head, events):
+                dequeued = stream.enqueue(_responses(head, events, fragment=self.request.fragment))
+                dequeued.add_done_callback(self._on_dequeued)
+                return False
+            self._postpone_notification()
+        self._advance(self._complete)
+        return True
+
+    def _on_dequeued(self, _: object) -> None:
+        self._postpone_notification()
+        self._step()
+
+    def _postpone_notification(self) -> None:
+        self._must_notify = False
+        self._confirm_at = self._progress_at = time.monotonic() + self._progress_s
 
     def _advance(self, revision: Index) -> None:
-        self.position = max(self.position, revision)
-        self._advanced.set()
+        if revision > self.position:
+            self.position = revision
+            self._advanced.set()
 
     def skip_idle_revisions(self) -> None:
         """Advance up to the next buffered event, or to the revision of the buffer if it has none."""
@@ -270,30 +372,30 @@ def _complete_revision(page: KvEvents) -> Index:
     return page.revision - bool(page.place)
 
 
-def _fragments(events: Sequence[Event]) -> Iterator[tuple[Sequence[Event], bool]]:
-    """Split events into fragments of one message each. Yield each fragment and whether more
-    follow."""
+def _responses(head: bytes, events: Sequence[Event], *, fragment: bool) -> Iterator["_EncodedResponse"]:
+    """Yield one response with the events, or with `fragment` as many as their size requires."""
     begin = size = 0
-    for position, event in enumerate(events):
+    for position, event in enumerate(events if fragment else ()):
         size += len(event.encoded)
         if size > FRAGMENT_BYTES and position > begin:
-            yield events[begin:position], True
+            yield _EncodedResponse(head + _FRAGMENT, events[begin:position])
             begin, size = position, len(event.encoded)
-    yield events[begin:], False
+    yield _EncodedResponse(head, events[begin:])
 
 
 class _EncodedResponse:
-    """A response with pre-encoded events, because encoding is half of a watch's cost. They are
+    """A queued response. It shares its encoded events with other watches until it is sent, and is
     decoded only for JSON."""
 
     DESCRIPTOR = wire.WatchResponse.DESCRIPTOR
 
-    def __init__(self, response: Message, events: Sequence[Event]) -> None:
-        self._response = response
+    def __init__(self, head: bytes, events: Sequence[Event]) -> None:
+        """`head` is the encoding of all other fields."""
+        self._head = head
         self._events = events
 
     def SerializeToString(self) -> bytes:  # noqa: N802  as protobuf calls it
-        return b"".join([self._response.SerializeToString(), *[event.encoded for event in self._events]])
+        return b"".join([self._head, *[event.encoded for event in self._events]])
 
     def ByteSize(self) -> int:  # noqa: N802
         return len(self.SerializeToString())
@@ -302,17 +404,23 @@ class _EncodedResponse:
         return wire.WatchResponse.FromString(self.SerializeToString()).ListFields()
 
 
+_Entry: TypeAlias = tuple[Iterable[Message], asyncio.Future[None]] | Exception
+
+
 class _Stream:
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
         self.pacer = caller.cluster.events.pacer
-        self._queue: asyncio.Queue[tuple[Iterable[Message], asyncio.Future[None]] | Exception] = asyncio.Queue()
-        """Each task of the stream has at most one entry here. An exception ends the stream."""
+        self._queue: asyncio.Queue[_Entry] = asyncio.Queue()
+        """Each watch and each task of the stream has at most one entry here. An exception ends the stream."""
         self._watches: dict[int, _Watch] = {}
         self._timelines: list[_Timeline] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._watch_tasks: set[asyncio.Task[None]] = set()
-        self._is_closed = False
+        self._open_watches: set[_Watch] = set()
+        """The watches that hold resources. One that has failed is here until its last response is dequeued."""
+        self.is_closed = False
+        self._is_idle = False
+        """Whether the connection has taken every dequeued response, and waits for the next."""
         self._pending: deque[Callable[[], Awaitable[None]]] = deque()
         """The responses to requests that wait for a new watch, in order. The first one is running."""
         self._drained = asyncio.Event()
@@ -325,7 +433,7 @@ class _Stream:
         self.start(partial(self._read, requests))
         burst = 0
         try:
-            while not isinstance(entry := await self._queue.get(), Exception):
+            while not isinstance(entry := await self._dequeue(), Exception):
                 responses, dequeued = entry
                 if not dequeued.cancelled():
                     dequeued.set_result(None)
@@ -339,35 +447,54 @@ class _Stream:
                     burst = 0
             raise entry
         finally:
-            self._is_closed = True
+            self.is_closed = True
             for task in self._tasks:  # at once, because they create watches
                 task.cancel()
-            self.pacer.cancel(self._watch_tasks)
+            self.pacer.cancel([watch.cancel for watch in self._open_watches])
             for new in self._new_watches:
                 new.close()
 
-    def start(self, work: Callable[[], Awaitable[None]], *, is_watch: bool = False) -> asyncio.Task[None]:
+    async def _dequeue(self) -> _Entry:
+        self._is_idle = True
+        try:
+            return await self._queue.get()
+        finally:
+            self._is_idle = False
+
+    def start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Run `work` until the stream ends. An exception in it ends the stream."""
-
-        async def run() -> None:
-            try:
-                await work()
-            except Exception as error:
-                self._queue.put_nowait(error)
-
-        task = asyncio.get_running_loop().create_task(run())
-        tasks = self._watch_tasks if is_watch else self._tasks
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
+        task = asyncio.get_running_loop().create_task(self.run(work))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         return task
 
+    async def run(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Await `work`, and end the stream if it raises an exception."""
+        try:
+            await work()
+        except Exception as error:
+            self._queue.put_nowait(error)
+
     def release(self, watch: _Watch) -> None:
-        """Free a finished watch of a closed stream, so that its watches are not all freed at once."""
-        if self._is_closed and self.has(watch):
+        """Forget a cancelled watch. A closed stream frees it too, so that its watches are not all freed at once."""
+        self._open_watches.discard(watch)
+        if self.is_closed and self.has(watch):
             del self._watches[watch.watch_id]
 
-    def enqueue(self, responses: Iterable[Message]) -> Awaitable[None]:
-        """Queue responses at once. The caller must await the result, which provides backpressure.
+    def try_send(self, head: bytes, events: Sequence[Event]) -> bool:
+        """Send a small response at once. Return False if it must be queued: behind earlier responses,
+        or until the client's window opens."""
+        if not self._is_idle or not self._queue.empty() or (send := self.caller.try_send) is None:
+            return False
+        parts, size = [head], 0
+        for event in events:
+            if (size := size + len(event.encoded)) > _MAX_IMMEDIATE_BYTES:
+                return False
+            parts.append(event.encoded)
+        return send(b"".join(parts))
+
+    def enqueue(self, responses: Iterable[Message]) -> asyncio.Future[None]:
+        """Queue responses at once. The caller must wait for the result, which provides backpressure.
 
         No other response gets between them: etcd's Go client drops the responses of other watches
         while it collects fragments.
@@ -535,7 +662,8 @@ class _Stream:
         position = request.start_revision - 1 if request.start_revision else revision
         new.reader.skips_buffer = position < revision  # only the servers know whether past events are compacted
         query = replace(new.query, revision=position)
-        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, new.reader, new.held)
+        watch = self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, new.reader, new.held)
+        self._open_watches.add(watch)
         self._new_watches.remove(new)
         await self.enqueue([created])
 

@@ -297,6 +297,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             return
         caller = self._caller(method)
         caller.user_agent = self._stream.headers.get("user-agent", "")
+        caller.try_send = self._try_send
         try:
             await caller.require_admission()
             self._held.acquire(STREAM_BYTES)
@@ -314,6 +315,12 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             self._end(await method.failure(caller, error))
         else:
             self._end(None)
+        finally:
+            caller.try_send = None
+
+    def _try_send(self, response: bytes) -> bool:
+        is_open = self._headers_sent and self._task is not None and not self._is_gone
+        return is_open and self._stream.try_send(_PREFIX.pack(0, len(response)) + response)
 
     async def _send_message(self, framed: bytes) -> None:
         """Send a message of any size. A large one counts as at most half of the memory quota, so

@@ -165,6 +165,16 @@ class Stream(msgspec.Struct, eq=False):
         self._unsent += data
         self.flush()
 
+    def try_send(self, data: bytes) -> bool:
+        """Send `data` as one frame. Return False, having sent nothing, if it is larger or must wait."""
+        size, connection = len(data), self.connection
+        if size > connection.max_frame or not self._can_send_now(size):
+            return False
+        self._widened -= size
+        connection.window -= size
+        connection.write(FRAME_HEADER.pack(size << 8 | DATA, 0, self.id) + data)
+        return True
+
     def reply(self, head: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole reply: headers, data and trailers. Raises: BusyError; then nothing is sent."""
         size, connection, pack = len(data), self.connection, FRAME_HEADER.pack

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvDelete, KvPut
@@ -210,6 +210,20 @@ async def test_progress_notification_has_the_current_revision(etcd: EtcdWithFeed
         while (response := await stream.next()).header.revision < revision:
             assert not response.events
         assert etcd.history_reads() == 0
+
+
+async def test_progress_notification_waits_until_the_leader_confirms_the_feed(etcd: EtcdWithFeeds) -> None:
+    etcd.backend.progress_s = 2.0
+    async with WatchStream(etcd) as stream:
+        await stream.create(key=b"a", progress_notify=True)
+        etcd.proxy.error = NoLeaderError("no leader")
+        notification = asyncio.ensure_future(stream.next())
+        await asyncio.sleep(6)
+        assert not notification.done()
+        etcd.proxy.error = None
+        revision = (await etcd.apply(KvPut("other", b""))).index
+        await notification
+        assert (await stream.next()).header.revision == revision
 
 
 async def test_token_with_single_keys_gets_exact_feeds_until_it_is_revoked(etcd: EtcdWithFeeds) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.messages.command import KvPut
 from coordd_agent.etcd import event_buffers, watch
-from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.keys import feeds, pacer
 from tests.support.waiting import eventually
@@ -74,7 +74,7 @@ async def values_until_progress(stream: WatchStream) -> list[list[bytes]]:
 async def test_pushed_event_wakes_watches_in_slices(
     etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    headers = count_calls(monkeypatch, Caller, "header")
+    headers = count_calls(monkeypatch, Backend, "encoded_header")
     for value in (b"1", b"2"):
         await etcd.apply(KvPut("z", value))
     assert await values_until_progress(stream) == [[b"1", b"2"]] * WATCHES
@@ -108,7 +108,7 @@ async def test_history_page_wakes_watches_in_slices(cluster: UnitCluster, monkey
         for _ in range(WATCHES):
             await stream.create(key=b"z")
         await asyncio.sleep(SETTLE_S)
-        headers = count_calls(monkeypatch, Caller, "header")
+        headers = count_calls(monkeypatch, Backend, "encoded_header")
         etcd.state.run(KvPut("z", b"1"))
         assert await stream.values(WATCHES) == [b"1"] * WATCHES
         assert_sliced(headers)
@@ -159,7 +159,7 @@ async def test_watches_behind_a_barrier_resume_in_slices(
     with timeline.barrier_at(etcd.state.index):
         revision = (await etcd.apply(KvPut("z", b"1"))).index
         await asyncio.sleep(SETTLE_S)
-        headers = count_calls(monkeypatch, Caller, "header")
+        headers = count_calls(monkeypatch, Backend, "encoded_header")
     with timeline.barrier_at(revision):  # the next barrier, which waits for these events
         assert await stream.values(WATCHES) == [b"1"] * WATCHES
     assert_sliced(headers)
