@@ -36,7 +36,7 @@ from coordd_agent.etcd.errors import LEASE_NOT_FOUND, UNKNOWN, EtcdError
 from coordd_agent.etcd.keys import bytes_of, key_of, key_value, range_of, session_of
 from coordd_agent.etcd.lease import grant
 from coordd_agent.etcd.method import Method
-from coordd_agent.etcd.watch import follow
+from coordd_agent.etcd.watch_delivery import follow
 
 DEFAULT_LEASE_TTL_S = 60
 """TTL of the lease that is granted to a client that supplies none."""

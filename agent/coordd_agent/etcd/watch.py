@@ -1,12 +1,6 @@
 """etcd's Watch service: streams the changes to key ranges in order, from any uncompacted revision.
 
-A watch stores only its position. It reads the changes after that position, sends them, and reads
-again once the client has consumed them. So a slow client delays only its own stream. Recent changes
-are pushed by the leader (`event_buffers.py`), and older ones come from the history (`pages.py`).
-
-One synchronous step delivers all events (`_Watch._step`). It writes a small response straight to
-the connection if the client's window allows, and queues any other. A watch has a task only while it
-asks the servers.
+This module has the stream with its requests, and `watch_delivery.py` has a single watch.
 
 A progress response with the revision R applies to all watches of its stream: clients resume each of
 them at R + 1. So every event up to R must precede the response, and no later event may. Watches
@@ -19,44 +13,35 @@ several watches concurrently (`watch_start.py`), and answers in the order of the
 
 import asyncio
 import contextlib
-import math
-import time
-from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import repeat
-from operator import attrgetter
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
 from coordd import limits
 from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
-from coordd.client.protocol.routing import cluster_of
 from coordd.client.request_types import expect
 from coordd.errors import CompactedError, ConflictError, CoorddError, DeniedError, HistoryOffError, RequestError
-from coordd.messages.client import Consistency, Read, ReadResult
+from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents
-from coordd.quotas import Held
 from coordd.types import Index
-from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
+from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import UNAUTHENTICATED, EtcdError, ReconnectError
-from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.method import Method
-from coordd_agent.etcd.pages import Event, Page
+from coordd_agent.etcd.pages import Event
+from coordd_agent.etcd.watch_delivery import Timeline, Watch
 from coordd_agent.etcd.watch_start import NewWatch, Start
-from coordd_agent.future import Future
 from coordd_agent.keys import pacer
 from coordd_agent.limits import record_refusal
 
 MAX_WATCHES = limits.ETCD_WATCHES.size
 _WATCH_BYTES, _KEY_COPIES = 6 * 1024, 8
 """The memory of a watch, and how often it keeps each byte of its range."""
-WAIT_MS = 30_000
-FRAGMENT_BYTES = 1536 * 1024
 MAX_PENDING_REQUESTS, _MAX_PENDING_REQUEST_BYTES = 128, 8 * 1024
 """A stream stops reading while this many requests wait for their response, or a larger one does."""
 _PARALLEL_READS = 16
@@ -65,11 +50,7 @@ _IDLE_SLICE = 1024
 """Idle watches that a progress request advances in one loop iteration."""
 _MAX_IMMEDIATE_BYTES = 16 * 1024
 """Larger responses are always queued, so their events are copied only when the client can take them."""
-_CONFIRM_RETRY_S = 1.0
-"""How long a progress notification waits after the leader has failed to confirm the feed."""
 _NO_WATCH = -1
-_REVISION = attrgetter("revision")
-_FRAGMENT = wire.WatchResponse(fragment=True).SerializeToString()
 _STATUS_NAMES = {
     3: "InvalidArgument",
     7: "PermissionDenied",
@@ -79,344 +60,19 @@ _STATUS_NAMES = {
 }
 
 
-class _Cursor:
-    """The position of a reader in the changes of one cluster."""
-
-    def __init__(self, query: ListKvEvents, group: int | None = None, cluster_id: str = "") -> None:
-        """Start at the query's position. Without `group` and `cluster_id`, the first page determines them."""
-        self.revision, self.place = query.revision, query.place
-        self._query, self._group, self._cluster_id = query, group, cluster_id
-        self._index = query.revision or 1
-
-    def next_read(self, wait_ms: int) -> Read:
-        return Read(replace(self._query, revision=self.revision, place=self.place), index=self._index, wait_ms=wait_ms)
-
-    def move_past(self, page: Page) -> None:
-        """Raises: CompactedError if the page is from another cluster, whose revisions are unrelated."""
-        changes = page.changes
-        if self._group not in (None, page.cluster) or changes.is_of_another(self._cluster_id):
-            raise CompactedError("the keys are in another cluster now", str(changes.revision))
-        self._group, self._cluster_id = page.cluster, changes.cluster or self._cluster_id
-        # Never move backwards: the watch may start at a future revision, or the server may lag.
-        if changes.revision >= self.revision:
-            self.revision, self.place = changes.revision, changes.place
-        self._index = 0 if changes.more else changes.revision or 1
-
-
-async def follow(caller: Caller, query: ListKvEvents) -> AsyncGenerator[Page]:
-    """Yield every page of changes after the query's position, from the history.
-
-    An empty page reports the cluster's revision at least every `WAIT_MS`. Transient errors do not
-    stop the iteration. Raises: CompactedError, including when the keys move to another cluster with
-    unrelated revisions; any other permanent CoorddError.
-    """
-    cursor = _Cursor(query)
-    while True:
-        page = await caller.retry(partial(caller.next_page, cursor.next_read(WAIT_MS)))
-        caller.cluster.observe_events(page.cluster, page.changes)
-        cursor.move_past(page)
-        yield page
-
-
-class _Timeline:
-    """A stream's progress in the revisions of one cluster. Each Raft group has its own
-    revisions."""
-
-    def __init__(self, group: int, cluster_id: str) -> None:
-        self.group = group
-        self.cluster_id = cluster_id
-        self.sent: Index = 0
-        """The highest revision in any response."""
-        self.barrier: Index | None = None
-        """While this is set, no response may name a higher revision."""
-        self.lifted: Future[bool] = Future()
-        """Completes when the current barrier is lifted. The next one may be set before a waiter runs."""
-
-    def includes(self, result: ReadResult) -> bool:
-        """Return whether a page of events comes from this cluster."""
-        return self.is_source(cluster_of(result.index), expect(result.value, KvEvents))
-
-    def is_source(self, group: int, page: KvEvents) -> bool:
-        return group == self.group and not page.is_of_another(self.cluster_id)
-
-    @contextlib.contextmanager
-    def barrier_at(self, revision: Index) -> Iterator[None]:
-        self.barrier, self.lifted = revision, Future()
-        try:
-            yield
-        finally:
-            self.barrier = None
-            self.lifted.set_result(True)
-
-    async def wait_for_no_barrier(self) -> None:
-        while self.barrier is not None:
-            await self.lifted
-
-
-class _Watch:
-    """Sends the events of one range. Between two calls of `_step`, it waits for exactly one of these, which
-    calls `_step` again: its buffer, its task that asks the servers, the stream's queue, or a barrier."""
-
-    def __init__(
-        self,
-        stream: "_Stream",
-        watch_id: int,
-        request: Message,
-        query: ListKvEvents,
-        timeline: _Timeline,
-        reader: EventReader,
-        held: Held,
-    ) -> None:
-        """Watch from the query's position. Close `reader` and release `held` at the end."""
-        self._held = held
-        self.reader = reader
-        self.watch_id = watch_id
-        self._encoded_id = wire.WatchResponse(watch_id=watch_id).SerializeToString()
-        self.query = query
-        self.timeline = timeline
-        self.position = query.revision
-        """The revision up to which all events are queued for the client."""
-        self._stream = stream
-        self._replays = reader.skips_buffer
-        self.request = request
-        self._filters = frozenset(request.filters)
-        self._cursor = _Cursor(query, timeline.group, timeline.cluster_id)
-        self._compacted: Index | None = None
-        """The compacted revision as of the first page. Later compactions don't affect the watch."""
-        self._pending: list[Event] = []
-        """The events that were read, but not sent."""
-        self._complete = self.position
-        """The revision up to which all events were read."""
-        self._progress_s = stream.caller.cluster.progress_s if request.progress_notify else math.inf
-        self._progress_at = time.monotonic() + self._progress_s
-        """When a progress notification is due. It also needs a recent page."""
-        self._confirm_at = self._progress_at
-        """When an idle watch asks the servers for that page."""
-        self._must_notify = False
-        self._advanced = asyncio.Event()
-        self._is_cancelled = False
-        self._task: asyncio.Task[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        asyncio.get_running_loop().call_soon(self._step)
-
-    def cancel(self) -> None:
-        """Stop for good, and release all resources."""
-        self._is_cancelled = True
-        for waiting in (self._task, self._timer):
-            if waiting is not None:
-                waiting.cancel()
-        self._task = self._timer = None  # they refer to this watch, and collecting many cycles blocks the loop
-        self._pending.clear()
-        self._advanced.set()
-        self.reader.close()
-        self._held.release(self._held.count)
-        self._stream.release(self)
-
-    def _step(self) -> None:
-        """Send events until the watch has to wait."""
-        if self._is_cancelled or self._stream.is_closed:
-            return
-        reader, cursor = self.reader, self._cursor
-        try:
-            if not self._send():
-                return
-            while not (cursor.place or reader.skips_buffer) and (page := reader.peek(cursor.revision)) is not None:
-                if page.events:
-                    self._accept(page)
-                    if not self._send():
-                        return
-                if not page.changes.more:
-                    if self._try_wait_for_buffer():
-                        return
-                    break
-            self._start(self._fetch)
-        except Exception as error:
-            self._start(partial(self._fail, error))
-
-    def _try_wait_for_buffer(self) -> bool:
-        """Wait for the next event. Return False if the buffer gets none, or a progress notification is due."""
-        if self._timer is None and self._confirm_at < math.inf:
-            if (left := self._confirm_at - time.monotonic()) <= 0:
-                return False
-            self._timer = asyncio.get_running_loop().call_later(left, self._on_timer)
-        return self.reader.try_wait(self._step)
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        self.reader.wake()
-
-    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._stream.run(work))
-
-    async def _fetch(self) -> None:
-        """Get the next page with the help of the servers."""
-        wait_s = min(WAIT_MS / 1000, self._progress_s)
-        read = self._cursor.next_read(int(wait_s * 1000))
-        next_page = partial(self.reader.next_page, read, confirm=time.monotonic() >= self._confirm_at)
-        try:
-            if (page := await self._stream.caller.retry(next_page)) is not None:
-                self._accept(page)
-        except CoorddError as error:
-            await self._fail(error)
-            return
-        self._confirm_at = max(self._progress_at, time.monotonic() + (_CONFIRM_RETRY_S if page is None else wait_s))
-        self._task = None
-        self._step()
-
-    async def _fail(self, error: Exception) -> None:
-        if not isinstance(error, CoorddError):
-            raise error
-        await self._stream.fail(self, error)
-        self._task = None
-        self.cancel()
-
-    def _accept(self, page: Page) -> None:
-        """Add the events of the next page that pass the filters to `_pending`. Raises: CompactedError."""
-        changes, events = page.changes, page.events
-        self._stream.caller.cluster.observe_events(page.cluster, changes)
-        self._cursor.move_past(page)
-        if self._compacted is None:
-            self._compacted = changes.compacted
-        if self._replays and events and events[0].revision < self._compacted:
-            raise CompactedError("the watch's start revision is compacted", str(self._compacted))
-        if changes.revision < self.query.revision:
-            return  # a progress notification must not name a revision in the future
-        if filters := self._filters:  # each filter is the number of an event type to omit
-            events = tuple([event for event in events if event.type not in filters])
-        self._pending += events
-        self._complete = max(self.position, _complete_revision(changes))
-        self._must_notify = time.monotonic() >= self._progress_at
-
-    def _send(self) -> bool:
-        """Send the pending events of complete revisions, or else a progress notification if one is due.
-        Return False if the watch now waits for the stream's queue or for a barrier."""
-        pending, stream, timeline = self._pending, self._stream, self.timeline
-        while (pending and pending[0].revision <= self._complete) or self._must_notify:
-            revision = self._complete if timeline.barrier is None else min(self._complete, timeline.barrier)
-            count = bisect_right(pending, revision, key=_REVISION)
-            self._advance(revision)
-            if not count and revision < self._complete:
-                timeline.lifted.then(lambda _: stream.pacer.wake((self._step,)))
-                return False
-            events, pending[:count] = pending[:count], ()
-            if revision > timeline.sent:
-                timeline.sent = revision
-            if not (cluster := stream.caller.cluster).is_fresh:
-                cluster.start_refresh()
-            head = cluster.encoded_header(revision) + self._encoded_id
-            if not stream.try_send(head, events):
-                dequeued = stream.enqueue(_responses(head, events, fragment=self.request.fragment))
-                dequeued.add_done_callback(self._on_dequeued)
-                return False
-            self._postpone_notification()
-        self._advance(self._complete)
-        return True
-
-    def _on_dequeued(self, _: object) -> None:
-        self._postpone_notification()
-        self._step()
-
-    def _postpone_notification(self) -> None:
-        self._must_notify = False
-        self._confirm_at = self._progress_at = time.monotonic() + self._progress_s
-
-    def _advance(self, revision: Index) -> None:
-        if revision > self.position:
-            self.position = revision
-            self._advanced.set()
-
-    def skip_idle_revisions(self) -> None:
-        """Advance up to the next buffered event, or to the revision of the buffer if it has none."""
-        page = self.reader.peek(self.position)
-        if page is not None and self.timeline.is_source(page.cluster, page.changes):
-            self._advance(page.events[0].revision - 1 if page.events else page.changes.revision)
-
-    async def reach(self, revision: Index, consistency: Consistency) -> bool:
-        """Wait until all events up to `revision` are queued, or the watch is closed. Return False if
-        that is not possible now.
-
-        An idle watch without a buffer sleeps in a blocking read, so a second read has to show that it
-        misses nothing.
-        """
-        query = replace(self.query, revision=self.position, previous=False)
-        while self.position < revision and self._stream.has(self):
-            if (result := await self._stream.try_read(self, query, consistency)) is None:
-                return False
-            page = expect(result.value, KvEvents)
-            if not self.timeline.includes(result) or not (page.more or page.revision >= revision):
-                return False
-            if not page.events:
-                self._advance(_complete_revision(page))
-                query = replace(query, revision=page.revision, place=page.place)
-                continue
-            self._advance(page.events[0].revision - 1)
-            if not await self._wait_for_position(min(revision, page.events[-1].revision)):
-                return False
-            query = replace(query, revision=self.position, place=0)
-        return True
-
-    async def _wait_for_position(self, revision: Index) -> bool:
-        """Return True once the watch is at `revision` or closed, and False if it stops advancing."""
-        while self.position < revision and self._stream.has(self):
-            self._advanced.clear()
-            try:
-                async with asyncio.timeout(REQUEST_S):
-                    await self._advanced.wait()
-            except TimeoutError:
-                return False
-        return True
-
-
-def _complete_revision(page: KvEvents) -> Index:
-    """Return the last revision that has no events after this page."""
-    return page.revision - bool(page.place)
-
-
-def _responses(head: bytes, events: Sequence[Event], *, fragment: bool) -> Iterator["_EncodedResponse"]:
-    """Yield one response with the events, or with `fragment` as many as their size requires."""
-    begin = size = 0
-    for position, event in enumerate(events if fragment else ()):
-        size += len(event.encoded)
-        if size > FRAGMENT_BYTES and position > begin:
-            yield _EncodedResponse(head + _FRAGMENT, events[begin:position])
-            begin, size = position, len(event.encoded)
-    yield _EncodedResponse(head, events[begin:])
-
-
-class _EncodedResponse:
-    """A queued response. It shares its encoded events with other watches until it is sent, and is
-    decoded only for JSON."""
-
-    DESCRIPTOR = wire.WatchResponse.DESCRIPTOR
-
-    def __init__(self, head: bytes, events: Sequence[Event]) -> None:
-        """`head` is the encoding of all other fields."""
-        self._head = head
-        self._events = events
-
-    def SerializeToString(self) -> bytes:  # noqa: N802  as protobuf calls it
-        return b"".join([self._head, *[event.encoded for event in self._events]])
-
-    def ByteSize(self) -> int:  # noqa: N802
-        return len(self.SerializeToString())
-
-    def ListFields(self) -> Any:  # noqa: N802
-        return wire.WatchResponse.FromString(self.SerializeToString()).ListFields()
-
-
 _Entry: TypeAlias = tuple[Iterable[Message], asyncio.Future[None]] | Exception
 
 
-class _Stream:
+class WatchStream:
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
         self.pacer = caller.cluster.events.pacer
         self._queue: asyncio.Queue[_Entry] = asyncio.Queue()
         """Each watch and each task of the stream has at most one entry here. An exception ends the stream."""
-        self._watches: dict[int, _Watch] = {}
-        self._timelines: list[_Timeline] = []
+        self._watches: dict[int, Watch] = {}
+        self._timelines: list[Timeline] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._open_watches: set[_Watch] = set()
+        self._open_watches: set[Watch] = set()
         """The watches that hold resources. One that has failed is here until its last response is dequeued."""
         self.is_closed = False
         self._is_idle = False
@@ -475,7 +131,7 @@ class _Stream:
         except Exception as error:
             self._queue.put_nowait(error)
 
-    def release(self, watch: _Watch) -> None:
+    def release(self, watch: Watch) -> None:
         """Forget a cancelled watch. A closed stream frees it too, so that its watches are not all freed at once."""
         self._open_watches.discard(watch)
         if self.is_closed and self.has(watch):
@@ -511,17 +167,17 @@ class _Stream:
         await self.caller.audit(request, error)
         return _reason(self.caller.status(error))
 
-    def has(self, watch: _Watch) -> bool:
+    def has(self, watch: Watch) -> bool:
         return self._watches.get(watch.watch_id) is watch
 
-    async def close(self, watch: _Watch, **fields: object) -> None:
+    async def close(self, watch: Watch, **fields: object) -> None:
         """Remove a watch and send its last response. No progress response gets between the two."""
         header = await self.header()
         if self.has(watch):
             del self._watches[watch.watch_id]
             await self._send(header, watch.watch_id, canceled=True, **fields)
 
-    async def fail(self, watch: _Watch, error: CoorddError) -> None:
+    async def fail(self, watch: Watch, error: CoorddError) -> None:
         """Cancel a watch after a permanent error. Raises: ReconnectError to end the whole stream.
 
         etcd's Go client drops the `cancel_reason` of a running watch, and closes its channel without
@@ -538,7 +194,7 @@ class _Stream:
             raise ReconnectError(f"coordd: a watch has failed: {status.text}") from error
         await self.close(watch, cancel_reason=reason, compact_revision=watch.position + 1 if is_go else 0)
 
-    async def try_read(self, watch: _Watch, query: ListKvEvents, consistency: Consistency) -> ReadResult | None:
+    async def try_read(self, watch: Watch, query: ListKvEvents, consistency: Consistency) -> ReadResult | None:
         """Return the result of a read for a progress request, or None after an error. A permanent
         error cancels the watch, except for a compaction: the watch's buffer may have the events."""
         self.caller.reset_deadline()
@@ -656,13 +312,13 @@ class _Stream:
             return
         timeline = next((candidate for candidate in self._timelines if candidate.is_source(*start)), None)
         if timeline is None:
-            self._timelines.append(timeline := _Timeline(start.group, start.present.cluster))
+            self._timelines.append(timeline := Timeline(start.group, start.present.cluster))
         await timeline.wait_for_no_barrier()
         timeline.sent = max(timeline.sent, revision)
         position = request.start_revision - 1 if request.start_revision else revision
         new.reader.skips_buffer = position < revision  # only the servers know whether past events are compacted
         query = replace(new.query, revision=position)
-        watch = self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, new.reader, new.held)
+        watch = self._watches[watch_id] = Watch(self, watch_id, request, query, timeline, new.reader, new.held)
         self._open_watches.add(watch)
         self._new_watches.remove(new)
         await self.enqueue([created])
@@ -716,7 +372,7 @@ class _Stream:
         await self.enqueue(repeat(wire.WatchResponse(header=header, watch_id=_NO_WATCH), count))
         return True
 
-    async def _report_progress(self, timeline: _Timeline, count: int) -> bool:
+    async def _report_progress(self, timeline: Timeline, count: int) -> bool:
         """Send `count` progress responses for the watches of one cluster. Return False if that is not
         possible now."""
         if not (watches := self._watches_on(timeline)):
@@ -741,7 +397,7 @@ class _Stream:
         await dequeued
         return True
 
-    async def _current_revision(self, watch: _Watch) -> tuple[Index, Consistency] | None:
+    async def _current_revision(self, watch: Watch) -> tuple[Index, Consistency] | None:
         """Return the revision of a watch's cluster, and the consistency with which it can be read.
         Return None if no server answers."""
         query = replace(watch.query, revision=AFTER_ALL_REVISIONS, previous=False)
@@ -759,7 +415,7 @@ class _Stream:
         self.caller.cluster.observe_revision(revision)
         return revision, consistency
 
-    async def _catch_up(self, timeline: _Timeline, revision: Index, consistency: Consistency) -> bool:
+    async def _catch_up(self, timeline: Timeline, revision: Index, consistency: Consistency) -> bool:
         """Wait until all watches of one cluster are at `revision`, including those created meanwhile.
         Return False if that is not possible now."""
         while lagging := [watch for watch in self._watches_on(timeline) if watch.position < revision]:
@@ -771,11 +427,11 @@ class _Stream:
                     return False
         return True
 
-    def _watches_on(self, timeline: _Timeline) -> list[_Watch]:
+    def _watches_on(self, timeline: Timeline) -> list[Watch]:
         return [watch for watch in self._watches.values() if watch.timeline is timeline]
 
 
-async def _skip_idle_revisions(watches: Sequence[_Watch], revision: Index, *, may_sync: bool) -> None:
+async def _skip_idle_revisions(watches: Sequence[Watch], revision: Index, *, may_sync: bool) -> None:
     """Advance idle watches to `revision`, with one request for each feed and none for a watch."""
     feeds = {watch.reader.buffer.feed for watch in watches if watch.reader.buffer is not None}
     for synced in [feed.sync() for feed in feeds if may_sync and feed.state and feed.state.revision < revision]:
@@ -804,7 +460,7 @@ def _reason(error: EtcdError) -> str:
 
 
 def _watch(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
-    return _Stream(caller).responses(requests)
+    return WatchStream(caller).responses(requests)
 
 
 METHODS = (

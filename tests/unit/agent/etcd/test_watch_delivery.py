@@ -10,7 +10,7 @@ import pytest
 from h2.events import DataReceived
 
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put
-from coordd_agent.etcd import event_buffers, watch
+from coordd_agent.etcd import event_buffers, watch, watch_delivery
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.stream import HIGH_WATER_BYTES
 from coordd_agent.etcd.protocol import value_of
@@ -104,8 +104,8 @@ async def test_current_watches_share_a_page_and_need_no_task_or_queue(
     await write(etcd, 0, 10)
     await asyncio.sleep(SETTLE_S)
     with (
-        mock.patch.object(watch._Stream, "enqueue") as enqueue,
-        mock.patch.object(watch._Watch, "_start") as start_task,
+        mock.patch.object(watch.WatchStream, "enqueue") as enqueue,
+        mock.patch.object(watch_delivery.Watch, "_start") as start_task,
         mock.patch.object(event_buffers, "Page", wraps=event_buffers.Page) as page,
     ):
         written = await write(etcd, 1, 10)
@@ -141,7 +141,7 @@ async def test_small_response_does_not_overtake_queued_ones(etcd: EtcdWithFeeds,
 async def test_small_response_does_not_get_between_fragments(
     etcd: EtcdWithFeeds, stream: GrpcWatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 20_000)
+    monkeypatch.setattr(watch_delivery, "FRAGMENT_BYTES", 20_000)
     monkeypatch.setattr(pacer, "SLICE", 1)  # the stream yields to the loop between the fragments
     stream.send(create_request=RANGE | {"fragment": True})
     stream.send(create_request={"key": b"b0", "filters": [PUT]})  # delays the next watch by one iteration
@@ -158,7 +158,7 @@ async def test_random_watches_get_each_event_once_and_in_order(
     etcd: EtcdWithFeeds, stream: GrpcWatchStream, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(event_buffers, "MAX_BYTES", 100_000)
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 20_000)
+    monkeypatch.setattr(watch_delivery, "FRAGMENT_BYTES", 20_000)
     etcd.backend.progress_s = 0.01
     rng, written = random.Random(seed), await write(etcd, 0, 0)
     requests: dict[int, dict[str, Any]] = {}

@@ -10,7 +10,7 @@ from coordd.client.protocol.routing import INDEXES
 from coordd.errors import CompactedError, NoLeaderError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
-from coordd_agent.etcd import watch
+from coordd_agent.etcd import watch, watch_delivery
 from coordd_agent.etcd.connection import wire
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
@@ -48,7 +48,7 @@ def is_progress_check(read: Read, key: str) -> bool:
 
 
 async def test_no_response_gets_between_fragments(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
+    monkeypatch.setattr(watch_delivery, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))
     async with WatchStream(etcd) as stream:
@@ -64,7 +64,7 @@ async def test_no_response_gets_between_fragments(etcd: EtcdApi, monkeypatch: py
 
 
 async def test_cancel_does_not_interrupt_fragments(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
+    monkeypatch.setattr(watch_delivery, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))
     async with WatchStream(etcd) as stream:
