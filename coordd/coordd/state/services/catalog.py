@@ -52,8 +52,11 @@ def register(rows: Rows, command: Register) -> Done:
     _check(rows, command)
     for check in command.checks:
         health.check_definition(rows, command, check)
-    owner = ownership.next_owner(rows, command, command.run) if command.run is not None else None
-    for old in renamed_by(rows, command):
+    if command.run is None:
+        owner, replaced = None, renamed_by(rows, command)
+    else:
+        owner, replaced = ownership.next_owner(rows, command, command.run)
+    for old in replaced:
         _remove_node(rows, old)
     if owner is not None and owner != rows.node_runs.get(command.node):
         rows.node_runs.put(owner)

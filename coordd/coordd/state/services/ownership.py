@@ -19,8 +19,8 @@ from coordd.state.services import health
 _MAX_RUNS = 16
 
 
-def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
-    """Return the node's owner after this command, without changing anything.
+def next_owner(rows: Rows, command: Register, run: AgentRun) -> tuple[NodeRunRow, list[str]]:
+    """Return the node's owner after this command, and its `earlier_names`, without changing anything.
 
     Raises: Refused if another live run owns the node.
     """
@@ -32,13 +32,17 @@ def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
         if not _may_take(rows, name, command.node_id, run):
             raise _owned_by_other(rows, name, command)
     former = next((row for name in (command.node, *others) if (row := rows.node_runs.get(name)) is not None), None)
+    return _successor(former, command.node, run.id), others
+
+
+def _successor(former: NodeRunRow | None, node: str, run: str) -> NodeRunRow:
     if former is None:
-        return NodeRunRow(command.node, run.id, "", "")
-    if former.run == run.id:
-        return former._replace(node=command.node)
-    if former.taken_from == run.id:
-        return NodeRunRow(command.node, run.id, "", refused=former.run)
-    return NodeRunRow(command.node, run.id, former.run, "")
+        return NodeRunRow(node, run, "", "")
+    if former.run == run:
+        return former._replace(node=node)
+    if former.taken_from == run:
+        return NodeRunRow(node, run, "", refused=former.run)
+    return NodeRunRow(node, run, former.run, "")
 
 
 def earlier_names(rows: Rows, command: Register, run: AgentRun) -> list[str]:
