@@ -33,6 +33,7 @@ from coordd.state.file.connections import (
     connect,
     connect_to_read,
 )
+from coordd.state.file.meter import CachedAttribute
 from coordd.state.file.state_file import read_meta
 from coordd.state.file.stored_table import MODULUS
 from coordd.state.leader_queries import LeaderQueries
@@ -234,7 +235,7 @@ class StateView(LeaderQueries):
     def configuration(self) -> Configuration | None:
         return self._rows.configuration
 
-    @property
+    @CachedAttribute
     def path(self) -> Path:
         """Return the path of the state's file. Its name is empty if the state is in memory."""
         (_, _, path) = self._connection.execute("PRAGMA database_list").fetchone()
