@@ -29,7 +29,7 @@ from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
 from coordd.state.locks.sessions import SessionAlive
-from coordd.state.rows import Rows
+from coordd.state.rows import NEVER, Rows
 from coordd.state.schema import DatacenterRow, GroupRow, HomeRow
 from coordd.state.services import catalog, health, ownership
 from coordd.state.services.case_folding import known_ids
@@ -160,7 +160,7 @@ class LeaderQueries:
         if self.has_ending_sessions:
             return self.state_time
         times = (
-            locks.next_due(self._rows),
+            locks.next_due(self._rows) if self._rows.next_due < NEVER else None,  # its statements flush
             retention.next_cleanup(self._rows),
             version_retention.next_cleanup(self._rows),
         )

@@ -19,7 +19,7 @@ from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES, OBSOLETE_INDEXES
 from coordd.state.file.meter import CachedAttribute, Meter
-from coordd.state.file.stored_table import SqlValue, fetch_all
+from coordd.state.file.stored_table import SqlValue, fetch_all, new_row
 from coordd.state.file.tables import Table
 from coordd.state.file.undo import UndoLog
 from coordd.state.keys.range_counts import RangeCounts
@@ -115,6 +115,8 @@ class Rows(Tables):
         """How many rows of the timeline this entry has added so far."""
         self.granted: dict[str, int] = {}
         """Locks that this command has granted, each with its last token."""
+        self.max_token = 0
+        """An upper bound on the fencing tokens in `lock_grants`. An undo does not lower it."""
         self.author = ""
         """The accessor in the header of the command that is being applied. Deferred work has none."""
         self.touched_keys: dict[str, TouchedKey] = {}
@@ -215,6 +217,13 @@ class Rows(Tables):
                     table.flush()
         return usage >= 1
 
+    def shrink_buffers(self) -> None:
+        """Flush until `buffer_usage` is below 1. Grants go first, and usually suffice: each has a new
+        key, while the other rows of a busy lock change again."""
+        self.lock_grants.flush()
+        if self.buffer_usage() >= 1:
+            self.flush()
+
     def look(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
         """Run a SELECT over any tables. It sees the changes of the current batch too."""
         self.flush()
@@ -277,7 +286,7 @@ class Rows(Tables):
         """Record that a topic changes with the entry that is being applied."""
         topic: Topic = (kind, name) if name else (kind,)
         self.changes.add(topic)
-        self.topics.put(TopicRow(kind, name, self.index))
+        self.topics.put(new_row(TopicRow, (kind, name, self.index)))
 
     def touch_entry(self, topic: Topic, key: str) -> None:
         """Record for the change stream that one entry of a topic changes."""

@@ -6,6 +6,8 @@ A batch's changes are buffered in memory and written together:
 - `flush` writes the changes with two statements, and updates `digest`.
 - `select` and similar methods flush first, which costs as much as ten changes. Frequent callers
   pass the predicate `among`, so that a flush happens only if a matching row changed.
+- `group` returns the few rows that share their first key column. It needs no flush, and no statement
+  if the group was read before.
 - The owner may leave changes buffered after a batch, and then sets `flush_context`.
 - After a commit the owner calls `note_commit`. After a rollback it calls `forget`, and the rows that
   the transaction had written are reread from the file.
@@ -41,6 +43,7 @@ _FEW_ROWS = 1_000
 _ROW_TAKEN = 20
 """The work of deleting or copying a row in `take`, with the triggers of `access/lookups.py`."""
 _NO_ROW = None, 0
+_MAX_GROUP_ROWS, _MAX_GROUPS = 16, 512
 
 
 class _Savepoint(msgspec.Struct, frozen=True):
@@ -87,6 +90,8 @@ class Table(StoredTable[Row]):
         self._filed_count = 0
         self._by_first: dict[SqlValue, list[Key]] = {}
         """The keys of the first `_filed_count` changes, by their first column."""
+        self._groups: dict[SqlValue, dict[Key, Row] | None] = {}
+        """The rows that SQLite has in recently read groups, or None if a group has had too many."""
         self._cache: row_cache.RowCache[Row] = row_cache.RowCache(list(self.columns.values()), key)
         self._absent: Key = ()
         """The key of the last lookup miss. An insert usually follows a miss for the same key."""
@@ -255,6 +260,34 @@ class Table(StoredTable[Row]):
         self._flush_for(among, parameters)
         return [self._verified(stored)[0] for stored in self._read(f"{self._select} {tail}", parameters)]
 
+    def group(self, first: SqlValue) -> list[Row] | None:
+        """Return the rows whose keys begin with `first`, in any order. Return None if the group has,
+        or recently had, more than `_MAX_GROUP_ROWS`."""
+        stored = self._groups[first] if first in self._groups else self._read_group(first)
+        buffered = self._changed_keys(first)
+        if stored is None or len(buffered) > 2 * _MAX_GROUP_ROWS:  # each new row may come with a deletion
+            return None
+        self._meter.spend(ROW_CACHED + len(buffered))
+        return list(_with_changes(stored, buffered, self.changed).values())
+
+    def _read_group(self, first: SqlValue) -> dict[Key, Row] | None:
+        tail = f"WHERE {next(iter(self.columns))} = ? LIMIT {_MAX_GROUP_ROWS + 1}"
+        matches = self._read(f"{self._select} {tail}", (first,))
+        rows = None
+        if len(matches) <= _MAX_GROUP_ROWS:
+            rows = {stored[: self._width]: self._verified(stored)[0] for stored in matches}
+        if len(self._groups) >= _MAX_GROUPS:
+            self._groups = {}
+        self._groups[first] = rows
+        return rows
+
+    def _update_groups(self) -> None:
+        """Apply the buffered changes to the cached groups, because they are about to be written."""
+        for first in self._groups.keys() & {key[0] for key in self.changed}:
+            if (stored := self._groups[first]) is not None:
+                rows = _with_changes(stored, self._changed_keys(first), self.changed)
+                self._groups[first] = rows if len(rows) <= _MAX_GROUP_ROWS else None
+
     def select_each(self, tail: str, parameters: Sequence[SqlValue]) -> Generator[Row]:
         """Yield the rows of `select` as SQLite finds them. Close the generator before the next write."""
         self.flush()
@@ -322,7 +355,7 @@ class Table(StoredTable[Row]):
         self._prepare_change()
         self._touched[self] = None
         self.changed, self._overwritten, self.flush_context = {}, {}, None
-        self._cache.rows, self._absent, self._uncommitted = {}, (), None
+        self._cache.rows, self._groups, self._absent, self._uncommitted = {}, {}, (), None
         self.count, self.digest, self._replaced = count, digest, True
 
     def take(self, twin: "Table[Row]") -> None:
@@ -360,6 +393,8 @@ class Table(StoredTable[Row]):
             self._write_changes(evict)
 
     def _write_changes(self, evict: bool) -> None:
+        if self._groups:
+            self._update_groups()
         changed, self.changed, self._overwritten = self.changed, {}, {}
         if self._uncommitted is not None:  # before rows are cached, because the loop may be aborted
             self._uncommitted += changed
@@ -398,17 +433,21 @@ class Table(StoredTable[Row]):
 
     def _has_changed(self, first: SqlValue, among: Callable[[Row], bool]) -> bool:
         """Return whether `among` is or was true of a changed row whose key begins with `first`."""
-        if self._filed is not self.changed:
-            self._filed, self._filed_count, self._by_first = self.changed, 0, {}
-        for key in islice(reversed(self.changed), len(self.changed) - self._filed_count):  # those that came since
-            self._by_first.setdefault(key[0], []).append(key)
-        self._filed_count = len(self.changed)
-        for key in self._by_first.get(first, ()):
+        for key in self._changed_keys(first):
             row, before = self.changed[key]
             old, _ = self._cache.rows.get(key) or _NO_ROW
             if (row is not None and among(row)) or (before and (old is None or among(old))):
                 return True
         return False
+
+    def _changed_keys(self, first: SqlValue) -> Sequence[Key]:
+        """Return the keys in `changed` that begin with `first`."""
+        if self._filed is not self.changed:
+            self._filed, self._filed_count, self._by_first = self.changed, 0, {}
+        for key in islice(reversed(self.changed), len(self.changed) - self._filed_count):  # those that came since
+            self._by_first.setdefault(key[0], []).append(key)
+        self._filed_count = len(self.changed)
+        return self._by_first.get(first, ())
 
     def digest_with(self, rows: Iterable[Row]) -> int:
         """Return the digest that the table would have after putting these rows. Nothing is
@@ -465,7 +504,9 @@ class Table(StoredTable[Row]):
             del self._deltas[saved.deltas_length :]
 
     def _uncache_flushed(self, start: int) -> None:
-        """Drop the rows from the cache whose keys are in `_uncommitted` from this position on."""
+        """Drop the rows from the cache whose keys are in `_uncommitted` from this position on,
+        and all groups."""
+        self._groups = {}
         if self._uncommitted is None:
             self._cache.rows = {}
         else:
@@ -507,6 +548,16 @@ class Table(StoredTable[Row]):
         known = self._verified(matches[0])
         self._cache.put(key, *known)
         return known
+
+
+def _with_changes(stored: dict[Key, Row], keys: Iterable[Key], changes: _Changes) -> dict[Key, Row]:
+    rows = stored.copy()
+    for key in keys:
+        if (row := changes[key][0]) is not None:
+            rows[key] = row
+        elif key in rows:
+            del rows[key]
+    return rows
 
 
 def _padded(keys: Sequence[SqlValue]) -> list[SqlValue]:

@@ -19,10 +19,13 @@ A fencing token is the index of the entry that made the grant. If one entry gran
 times, the later grants get the following numbers.
 """
 
+from collections.abc import Sequence
+
 import msgspec
 
 from coordd.messages import levels
 from coordd.messages.lock import LockEnd, LockUser, WantedLock
+from coordd.state.file.stored_table import SqlValue
 from coordd.state.rows import NEVER, Rows
 from coordd.state.schema import LockGrantRow, LockRow
 from coordd.types import Index
@@ -45,8 +48,11 @@ def grant(rows: Rows, wanted: WantedLock, session: str, user: str) -> Index:
     if rows.feature_level < levels.LOCK_GRANTS:
         return rows.index
     name = wanted.name
-    last = rows.granted.get(name) or rows.lock_grants.scalar("max(token)", "WHERE name = ?", (name,), lambda _: True)
+    last = rows.granted.get(name, 0)
+    if not last and rows.max_token >= rows.index:  # otherwise no earlier token can matter
+        last = rows.lock_grants.scalar("max(token)", "WHERE name = ?", (name,), lambda _: True)
     token = rows.granted[name] = max(rows.index, last + 1)
+    rows.max_token = max(rows.max_token, token)
     alone = not (wanted.shared or wanted.places)
     place_until = 0 if alone else NEVER
     rows.lock_grants.add(
@@ -79,8 +85,13 @@ def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_
 
 
 def _keep_last(rows: Rows, name: str, maximum: int) -> None:
-    which = f"{_PAST} ORDER BY token DESC LIMIT -1 OFFSET ?"
-    for token in rows.lock_grants.column("token", which, (name, maximum), lambda row: row.ended > 0):
+    excess: Sequence[SqlValue]
+    if (grants := rows.lock_grants.group(name)) is not None:
+        excess = sorted([row.token for row in grants if row.ended > 0 and not row.place_until], reverse=True)[maximum:]
+    else:
+        which = f"{_PAST} ORDER BY token DESC LIMIT -1 OFFSET ?"
+        excess = rows.lock_grants.column("token", which, (name, maximum), lambda row: row.ended > 0)
+    for token in excess:
         rows.lock_grants.delete(name, token)
 
 

@@ -26,6 +26,12 @@ def is_semaphore(rows: Rows, name: str) -> bool:
     return row is not None and kv.unsigned(row.flags) == kv.SEMAPHORE_FLAGS
 
 
+def has_contender(rows: Rows, name: str) -> bool:
+    """Return whether a session has the lock's key or a claim. Otherwise there is no `next_holder`."""
+    row = rows.kv.get(name + LOCK_KEY)
+    return (row is not None and bool(row.session)) or lock_claims.first(rows, name) is not None
+
+
 def next_holder(rows: Rows, name: str, before: Index) -> str:
     """Return the session that gets a free lock, or "": the holder of its key, or else the oldest
     claim unless that is newer than `before`. If a claim wins, a leftover key is deleted, because
@@ -49,28 +55,19 @@ def take(rows: Rows, name: str, session: str) -> None:
     key = name + LOCK_KEY
     if len(key.encode()) > kv.longest_key(rows) or is_mirrored(rows, key):
         return
-    old = stored = rows.kv.get(key)
+    old = rows.kv.get(key)
     if rows.key_history.count:
         mvcc.note(rows, key, old)
     claim = lock_claims.first(rows, name) if rows.feature_level >= levels.FIFO_ETCD_CLAIMS or not session else None
     created = claim.create_index - 1 if claim is not None else rows.index
     if old is None:
         rows.topics.delete(KV, key)
-        old = KvRow(key, LOCK_FLAGS, created, modify_index=0, lock_index=0, version=0, session="", value=b"")
-    elif old.create_index > created:
-        old = old._replace(flags=LOCK_FLAGS, create_index=created)
-    value = old.value if rows.feature_level < levels.LOCK_GRANTS else b""
-    kv.store(
-        rows,
-        stored,
-        old._replace(
-            modify_index=rows.index,
-            lock_index=old.lock_index + 1,
-            version=old.version + 1,
-            session=session,
-            value=value,
-        ),
-    )
+        new = KvRow(key, LOCK_FLAGS, created, rows.index, lock_index=1, version=1, session=session, value=b"")
+    else:
+        flags, created = (LOCK_FLAGS, created) if old.create_index > created else (old.flags, old.create_index)
+        value = old.value if rows.feature_level < levels.LOCK_GRANTS else b""
+        new = KvRow(key, flags, created, rows.index, old.lock_index + 1, old.version + 1, session, value)
+    kv.store(rows, old, new)
     rows.changes.add((KV, key))
 
 

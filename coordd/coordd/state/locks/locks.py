@@ -453,7 +453,7 @@ def _follow_key(rows: Rows, name: str) -> None:
             return
         free(rows, lock_holders.exclusive_holder(rows, lock), delayed_until=0)
         lock = rows.locks.get(name)
-    if lock is not None and _is_kept_free(rows, lock):
+    if not lock_keys.has_contender(rows, name) or (lock is not None and _is_kept_free(rows, lock)):
         return
     first = lock_waits.first(rows, name) if lock is not None else None
     if session := lock_keys.next_holder(rows, name, first.sequence if first is not None else NEVER):

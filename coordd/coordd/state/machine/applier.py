@@ -109,6 +109,7 @@ class Applier(StateView):
     def __init__(self, rows: Rows) -> None:
         """`rows` must be loaded, and its connection must be able to write."""
         super().__init__(rows, {table.name: table.count for table in rows.tables})
+        rows.max_token = rows.lock_grants.scalar("max(token)")
         self._read_ahead = ReadAhead(rows)
         self.held: list[tuple[Term, bytes]] = []
         self._held_bytes = self._held_work = 0
@@ -262,7 +263,7 @@ class Applier(StateView):
         if earlier:
             rows.undo.keep()
         if is_flush_due:  # it can't be aborted, and under a savepoint SQLite would copy each page
-            rows.flush()
+            rows.shrink_buffers()
         self._held_work += meter.used - used
         return applied
 

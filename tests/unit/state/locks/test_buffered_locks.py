@@ -1,6 +1,7 @@
 """Tests that buffering changed locks between held batches affects no command or query."""
 
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -10,10 +11,12 @@ from coordd.messages.levels import SUPPORTED
 from coordd.messages.lock import AcquireLocks, GetLockGraph, ListSessionLocks, ReleaseLocks, WantedLock
 from coordd.messages.query import KvList, ListLocks, Query
 from coordd.messages.timeline import ListTimeline
+from coordd.state.limits import Limits
 from coordd.state.machine import Machine
+from coordd.state.schema import LockGrantRow
 from tests.support.seeds import seeded_rng
 from tests.support.state.empty import open_state
-from tests.support.state.harness import SECOND, entry, trace
+from tests.support.state.harness import SECOND, StateHarness, entry, rows, trace
 from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, locks, random_lock_command
 
 QUERIES: list[Query] = [
@@ -56,8 +59,72 @@ def test_buffered_lock_rows_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
         for number in range(8):  # three rows each, and three that they share
             hold(machine, AcquireLocks("s", (WantedLock(f"a{number}"),)))
         assert not written_tables(statements)
+        for number in range(8, 13):
+            hold(machine, AcquireLocks("s", (WantedLock(f"a{number}"),)))
+            assert written_tables(statements) == {"lock_grants"}
         hold(machine, AcquireLocks("s", (WantedLock("last"),)))
         assert "locks" in written_tables(statements)
+
+
+def test_busy_lock_and_the_leaders_timer_read_nothing() -> None:
+    with closing(open_state()) as machine:
+        machine.apply(1, SETUP)
+        for number in range(30):
+            if number == 12:
+                statements = trace(machine)
+            hold(machine, AcquireLocks("s", (WantedLock("a"),)))
+            assert machine.lock_deadlines() is None
+            hold(machine, ReleaseLocks("s", ("a",)))
+            if number % 5 == 0:
+                machine.commit()
+        assert [sql for sql in statements if sql.startswith("SELECT")] == []
+        assert machine.row_counts["lock_grants"] == Limits().past_holders_of_one_lock
+
+
+def test_tokens_that_are_ahead_of_the_index_keep_rising_after_a_restart(tmp_path: Path) -> None:
+    with closing(StateHarness(str(tmp_path / "state"), level=SUPPORTED)) as state:
+        state.run(AcquireLocks(state.session("writer"), (WantedLock("a"),)))
+        for number in range(10):
+            state.run(AcquireLocks(state.session(f"r{number}"), (WantedLock("a", shared=True),), wait_ms=60_000))
+        state.done(ReleaseLocks("writer", ("a",)))
+        last = state.index + 9
+        state.machine.close()
+        state.machine = open_state(str(tmp_path / "state"))
+        for session in ("writer", state.session("late")):
+            last += 1
+            assert state.run(AcquireLocks(session, (WantedLock("a", shared=True),))).token == last
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("readers", [12, 20, 40])
+def test_lock_with_many_holders_keeps_its_newest_past_holders(readers: int, is_held: bool) -> None:
+    sessions = [f"r{number}" for number in range(readers)]
+    with closing(open_state()) as machine:
+        machine.apply(1, SETUP)
+        hold(machine, AcquireLocks("s", (WantedLock("a"),)))
+        for session in sessions:
+            hold(machine, CreateSession(session, "", ttl_ms=60_000, node_checks=()))
+            hold(machine, AcquireLocks(session, (WantedLock("a", shared=True),), wait_ms=60_000))
+        for session in ("s", *reversed(sessions)):
+            machine.apply(machine.applied + 1, [(1, entry(ReleaseLocks(session, ("a",)), SECOND))], held=is_held)
+        assert [row[2] for row in sorted(rows(machine)["lock_grants"])] == sessions[-8:]
+
+
+def test_cached_groups_are_bounded_and_follow_an_undo(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd.state.file.tables._MAX_GROUPS", 2)
+    with closing(open_state()) as machine:
+        machine.apply(1, SETUP)
+        for name in "abc":
+            hold(machine, AcquireLocks("s", (WantedLock(name),)))
+            hold(machine, ReleaseLocks("s", (name,)))
+        grants = machine._rows.lock_grants
+        assert list(grants._groups) == ["c"]
+        before, depth = grants.group("c"), machine._rows.mark()
+        grants.add(LockGrantRow("c", 99, "s"))
+        grants.flush()
+        assert grants.group("c") == [*before, LockGrantRow("c", 99, "s")]
+        machine._rows.undo.undo(depth)
+        assert grants.group("c") == before
 
 
 @pytest.mark.slow
