@@ -2,8 +2,8 @@
 
 The agent handles requests about its own services and checks, and forwards everything else to the
 cluster with the caller's token. Identical reads are coalesced (`shared_reads.py`). Blocking queries
-wait in the agent, on a shared subscription (`blocking.py`). Session renewals have their own lane
-(`renewals.py`).
+wait in the agent, on a shared subscription (`blocking.py`), except those of lock waiters. Session
+renewals have their own lane (`renewals.py`).
 
 Beyond `MAX_REQUESTS`, the local socket and Consul's API apply backpressure by rejecting requests,
 and their clients retry. etcd's clients don't, so their requests are queued (`Requests.queued`).
@@ -16,7 +16,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeAlias
 
+from msgspec.structs import replace
+
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.backoff import time_to_work
 from coordd.client import request_types
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutError
 from coordd.messages.client import (
@@ -31,6 +34,7 @@ from coordd.messages.client import (
 from coordd.messages.command import Failure
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalBody, UpdateTtlCheck
+from coordd.messages.lock import ListSessionLocks
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
@@ -134,6 +138,8 @@ class Requests:
             with contextlib.suppress(InvalidError):  # some results can be read, but are too large for a view
                 return await self._blocking.poll(body, body.seen, token, budget_s)
         if isinstance(body, Read) and body.waits:
+            if type(body.query) is ListSessionLocks:
+                return await self._wait_for_lock(body, token, budget_s)
             return await self._blocking.run(body, token, budget_s)
         if isinstance(body, UpdateTtlCheck) and self._local is not None:
             return await self._update_check(self._local, body, token, budget_s)
@@ -156,6 +162,12 @@ class Requests:
             return reply
         finally:
             self._open.release(held)
+
+    async def _wait_for_lock(self, body: Read, token: str, budget_s: float) -> ReplyBody:
+        """Let the leader hold a lock waiter's read. No other session could share a subscription, and
+        one at a follower would learn of the grant later."""
+        wait_ms = min(body.wait_ms, int(1000 * time_to_work(budget_s, share=0.2)))
+        return await self.wait_at_server(replace(body, wait_ms=wait_ms), token, budget_s - wait_ms / 1000)
 
     async def _update_check(self, local: LocalRequests, body: UpdateTtlCheck, token: str, budget_s: float) -> ReplyBody:
         """Report a TTL check's result, under a quota that reads and writes can't exhaust."""
@@ -207,7 +219,8 @@ class Requests:
         return unwrap(await answer)
 
     async def wait_at_server(self, body: Read, token: str, budget_s: float) -> ReplyBody:
-        """Forward a blocking read to a server, which reports what changed. Raises: as `ask`."""
+        """Forward a blocking read to a server, which reports what changed. The read's wait comes on
+        top of `budget_s`. Raises: as `ask`."""
         size = encoded_size(body)
         with contextlib.ExitStack() as stack:
             for quota in (self._waits, self._subscriptions.quota):

@@ -11,6 +11,7 @@ from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError, Re
 from coordd.messages.client import Consistency, Ok, Read, ReadResult, Request, View, Written
 from coordd.messages.command import AclBootstrap, KvPut, ServiceDefinition
 from coordd.messages.local import DeregisterService, ListLocalServices, RegisterService, SetMaintenance
+from coordd.messages.lock import AcquireLocks, ListSessionLocks, ReleaseLocks, WantedLock
 from coordd.messages.query import KvGet, ListNodes
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
@@ -196,6 +197,19 @@ async def test_reads_that_block_at_a_server_hold_quota_meanwhile(cluster: UnitCl
     await eventually(lambda: len(subscriptions.quota) == 1)
     waiting.cancel()
     await eventually(lambda: len(subscriptions.quota) == 0)
+
+
+async def test_lock_waiter_blocks_at_a_server_within_its_budget(cluster: UnitCluster) -> None:
+    requests, _ = new_requests(cluster)
+    for session in "ab":
+        cluster.state.session(session, ttl_ms=60_000)
+        cluster.state.run(AcquireLocks(session, (WantedLock("job"),), wait_ms=60_000))
+    read = Read(ListSessionLocks("b"), index=cluster.state.index, wait_ms=600_000)
+    waiting = asyncio.ensure_future(requests.ask(read, "", 99))
+    await eventually(lambda: replace(read, wait_ms=98_000) in cluster.proxy.bodies)
+    cluster.state.done(ReleaseLocks("a", ("job",)))
+    assert [lock.name for lock in (await waiting).value.held] == ["job"]
+    assert (reads(cluster), requests.waiting) == (1, 0)
 
 
 async def test_reads_of_woken_waiters_have_limited_concurrency(
