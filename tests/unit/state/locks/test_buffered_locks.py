@@ -149,3 +149,13 @@ def test_random_lock_requests_have_the_same_results_with_buffered_rows() -> None
             command = random_lock_command(rng, tokens)
         held.commit()
         assert held.verify()
+
+
+def test_group_omits_deleted_rows_and_is_unknown_if_it_is_large() -> None:
+    with closing(open_state()) as machine:
+        grants = machine._rows.lock_grants
+        grants.add_all([LockGrantRow("large", token, "s") for token in range(17)])
+        grants.flush()
+        grants.add(LockGrantRow("small", 1, "s"))
+        grants.delete("small", 1)
+        assert (grants.group("large"), grants.group("small")) == (None, [])
