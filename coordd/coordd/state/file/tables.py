@@ -7,7 +7,7 @@ A batch's changes are buffered in memory and written together:
 - `select` and similar methods flush first, which costs as much as ten changes. Frequent callers
   pass the predicate `among`, so that a flush happens only if a matching row changed.
 - `group` returns the few rows that share their first key column. It needs no flush, and no statement
-  if the group was read before.
+  once the group is cached.
 - The owner may leave changes buffered after a batch, and then sets `flush_context`.
 - After a commit the owner calls `note_commit`. After a rollback it calls `forget`, and the rows that
   the transaction had written are reread from the file.
@@ -261,10 +261,14 @@ class Table(StoredTable[Row]):
         return [self._verified(stored)[0] for stored in self._read(f"{self._select} {tail}", parameters)]
 
     def group(self, first: SqlValue) -> list[Row] | None:
-        """Return the rows whose keys begin with `first`, in any order. Return None if the group has,
-        or recently had, more than `_MAX_GROUP_ROWS`."""
-        stored = self._groups[first] if first in self._groups else self._read_group(first)
+        """Return the rows whose keys begin with `first`, in any order, or None if `select` is cheaper.
+
+        Reading whole rows pays only for a busy group, so one is cached once it has two buffered
+        changes. A group that has, or recently had, more than `_MAX_GROUP_ROWS` is not cached.
+        """
         buffered = self._changed_keys(first)
+        is_due = len(buffered) > 1 and first not in self._groups
+        stored = self._read_group(first) if is_due else self._groups.get(first)
         if stored is None or len(buffered) > 2 * _MAX_GROUP_ROWS:  # each new row may come with a deletion
             return None
         self._meter.spend(ROW_CACHED + len(buffered))

@@ -114,17 +114,17 @@ def test_cached_groups_are_bounded_and_follow_an_undo(monkeypatch: pytest.Monkey
     monkeypatch.setattr("coordd.state.file.tables._MAX_GROUPS", 2)
     with closing(open_state()) as machine:
         machine.apply(1, SETUP)
-        for name in "abc":
+        for name in "aabbccd":
             hold(machine, AcquireLocks("s", (WantedLock(name),)))
             hold(machine, ReleaseLocks("s", (name,)))
         grants = machine._rows.lock_grants
         assert list(grants._groups) == ["c"]
-        before, depth = grants.group("c"), machine._rows.mark()
+        before, depth = sorted(grants.group("c")), machine._rows.mark()
         grants.add(LockGrantRow("c", 99, "s"))
         grants.flush()
-        assert grants.group("c") == [*before, LockGrantRow("c", 99, "s")]
+        assert sorted(grants.group("c")) == [*before, LockGrantRow("c", 99, "s")]
         machine._rows.undo.undo(depth)
-        assert grants.group("c") == before
+        assert sorted(grants.group("c")) == before
 
 
 @pytest.mark.slow
@@ -156,6 +156,8 @@ def test_group_omits_deleted_rows_and_is_unknown_if_it_is_large() -> None:
         grants = machine._rows.lock_grants
         grants.add_all([LockGrantRow("large", token, "s") for token in range(17)])
         grants.flush()
-        grants.add(LockGrantRow("small", 1, "s"))
-        grants.delete("small", 1)
-        assert (grants.group("large"), grants.group("small")) == (None, [])
+        grants.add_all([LockGrantRow(name, token, "s") for name in ("large", "small") for token in (20, 21)])
+        grants.delete("small", 20)
+        assert (grants.group("large"), grants.group("small")) == (None, [LockGrantRow("small", 21, "s")])
+        grants.flush()
+        assert grants.group("large") is None
