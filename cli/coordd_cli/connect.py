@@ -53,6 +53,7 @@ class Link:
         back."""
         self._resolved = _reachable(resolved, lasting)
         self.client = _client(self._resolved)
+        self._local: Link | None = None
         self.filtered = False
         """Whether ACLs filtered any result."""
 
@@ -70,6 +71,8 @@ class Link:
 
     def close(self) -> None:
         self.client.close()
+        if self._local is not None:
+            self._local.close()
 
     def read(self, query: Query, kind: type[T], consistency: str = "") -> T:
         """Read from the cluster. `consistency` replaces the one in the settings."""
@@ -116,8 +119,14 @@ class Link:
             return with_safe_advice(request_types.expect(self.client.ask(request_types.request(body, timeout)), kind))
 
     def local(self, body: LocalBody, kind: type[T], timeout: float | None = None) -> T:
-        """Ask the agent about its own host. Raises: ConfigError if the settings name servers."""
+        """Ask the agent about its own host. Raises: ConfigError if an option or a variable names servers, or if
+        a file does and the agent's socket can't be used."""
         if self._resolved.direct and not self._resolved.over_http:
+            if resolved := self._resolved.for_local_agent():
+                if fault := _socket_fault(path := _agent_socket(resolved)):
+                    raise ConfigError(f"this command needs a host's agent, but {path} can't be used: {fault.strerror}")
+                self._local = self._local or Link(resolved)
+                return self._local.local(body, kind, timeout)
             raise ConfigError(
                 f"this command needs a host's agent, but {self._resolved.source('servers')} "
                 "names servers; name the agent with --agent"

@@ -56,6 +56,8 @@ CONSUL = {
 """Environment variables of Consul's clients, by the setting that they give if nothing else does."""
 _CONSUL_HTTPS = "CONSUL_HTTP_SSL"
 """Selects https for an address without a scheme."""
+_FILE_RANKS = (2, 3)
+"""The positions of the user's and the system's file among the sources in `resolve`."""
 _SYSTEM_SOCKET = Path("/run/coordd/agent.sock")
 DEFAULT_HTTP = "http://127.0.0.1:8500"
 """Where an agent answers HTTP by default, as Consul's does."""
@@ -159,6 +161,16 @@ class Resolved:
         return replace(
             self, settings=settings, ranks={**self.ranks, "servers": -1}, sources={**self.sources, "servers": name}
         )
+
+    def for_local_agent(self) -> "Resolved | None":
+        """Return the settings without their servers, or None unless those come from a file. A token from the
+        same file is left out too: the socket needs none, and the agent would store it with each service."""
+        if (rank := self._rank("servers")) not in _FILE_RANKS:
+            return None
+        settings = replace(self.settings, servers=(), http="")
+        if min(self._rank("token"), self._rank("token_file")) >= rank:
+            settings = replace(settings, token="", token_file=None)
+        return replace(self, settings=settings)
 
     @property
     def servers(self) -> tuple[Server, ...]:

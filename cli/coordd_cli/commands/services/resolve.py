@@ -139,8 +139,8 @@ def _dns_endpoint(call: Call) -> tuple[str, str]:
     """Return the address of the agent's DNS and its domain. They come from the settings, or from
     the agent, or are the default ones: the agent's DNS may answer even if its socket does not."""
     metrics: Mapping[str, object] = {}
-    if not call.resolved.direct:
-        with contextlib.suppress(CoorddError):
-            metrics = call.link.request(InfoRequest(), Info, _INFO_S).figures
+    if resolved := call.resolved.for_local_agent() if call.resolved.direct else call.resolved:
+        with contextlib.suppress(CoorddError), contextlib.closing(Call(resolved)) as at_agent:
+            metrics = at_agent.link.request(InfoRequest(), Info, _INFO_S).figures
     address = call.settings.dns_address or metrics.get("dns_address", _DEFAULT_ADDRESS)
     return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN))
