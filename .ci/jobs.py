@@ -141,7 +141,7 @@ SUBJECTS = (
             *below(
                 "docs", "install.md production.md backup.md packages.md from-consul.md upgrade.md python.md agents.md"
             ),
-            *cli("commands/host"),
+            *cli("commands/host setup"),
             *STARTUP,
         ),
     ),

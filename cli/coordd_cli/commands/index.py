@@ -22,6 +22,7 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
             "Run a demo cluster of three servers and two agents on this host, and show its features and fault "
             "tolerance.",
         ),
+        "setup": Entry("host.setup.app", "Set up a production cluster, with one command on each host."),
     },
     "Keys and locks": {
         "kv": Entry("keys.sync.app", "Read and write keys."),

@@ -74,12 +74,17 @@ def make_private(directory: Path, program: Program) -> str:
     return ""
 
 
+def identity_in(directory: Path) -> dict[str, str]:
+    """Return the fields of a server's identity file, or none if it is missing or corrupt. That is
+    reported later, when the directory is opened."""
+    with suppress(OSError, ValueError, AttributeError):
+        return {key: str(value) for key, value in json.loads((directory / "identity.json").read_bytes()).items()}
+    return {}
+
+
 def server_in(directory: Path) -> str:
-    """Return the name of the server that owns a data directory, or "" if unknown. A corrupt
-    identity file is reported later, when the directory is opened."""
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        return str(json.loads((directory / "identity.json").read_bytes())["name"])
-    return ""
+    """Return the name of the server that owns a data directory, or "" if unknown."""
+    return identity_in(directory).get("name", "")
 
 
 def _has_data(directory: Path, program: Program) -> bool:

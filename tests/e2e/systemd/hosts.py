@@ -66,13 +66,19 @@ class Container:
             (root / "etc" / file).unlink(missing_ok=True)
             (root / "etc" / file).write_text(text)
         self._log = root.parent / "console"
+        self._namespace = namespace
+        self.boot()
+
+    def boot(self) -> None:
+        """Start the container, at first or after `close`. `wait` must follow."""
+        name, root, namespace = self.name, self.root, self._namespace
         options = [
             "--quiet",
             "--register=no",
             "--keep-unit",
             "--console=pipe",
             "--boot",
-            f"--machine={namespace}-{name}",
+            f"--machine=c{uuid.uuid4().hex[:8]}",  # the link of an earlier boot may still exist
         ]
         options += [f"--hostname={name}", f"--network-bridge={namespace}", f"--directory={root}"]
         with self._log.open("wb") as log:

@@ -46,6 +46,14 @@ def test_install_guide_leads_to_a_cluster_with_a_service(installed: dict[str, Co
     wait_for(lambda: roles() == ["leader", "voter", "voter"], "three servers, of which one leads")
 
 
+def test_ticket_of_a_cluster_that_was_installed_by_hand_admits_an_agent(installed: dict[str, Container]) -> None:
+    beta = installed["beta"]
+    beta.shell("coordctl setup ticket agent 2> /dev/null | coordctl setup agent")
+    beta.shell("coordctl --agent /run/coordd/agent.sock leave")
+    wait_for(lambda: " agent " not in beta.shell("coordctl members | grep ^beta"), "the agent to leave")
+    assert "is a member" in beta.shell("coordctl setup ticket server 2> /dev/null | coordctl setup server")
+
+
 def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Container]) -> None:
     """An ordinary user can't access the agent's socket."""
     h1 = installed["h1"]

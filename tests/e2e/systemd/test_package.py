@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.systemd import setup_guide
 from tests.e2e.systemd.guide import NUMBERS, blocks, first_block, public_key_in, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container, hosts
 from tests.e2e.systemd.installed import copy_sources, installed_hosts
@@ -188,6 +189,17 @@ def test_removal_stops_the_daemons_and_keeps_data_and_keys(site: Hosts) -> None:
         apt(site[name], blocks()[0][1])
         site[name].shell("systemctl start coordd")
     wait_for_value(site["alpha"])
+
+
+def test_setup_leads_to_a_cluster_that_can_be_operated(debian: Path, tmp_path: Path) -> None:
+    with hosts(tmp_path / "hosts", [str(debian)], NUMBERS) as site:
+        for host in site.values():
+            apt(host, blocks()[0][1])
+        setup_guide.assert_secrets_are_private(site, setup_guide.set_up(site))
+        setup_guide.lock_and_transfer(site)
+        setup_guide.reboot(site)
+        setup_guide.replace_server(site)
+        setup_guide.restore_first_backup(site)
 
 
 def test_switch_from_pip_keeps_the_server_and_its_data(debian: Path, programs: Path, tmp_path: Path) -> None:

@@ -341,6 +341,8 @@ READERS = {
     "datacenter join file": "datacenter join ZERO",
     "keygen cluster secret_file": "keygen cluster --secret-file ZERO",
     "tls cert create folder": "tls cert create a --dir DIR",
+    "setup server ticket_file": "setup server --ticket-file ZERO",
+    "setup agent ticket_file": "setup agent --ticket-file ZERO",
     "validate paths": "validate ZERO",
     "sql file": "sql --log --file ZERO",
     "import consul places": "import consul --out DIR ZERO",

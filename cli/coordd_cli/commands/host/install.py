@@ -41,9 +41,7 @@ def install_units(
     Files in /etc/coordd that were protected only by the directory's mode get a restrictive mode of their own.
     """
     source = _IN_PACKAGE if is_directory(_IN_PACKAGE) else _IN_SOURCE_TREE
-    programs = Path(sys.argv[0]).resolve().parent
-    if not is_file(programs / "coordd"):
-        programs = Path(sysconfig.get_path("scripts"))
+    programs = programs_directory()
     for name, place in _PLACES.items():
         path = root / place
         try:
@@ -57,6 +55,12 @@ def install_units(
         call.render.done(f"{path}", file=str(path))
     for closed in close_files(root / _DIRECTORY):
         call.render.note(f"{closed} remains inaccessible to other users, although its directory becomes accessible")
+
+
+def programs_directory() -> Path:
+    """Return the directory with this installation's `coordd` and `coordd-agent`."""
+    beside = Path(sys.argv[0]).resolve().parent
+    return beside if is_file(beside / "coordd") else Path(sysconfig.get_path("scripts"))
 
 
 def close_files(directory: Path) -> list[Path]:

@@ -1,0 +1,15 @@
+"""`coordctl setup`: write the files of docs/install.md, start the units, and bootstrap the cluster.
+
+- **A plan, then its execution.** `plan.py` turns a ticket and the host's facts into the missing files, or
+  refuses. Nothing is written before the plan, the ports and the daemon's own reader agree.
+- **The files are the only state.** Each step looks at them and at the cluster to see whether it is done,
+  so a run may be killed anywhere. Files appear atomically, and none is ever replaced.
+- **The daemon's file comes first.** Without it, any other file or data belongs to another cluster.
+- **Only `setup cluster` bootstraps**, never with `--force`, and only while its own `server.toml` has no
+  `cluster-id` beside it. It generates a secret only if no listed join port answers. The bootstrap needs
+  every initial server, so two runs with different secrets both keep waiting.
+- **Tokens are created once**, before `backup.token` is written. A later run revives none that was deleted.
+
+`tickets.py` has the format of tickets, `host.py` and `cluster.py` do the I/O, and `steps.py` puts
+them in order.
+"""

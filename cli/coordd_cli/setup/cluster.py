@@ -1,0 +1,208 @@
+"""The requests of a setup to the servers and to this host's agent.
+
+They use the servers of a ticket or of this host's files, whatever the shell's variables name.
+"""
+
+import hmac
+import secrets
+import socket
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, suppress
+from pathlib import Path
+from typing import Any
+
+from coordd.access.builtin import JOIN
+from coordd.access.consul_rules import read_rules
+from coordd.access.sealing import hash_of
+from coordd.errors import ConfigError, CoorddError, DeniedError, NoLeaderError
+from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
+from coordd.messages.client import BootstrapRequest, Info, InfoRequest, Ok, Servers, ServersRequest
+from coordd.messages.command import Done
+from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenInfo, TokenRules, Tokens
+from coordd.processes.advice import shell_command
+from coordd.resolver.host_address import find_host_address, source_towards
+from coordd.resolver.hosts import is_numeric, is_wildcard
+from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed, with_port
+from coordd.transport.security import load_key_file
+from coordd.types import ServerId, server_name
+from coordd_cli.connect import Link
+from coordd_cli.settings import CliSettings, Resolved
+from coordd_cli.setup.plan import ETC, SERVER, Facts
+from coordd_cli.setup.tickets import AgentTicket, ServerTicket, join_ports
+
+TICKET_HOURS = 24.0
+_PROBE_S = 3.0
+_BACKUP_POLICY, _BACKUP_RULES = "backup", 'acl = "write"'
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
+_NANOSECONDS = 10**9
+
+
+def connect(
+    ticket: ServerTicket | AgentTicket, token: str = "", timeout: float = _PROBE_S
+) -> AbstractContextManager[Link]:
+    return _link(CliSettings(servers=tuple(join_ports(ticket)), token=token, timeout_s=timeout))
+
+
+def _link(settings: CliSettings) -> AbstractContextManager[Link]:
+    return closing(Link(Resolved(settings, {}, {}), lasting=True))
+
+
+def find(ticket: ServerTicket | AgentTicket) -> Servers | None:
+    """Return the members of the ticket's cluster, or None if no server that answers knows one."""
+    with suppress(CoorddError), connect(ticket) as link:
+        if (cluster := link.request(ServersRequest(), Servers)).cluster_id:
+            return cluster
+    return None
+
+
+def answers(address: str) -> bool:
+    """Return whether any program accepts a connection at this address."""
+    with suppress(OSError, ValueError), socket.create_connection(split_host_port(address), _PROBE_S):
+        return True
+    return False
+
+
+def unreachable(join: Sequence[str], cluster: Servers | None = None, *, with_raft: bool = True) -> str:
+    """Return a sentence on the ports that don't answer, or "": those of the members, or else the join ports."""
+    targets = list(map(split_seed, join))
+    if cluster is not None:
+        targets = [(server_name(server.id), server.client_address) for server in cluster.servers]
+        targets += [(server_name(server.id), server.raft_address) for server in cluster.servers if with_raft]
+    with ThreadPoolExecutor(len(targets) or 1) as threads:
+        results = list(threads.map(answers, (address for _, address in targets)))
+    silent = [
+        f"{name or 'a server'} at {address}" for (name, address), ok in zip(targets, results, strict=True) if not ok
+    ]
+    return f"can't reach {', '.join(sorted(silent))}" if silent else ""
+
+
+def _own_key(facts: Facts) -> str:
+    """Return the public key of this host's server, which must have started once. Raises: ConfigError."""
+    default = Path(facts.settings.get("data_dir", SERVER.data_dir), "server.key")
+    return load_key_file(ETC / facts.settings.get("key_file", default)).public
+
+
+def bootstrap(facts: Facts, token: str) -> None:
+    """Ask this host's server to bootstrap the cluster."""
+    host, _, port = facts.settings.get("client_address", f"127.0.0.1:{SERVER.ports[1]}").rpartition(":")
+    with _link(CliSettings(servers=(f"{_LOOPBACK.get(host, host)}:{port}@{_own_key(facts)}",), token=token)) as link:
+        link.request(BootstrapRequest(force=False), Ok)
+
+
+def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:
+    """Return the command that adds this host's server, and the member that it would replace or ""."""
+    name, settings = server_name(ServerId(facts.server_id)), facts.settings
+    sources = (source_towards(server.raft_address) for server in cluster.servers)
+    host = next(filter(None, sources), "") or find_host_address()
+
+    def advertised(kind: str, default_port: int) -> str:
+        listens = settings.get(f"{kind}_address", with_port("::", default_port))
+        reached = with_port(host, split_host_port(listens)[1]) if is_wildcard(listens) else listens
+        return str(settings.get(f"{kind}_advertise", reached))
+
+    raft, client = map(advertised, ("raft", "client"), SERVER.ports)
+    names = {server.raft_address: server_name(server.id) for server in cluster.servers}
+    replaced = name if name in names.values() else names.get(raft, "")
+    line = shell_command(
+        "coordctl operator raft add-peer {} --raft {} --client {} --public-key '{}'",
+        name,
+        raft,
+        client,
+        _own_key(facts),
+    )
+    return f"{line} {shell_command('--replaces {}', replaced)}" if replaced else line, replaced
+
+
+def current_join(ticket: ServerTicket, cluster: Servers, settings: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return a `join` with the cluster's present members. Host names and join ports come from this server's file."""
+    listed = dict(map(split_seed, ticket.join))
+    own_port = settings.get("join_listen_address", f":{JOIN_PORT}").rpartition(":")[2]
+    seeds = []
+    for server in cluster.servers:
+        name, host = server_name(server.id), server.raft_address.rpartition(":")[0]
+        address = listed.get(name, f"{host}:{own_port}")
+        if is_numeric(address):
+            address = f"{host}:{address.rpartition(':')[2]}"
+        seeds.append(f"{name}={address if address.startswith('[') else address.removesuffix(f':{JOIN_PORT}')}")
+    return tuple(seeds)
+
+
+def new_secret() -> str:
+    return secrets.token_urlsafe(24)
+
+
+def first_join_secret(backup_secret: str) -> str:
+    """Derive the first join token, so that a repeated run prints the same ticket. The backup token may create any."""
+    return hmac.digest(backup_secret.encode(), b"join token", "sha256")[:16].hex()
+
+
+def find_token(link: Link, secret: str) -> TokenInfo | None:
+    accessor = _accessor(secret)
+    return next((info for info in link.read(ListTokens(accessor), Tokens).tokens if info.accessor == accessor), None)
+
+
+def _accessor(secret: str) -> str:
+    return str(uuid.uuid5(uuid.NAMESPACE_OID, hash_of(secret).hex()))
+
+
+def create_backup_token(link: Link, secret: str) -> None:
+    if not link.read(ListPolicies(_BACKUP_POLICY, brief=True), Policies).policies:
+        link.write(AclSetPolicy(str(uuid.uuid4()), _BACKUP_POLICY, read_rules(_BACKUP_RULES)[0], _BACKUP_RULES), Done)
+    if find_token(link, secret) is None:
+        link.write(AclSetToken(_accessor(secret), hash_of(secret), "Backups", grants=Grants((_BACKUP_POLICY,))), Done)
+
+
+def create_join_token(link: Link, secret: str, hours: float) -> None:
+    if find_token(link, secret) is None:
+        expires = time.time_ns() + round(hours * 3600) * _NANOSECONDS
+        link.write(AclSetToken(_accessor(secret), hash_of(secret), "Join token", expires=expires, method=JOIN), Done)
+
+
+def agent_ticket(link: Link, servers: ServerTicket, secret: str) -> AgentTicket | None:
+    """Return the ticket with this join token, or None if the token has expired or was deleted."""
+    token = find_token(link, secret)
+    if token is None or token.details.expires <= time.time_ns():
+        return None
+    return AgentTicket(servers.cluster, servers.join, servers.key, secret, token.details.expires // _NANOSECONDS)
+
+
+def has_access_control(link: Link) -> bool:
+    return link.read(ResolveToken(), TokenRules).enabled
+
+
+def require_usable(ticket: AgentTicket, timeout: float) -> None:
+    """Raise CoorddError unless an agent could join with the ticket. The cluster's clock decides its expiry."""
+    remedy = "`coordctl setup ticket agent` on a server prints a new one"
+    try:
+        if find(ticket) is None:
+            raise NoLeaderError(why_not_found(ticket))
+        with connect(ticket, ticket.token, timeout) as link:
+            if has_access_control(link) and not ticket.token:
+                raise DeniedError("the ticket has no join token")
+    except CoorddError as error:
+        if 0 < ticket.expires <= time.time():
+            raise ConfigError(f"the ticket expired at {utc(ticket.expires)}; {remedy}") from error
+        if isinstance(error, DeniedError):
+            raise ConfigError(f"the cluster {ticket.cluster} does not accept this ticket any more; {remedy}") from error
+        raise
+
+
+def why_not_found(ticket: ServerTicket | AgentTicket) -> str:
+    ports = ", ".join(split_seed(seed)[1] for seed in ticket.join)
+    return unreachable(ticket.join) or (
+        f"the join ports at {ports} are open, but lead to no cluster: check that this host reaches the servers' port"
+        f" {SERVER.ports[1]}, that the cluster is bootstrapped, and that its secret has not been rotated"
+    )
+
+
+def agent_metrics(facts: Facts) -> Mapping[str, Any]:
+    path = ETC / facts.settings.get("local_socket", "/run/coordd/agent.sock")
+    with _link(CliSettings(agent=path, timeout_s=_PROBE_S)) as link:
+        return link.request(InfoRequest(), Info).figures
+
+
+def utc(seconds: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

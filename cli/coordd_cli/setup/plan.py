@@ -1,0 +1,242 @@
+"""Decides which files a host lacks, from a ticket and the host's facts. Every refusal is a ConfigError."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coordd.errors import ConfigError
+from coordd.processes.children import toml_lines
+from coordd.settings.formats import JOIN_PORT, split_seed
+from coordd.transport.security import ClusterSecret
+from coordd_cli.setup.tickets import AgentTicket, ServerTicket, join_ports
+
+USER = "coordd"
+ETC = Path("/etc/coordd")
+SECRET, MANAGEMENT_TOKEN, CLUSTER_ID = ETC / "cluster.secret", ETC / "management.token", ETC / "cluster-id"
+BACKUP_TOKEN, BACKUP_ENV, BACKUPS = ETC / "backup.token", ETC / "backup.env", Path("/var/lib/coordd-backups")
+PENDING_TOKEN = ETC / "backup.token.pending"
+"""The backup token's secret while the cluster may not know it yet."""
+JOIN_TOKEN, SERVICES = ETC / "join.token", ETC / "services.d"
+DNS_PORT = 8600
+_HEADER = "# Written by `coordctl setup`, which never changes this file again."
+
+
+class Daemon(NamedTuple):
+    name: str
+    """The program and its unit."""
+    config: Path
+    data_dir: Path
+    ports: tuple[int, ...]
+    files: tuple[Path, ...]
+    """The other files that a setup may write to /etc/coordd."""
+
+
+SERVER = Daemon(
+    name="coordd",
+    config=ETC / "server.toml",
+    data_dir=Path("/var/lib/coordd"),
+    ports=(8310, 8311),
+    files=(SECRET, MANAGEMENT_TOKEN, CLUSTER_ID, PENDING_TOKEN, BACKUP_TOKEN, BACKUP_ENV),
+)
+AGENT = Daemon(
+    name="coordd-agent",
+    config=ETC / "agent.toml",
+    data_dir=Path("/var/lib/coordd-agent"),
+    ports=(8500, DNS_PORT),
+    files=(JOIN_TOKEN,),
+)
+
+
+class File(NamedTuple):
+    path: Path
+    text: str
+    mode: int = 0o644
+    owner: str = "root"
+    group: str = "root"
+
+    @property
+    def is_secret(self) -> bool:
+        return self.mode == 0o600
+
+
+class Plan(NamedTuple):
+    files: Sequence[File]
+    """In the order in which they must be written."""
+    ports: Sequence[int] = ()
+    """These must be free."""
+    warning: str = ""
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What a host has for one daemon."""
+
+    daemon: Daemon
+    host_name: str
+    root_token: Path
+    root_settings: Path
+    files: Mapping[Path, str]
+    """The content of each of the daemon's and root's files that exists."""
+    settings: Mapping[str, Any]
+    """The daemon's file, which its reader has accepted. Empty if there is none."""
+    secret: str
+    """The cluster's secret that the settings lead to, or ""."""
+    has_data: bool
+    server_id: str = ""
+    """The name and incarnation in the data directory, or ""."""
+    joined: str = ""
+    """The id of the cluster to which the data directory belongs, or ""."""
+
+    @property
+    def is_from_setup(self) -> bool:
+        return _HEADER in self.files.get(self.daemon.config, "")
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.daemon is SERVER and self.is_from_setup and CLUSTER_ID not in self.files
+
+
+def abandon_advice(facts: Facts) -> str:
+    """Return how to start over. Call it only for a server that has joined no cluster."""
+    paths = [*(path for path in facts.files if path.parent == ETC), facts.daemon.data_dir]
+    if facts.root_token in facts.files:
+        paths.append(facts.root_token)
+    if _HEADER in facts.files.get(facts.root_settings, ""):
+        paths.append(facts.root_settings)
+    listed = ", ".join(map(str, paths))
+    return f"to abandon this host's unfinished setup, stop and disable {facts.daemon.name}, and move away {listed}"
+
+
+def stored_ticket(facts: Facts) -> ServerTicket:
+    """Return the ticket that matches this server's files, without a token."""
+    if not facts.secret:
+        reason = "names no secret that exists" if facts.settings else "does not exist"
+        raise ConfigError(f"{SERVER.config} {reason}: this host is no server of a cluster with a shared secret")
+    return ServerTicket(facts.settings["cluster_name"], tuple(facts.settings["join"]), facts.secret)
+
+
+def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> None:
+    """Refuse `setup cluster`, unless the host is new or that command has begun there with these arguments."""
+    if not facts.settings:
+        return
+    if not facts.is_from_setup:
+        raise ConfigError(f"{SERVER.config} was written by hand, so this host may belong to a cluster already")
+    if (facts.settings["cluster_name"], facts.settings.get("join")) != (cluster, list(servers)):
+        raise _foreign(f"{SERVER.config} has another cluster name or other servers", facts)
+    if facts.secret and facts.root_token not in facts.files:
+        raise ConfigError(
+            f"this server is set up already, and has no {facts.root_token}: `coordctl setup cluster` is only for the"
+            " first host of a new cluster; run `coordctl setup server` here"
+        )
+    if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
+        raise lost_data(facts)
+
+
+def lost_data(facts: Facts) -> ConfigError:
+    return ConfigError(
+        f"this host has lost its data of the cluster {facts.files[CLUSTER_ID].strip()}, and bootstraps no second one:"
+        " if other servers have theirs, run `coordctl setup server`; otherwise see `Restore after a total loss` in"
+        " troubleshooting.md"
+    )
+
+
+def plan_server(ticket: ServerTicket, facts: Facts, *, cluster_id: str = "", is_first: bool = False) -> Plan:
+    """Plan a server. `cluster_id` is set if the ticket's cluster was found running."""
+    if facts.settings:
+        _require_same_cluster(ticket, facts)
+        if not facts.is_from_setup:
+            return Plan([])
+    is_initial = bool(ticket.token) and (is_first or not cluster_id)
+    own = dict(map(split_seed, ticket.join)).get(facts.host_name)
+    if is_initial and own is None and not facts.settings:
+        raise ConfigError(
+            f"this host, {facts.host_name}, is not among the initial servers {' '.join(ticket.join)}: each is listed by"
+            " its host name, and other hosts join after the bootstrap"
+        )
+    host, _, port = (own or split_seed(ticket.join[0])[1]).rpartition(":")
+    port = port if port.isdigit() else str(JOIN_PORT)  # an SRV name has none
+    wildcard = "[::]" if host.startswith("[") else "0.0.0.0"  # noqa: S104  the server's default
+    settings: dict[str, Any] = {"cluster_name": ticket.cluster, "expect": len(ticket.join) if is_initial else 0}
+    settings |= {"join": ticket.join, "secret_file": SECRET.name, "auto_bootstrap": False, "upgrade_hold": True}
+    if wildcard == "[::]":
+        settings |= {"raft_address": "[::]:8310", "client_address": "[::]:8311"}
+    if int(port) != JOIN_PORT:
+        settings["join_listen_address"] = f"{wildcard}:{port}"
+    # A dotted key opens no table, so settings can be appended. A later server has it too, and so fails closed.
+    initial_acl = f'initial_acl.management_token_file = "{MANAGEMENT_TOKEN.name}"\n'
+    files = [File(SERVER.config, _toml(settings) + initial_acl)]
+    cli: dict[str, Any] = {"servers": join_ports(ticket)}
+    if is_first:  # before the secret, which without this file marks another server
+        files.append(File(facts.root_token, f"{ticket.token}\n", 0o600))
+        cli["token_file"] = facts.root_token
+    if is_initial and not facts.has_data and CLUSTER_ID not in facts.files:
+        files.append(secret_file(MANAGEMENT_TOKEN, ticket.token))
+    if not facts.secret:  # once it exists, a run continues without the ticket
+        files.append(secret_file(SECRET, ticket.secret))
+    if cluster_id:
+        files.append(File(CLUSTER_ID, f"{cluster_id}\n"))
+    warning = ""
+    if _HEADER in facts.files.get(facts.root_settings, _HEADER):
+        files.append(File(facts.root_settings, _toml(cli)))
+    elif not facts.settings:
+        warning = f"{facts.root_settings} stays as it is; for this cluster it needs: {'; '.join(toml_lines(cli))}"
+    return _missing(files, (*SERVER.ports, int(port)), facts)._replace(warning=warning)
+
+
+def _require_same_cluster(ticket: ServerTicket, facts: Facts) -> None:
+    settings = facts.settings
+    has_same_secret = facts.secret == ticket.secret or (facts.is_from_setup and not facts.secret)
+    if settings["cluster_name"] != ticket.cluster or not has_same_secret:
+        raise _foreign(f"{SERVER.config} belongs to a cluster with another name or secret than the ticket's", facts)
+    if settings.get("auto_bootstrap", True) and settings.get("expect"):
+        raise ConfigError(
+            f"this server could bootstrap a second cluster: set auto_bootstrap = false in {SERVER.config}"
+        )
+
+
+def plan_backups(ticket: ServerTicket, token: str) -> tuple[File, File]:
+    """Return `backup.token` and `backup.env`. A public key has no quote or backslash."""
+    variables = f"COORD_TOKEN_FILE={BACKUP_TOKEN}\nCOORD_SERVERS='{','.join(join_ports(ticket))}'\n"
+    return secret_file(BACKUP_TOKEN, token), File(BACKUP_ENV, variables, 0o640, group=USER)
+
+
+def plan_agent(ticket: AgentTicket, facts: Facts) -> Plan:
+    key = ClusterSecret(facts.secret).pair.public if facts.secret else facts.settings.get("cluster_key")
+    if facts.settings and key != ticket.key:
+        raise ConfigError(
+            f"{AGENT.config} has another cluster_key than the ticket: after a rotation of the secret, update the older"
+            " one; to move this agent to another cluster, see `Rename, replace or copy a host` in agents.md"
+        )
+    if facts.settings and (not facts.is_from_setup or "join_token_file" not in facts.settings):
+        lacks_token = ticket.token and not facts.settings.keys() & {"join_token_file", "token_file"}
+        return Plan([], warning=f"{AGENT.config} names no join_token_file: see install.md" if lacks_token else "")
+    settings: dict[str, Any] = {"join": ticket.join, "cluster_key": ticket.key, "services_dir": SERVICES.name}
+    settings |= {"join_token_file": JOIN_TOKEN.name} if ticket.token else {}
+    files = [File(AGENT.config, _toml(settings | {"http": {"address": "127.0.0.1:8500"}}))]
+    return _missing([*files, secret_file(JOIN_TOKEN, ticket.token)] if ticket.token else files, AGENT.ports, facts)
+
+
+def secret_file(path: Path, secret: str) -> File:
+    return File(path, f"{secret}\n", 0o600, owner=USER, group=USER)
+
+
+def _missing(files: Sequence[File], ports: Sequence[int], facts: Facts) -> Plan:
+    """Keep the files that don't exist. Once the daemon's file is there, an operator may edit all of them."""
+    if not facts.settings:
+        daemon = facts.daemon
+        others = [path for path in facts.files if path in daemon.files or any(path == file.path for file in files)]
+        if leftovers := [*others, *([daemon.data_dir] if facts.has_data else [])]:
+            raise ConfigError(
+                f"this host has files of another installation, but no {daemon.config}: restore that file, or move away"
+                f" {', '.join(map(str, leftovers))}"
+            )
+    return Plan([file for file in files if file.path not in facts.files], () if facts.settings else ports)
+
+
+def _foreign(problem: str, facts: Facts) -> ConfigError:
+    return ConfigError(f"{problem}; {abandon_advice(facts)}" if facts.is_unfinished and not facts.joined else problem)
+
+
+def _toml(settings: Mapping[str, Any]) -> str:
+    return "\n".join([_HEADER, *toml_lines(settings), ""])

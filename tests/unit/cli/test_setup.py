@@ -1,0 +1,192 @@
+"""The tickets and plans of `coordctl setup`. tests/e2e/systemd runs the commands."""
+
+import base64
+import os
+import pty
+import termios
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coordd.errors import ConfigError
+from coordd.server.settings import ServerSettings
+from coordd.settings.config import build
+from coordd_cli.settings import resolve
+from coordd_cli.setup import host, plan, tickets
+from coordd_cli.setup.plan import AGENT, SERVER, Facts, Plan
+from coordd_cli.setup.tickets import AgentTicket, ServerTicket, decode, encode
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+JOIN = ("alpha=10.0.0.1", "beta=10.0.0.2", "gamma=10.0.0.3")
+SERVERS = ServerTicket("prod", JOIN, "ab" * 32, "management-token-0123")
+AGENTS = AgentTicket("prod", JOIN, SERVERS.key, "join-token-0123456789", 1_800_000_000)
+NEW = Facts(
+    daemon=SERVER,
+    host_name="alpha",
+    root_token=Path("/root/root.token"),
+    root_settings=Path("/root/.config/coordd/coordctl.toml"),
+    files={},
+    settings={},
+    secret="",
+    has_data=False,
+)
+
+
+def after(decided: Plan, facts: Facts = NEW, count: int | None = None) -> Facts:
+    """Return the facts after the plan's first files were written."""
+    files = {**facts.files, **{file.path: file.text for file in decided.files[:count]}}
+    settings = tomllib.loads(files.get(facts.daemon.config, ""))
+    return replace(facts, files=files, settings=settings, secret=files.get(plan.SECRET, "").strip())
+
+
+def settings_of(decided: Plan) -> ServerSettings:
+    return build(
+        ServerSettings, {**after(decided).settings, "name": "alpha", "data_dir": "/nonexistent"}, "server.toml"
+    )
+
+
+@pytest.mark.parametrize("ticket", [SERVERS, AGENTS])
+def test_ticket_survives_pasting(ticket: ServerTicket | AgentTicket) -> None:
+    line = encode(ticket)
+    for text in (f"  {line}\r\n", f"'{line}'", " \n".join(line), f"{line[:9]}\u00a0\t{line[9:]}"):
+        assert decode(text, type(ticket)) == ticket
+
+
+@pytest.mark.parametrize("ticket", [SERVERS, AGENTS])
+def test_damaged_ticket_is_refused_without_quoting_it(ticket: ServerTicket | AgentTicket) -> None:
+    line = encode(ticket)
+    changed = [line[:at] + ("ä" if at % 2 else "AB"[line[at] == "A"]) + line[at + 1 :] for at in range(len(line) - 1)]
+    for text in (*(line[:end] for end in range(len(line))), *changed, line * 2):
+        with pytest.raises(ConfigError) as raised:
+            decode(text, type(ticket))
+        assert line[20:30] not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        ['prod"\nadmit = true', JOIN, SERVERS.secret],
+        ["prod", ["alpha=10.0.0.1'; reboot"], SERVERS.secret],
+        ["prod", [], SERVERS.secret],
+        ["prod", JOIN, SERVERS.secret + "\n"],
+        ["prod", JOIN, SERVERS.secret, "token\n"],
+        {"cluster": "prod"},
+    ],
+)
+def test_invalid_field_is_refused_despite_its_checksum(fields: object) -> None:
+    prefix, content = "coordd-server-v1-", msgspec.msgpack.encode(fields)
+    with pytest.raises(ConfigError, match="invalid field"):
+        decode(prefix + base64.urlsafe_b64encode(content + tickets._checksum(prefix, content)).decode(), ServerTicket)
+
+
+def test_released_ticket_stays_readable() -> None:
+    released = (
+        "coordd-server-v1-lKRwcm9kk65hbHBoYT0xMC4wLjAuMa1iZXRhPTEwLjAuMC4yrmdhbW1hPTEwLjAuMC4z2UBhYmFiYWJhYmF"
+        "iYWJhYmFiYWJhYmFiYWJhYmFiYWJhYmFiYWJhYmFiYWJhYmFiYWJhYmFiYWJhYmFiYWJhYmFitW1hbmFnZW1lbnQtdG9rZW4tMDE"
+        "yM8zUbyc"
+    )
+    assert decode(released, ServerTicket) == SERVERS
+    with pytest.raises(ConfigError, match="later version"):
+        decode(encode(SERVERS).replace("-v1-", "-v2-"), ServerTicket)
+
+
+@pytest.mark.slow
+def test_terminal_does_not_echo_a_ticket_of_several_lines() -> None:
+    ours, terminal = pty.openpty()
+    with open(ours, "r+b", buffering=0) as keyboard, open(terminal) as _, ThreadPoolExecutor() as threads:
+        reading = threads.submit(host._read_hidden, terminal, "")
+        wait_for(lambda: not termios.tcgetattr(terminal)[3] & termios.ECHO, "the echo to be off")
+        keyboard.write(b"first\rsecond\r")
+        assert reading.result(TIMEOUT_S).split() == [b"first", b"second"]
+        assert termios.tcgetattr(terminal)[3] & termios.ECHO
+        os.write(terminal, b"!")
+        assert keyboard.read(100) == b"!"
+
+
+def test_initial_server_is_closed_and_waits_for_the_command() -> None:
+    settings = settings_of(plan.plan_server(SERVERS, NEW))
+    assert (settings.expect, settings.bootstraps_by_itself, settings.upgrade_hold) == (3, False, True)
+    assert settings.initial_acl.default_policy == "deny"
+
+
+def test_server_listens_where_the_ticket_says() -> None:
+    settings = settings_of(plan.plan_server(msgspec.structs.replace(SERVERS, join=("alpha=[fd00::1]:9312",)), NEW))
+    assert (settings.raft_address, settings.join_listen_address) == ("[::]:8310", "[::]:9312")
+
+
+@pytest.mark.parametrize("ticket", [SERVERS, msgspec.structs.replace(SERVERS, token="")])
+def test_later_server_cannot_bootstrap(ticket: ServerTicket) -> None:
+    decided = plan.plan_server(ticket, NEW, cluster_id="c1")
+    assert (settings_of(decided).expect, settings_of(decided).initial_acl is not None) == (0, True)
+    assert not [file for file in decided.files if SERVERS.token in file.text]
+
+
+def test_interrupted_plan_continues_with_the_rest() -> None:
+    whole = plan.plan_server(SERVERS, NEW, is_first=True)
+    for count in range(1, len(whole.files) + 1):
+        plan.require_first_host("prod", JOIN, facts := after(whole, count=count))
+        assert plan.plan_server(SERVERS, facts, is_first=True) == Plan(whole.files[count:])
+
+
+@pytest.mark.parametrize("evidence", [{"has_data": True}, {"files": {plan.CLUSTER_ID: "c1"}}])
+def test_management_token_is_not_restored(evidence: dict) -> None:
+    facts = after(plan.plan_server(SERVERS, NEW))
+    files = {path: text for path, text in facts.files.items() if path != plan.MANAGEMENT_TOKEN}
+    facts = replace(facts, has_data="has_data" in evidence, files=files | evidence.get("files", {}))
+    assert plan.plan_server(SERVERS, facts) == Plan([])
+
+
+@pytest.mark.parametrize("path", [*SERVER.files, NEW.root_token])
+def test_leftover_file_is_not_adopted(path: Path) -> None:
+    with pytest.raises(ConfigError, match=f"move away {path}"):
+        plan.plan_server(SERVERS, replace(NEW, files={path: "old"}), is_first=True)
+
+
+def test_own_settings_of_root_are_kept() -> None:
+    decided = plan.plan_server(SERVERS, replace(NEW, files={NEW.root_settings: 'output = "json"'}))
+    assert NEW.root_settings not in [file.path for file in decided.files]
+    assert "servers = " in decided.warning
+
+
+def test_server_that_continues_without_a_ticket_has_the_management_token() -> None:
+    whole = plan.plan_server(SERVERS, NEW)
+    interrupted = [after(whole, count=count) for count in range(len(whole.files) + 1)]
+    assert all(plan.MANAGEMENT_TOKEN in facts.files for facts in interrupted if facts.secret)
+
+
+def test_cluster_that_was_installed_by_hand_is_never_bootstrapped_again() -> None:
+    facts = after(plan.plan_server(SERVERS, NEW, is_first=True))
+    facts = replace(facts, files={path: text.partition("\n")[2] for path, text in facts.files.items()})
+    with pytest.raises(ConfigError, match="written by hand"):
+        plan.require_first_host("prod", JOIN, facts)
+    assert plan.plan_server(SERVERS, facts) == Plan([])
+    with pytest.raises(ConfigError, match="could bootstrap"):
+        plan.plan_server(SERVERS, replace(facts, settings={**facts.settings, "auto_bootstrap": True}))
+
+
+def test_only_an_unfinished_setup_gets_the_advice_to_abandon_it() -> None:
+    unfinished = after(plan.plan_server(SERVERS, NEW, is_first=True))
+    recorded = replace(unfinished, files={**unfinished.files, plan.CLUSTER_ID: "c1"})
+    for facts in (unfinished, recorded, replace(unfinished, joined="c1")):
+        with pytest.raises(ConfigError, match="another cluster name") as raised:
+            plan.require_first_host("test", JOIN, facts)
+        assert ("move away" in str(raised.value)) == (facts is unfinished)
+
+
+def test_agent_of_an_open_cluster_has_no_join_token() -> None:
+    facts = replace(NEW, daemon=AGENT)
+    written = after(plan.plan_agent(AgentTicket("prod", JOIN, SERVERS.key), facts), facts)
+    assert (list(written.files), "join_token_file" in written.settings) == ([AGENT.config], False)
+
+
+@pytest.mark.parametrize(
+    ("environ", "token"), [({}, ""), ({"COORD_TOKEN": "own"}, "own"), ({"COORD_SERVERS": f"a:1@{SERVERS.key}"}, None)]
+)
+def test_local_agent_replaces_only_the_servers_of_a_file(environ: dict, token: str | None, tmp_path: Path) -> None:
+    (file := tmp_path / "coordctl.toml").write_text(f"servers = ['a:1@{SERVERS.key}']\ntoken = 'management'\n")
+    local = resolve({}, environ, file, tmp_path / "none").for_local_agent()
+    assert (local and (local.direct, local.read_token())) == (None if token is None else (False, token))
