@@ -8,7 +8,7 @@
 - **Only `setup cluster` bootstraps**, never with `--force`, and only while its own `server.toml` has no
   `cluster-id` beside it. It generates a secret only if no listed join port answers. The bootstrap needs
   every initial server, so two runs with different secrets both keep waiting.
-- **Tokens are created once**, before `backup.token` is written. A later run revives none that was deleted.
+- **Tokens are created once**, while `backup.token.pending` exists. A later run revives none that was deleted.
 
 `tickets.py` has the format of tickets, `host.py` and `cluster.py` do the I/O, and `steps.py` puts
 them in order.

@@ -23,9 +23,9 @@ from coordd.messages.client import BootstrapRequest, Info, InfoRequest, Ok, Serv
 from coordd.messages.command import Done
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenInfo, TokenRules, Tokens
 from coordd.processes.advice import shell_command
-from coordd.resolver.host_address import find_host_address, source_towards
-from coordd.resolver.hosts import is_numeric, is_wildcard
-from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed, with_port
+from coordd.resolver.host_address import advertise_address, source_towards
+from coordd.resolver.hosts import is_numeric
+from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
 from coordd_cli.connect import Link
@@ -86,24 +86,24 @@ def _own_key(facts: Facts) -> str:
 
 
 def bootstrap(facts: Facts, token: str) -> None:
-    """Ask this host's server to bootstrap the cluster."""
+    """Send a bootstrap request to this host's server."""
     host, _, port = facts.settings.get("client_address", f"127.0.0.1:{SERVER.ports[1]}").rpartition(":")
     with _link(CliSettings(servers=(f"{_LOOPBACK.get(host, host)}:{port}@{_own_key(facts)}",), token=token)) as link:
         link.request(BootstrapRequest(force=False), Ok)
 
 
+def source_address(cluster: Servers) -> str:
+    """Return this host's address towards the members, or ""."""
+    return next(filter(None, (source_towards(server.raft_address) for server in cluster.servers)), "")
+
+
 def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:
     """Return the command that adds this host's server, and the member that it would replace or ""."""
     name, settings = server_name(ServerId(facts.server_id)), facts.settings
-    sources = (source_towards(server.raft_address) for server in cluster.servers)
-    host = next(filter(None, sources), "") or find_host_address()
-
-    def advertised(kind: str, default_port: int) -> str:
-        listens = settings.get(f"{kind}_address", with_port("::", default_port))
-        reached = with_port(host, split_host_port(listens)[1]) if is_wildcard(listens) else listens
-        return str(settings.get(f"{kind}_advertise", reached))
-
-    raft, client = map(advertised, ("raft", "client"), SERVER.ports)
+    raft, client = (
+        settings.get(f"{kind}_advertise") or advertise_address(settings.get(f"{kind}_address", f"0.0.0.0:{port}"))
+        for kind, port in zip(("raft", "client"), SERVER.ports, strict=True)
+    )
     names = {server.raft_address: server_name(server.id) for server in cluster.servers}
     replaced = name if name in names.values() else names.get(raft, "")
     line = shell_command(
@@ -193,7 +193,7 @@ def require_usable(ticket: AgentTicket, timeout: float) -> None:
 def why_not_found(ticket: ServerTicket | AgentTicket) -> str:
     ports = ", ".join(split_seed(seed)[1] for seed in ticket.join)
     return unreachable(ticket.join) or (
-        f"the join ports at {ports} are open, but lead to no cluster: check that this host reaches the servers' port"
+        f"the join ports at {ports} are open, but report no cluster: check that this host reaches the servers' port"
         f" {SERVER.ports[1]}, that the cluster is bootstrapped, and that its secret has not been rotated"
     )
 

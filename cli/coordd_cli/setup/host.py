@@ -14,6 +14,7 @@ import termios
 import tty
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from coordd.processes.children import program
 from coordd.processes.data_dir import identity_in
 from coordd.processes.file_access import exists, is_directory
 from coordd.processes.files import sync_directory, write_atomically
+from coordd.resolver.host_address import find_host_address
 from coordd.settings.config import decode_text, read_text, read_toml
 from coordd.transport.security import read_cluster_secret
 from coordd.types import make_server_id
@@ -50,7 +52,7 @@ def read_input(prompt: str) -> str:
     try:
         return decode_text(content)
     except UnicodeDecodeError:
-        raise ConfigError("this is no ticket: it is not text") from None
+        raise ConfigError("invalid ticket: it is not text") from None
 
 
 def _read_hidden(terminal: int, prompt: str) -> bytes:
@@ -91,8 +93,7 @@ def read_facts(daemon: Daemon) -> Facts:
         read_cluster_secret(path)  # for its errors
         secret = read_text(path, "text").strip()
     data_dir = ETC / settings.get("data_dir", daemon.data_dir)
-    identity = identity_in(data_dir)
-    return Facts(
+    facts = Facts(
         daemon=daemon,
         host_name=socket.gethostname().partition(".")[0],
         root_token=root_token,
@@ -101,9 +102,16 @@ def read_facts(daemon: Daemon) -> Facts:
         settings=settings,
         secret=secret,
         has_data=is_directory(data_dir) and any(path.name != "lost+found" for path in data_dir.iterdir()),
-        server_id=identity.get("name", "") and make_server_id(identity["name"], identity.get("incarnation", "")),
-        joined=identity.get("cluster_id", ""),
+        address=find_host_address(),
     )
+    return with_identity(facts)
+
+
+def with_identity(facts: Facts) -> Facts:
+    """Return the facts with the server's present identity, which its start and its bootstrap change."""
+    identity = identity_in(ETC / facts.settings.get("data_dir", facts.daemon.data_dir))
+    server_id = identity.get("name", "") and make_server_id(identity["name"], identity.get("incarnation", ""))
+    return replace(facts, server_id=server_id, joined=identity.get("cluster_id", ""))
 
 
 def check(daemon: Daemon, plan: Plan) -> None:
@@ -178,6 +186,11 @@ def delete(path: Path) -> bool:
     return False
 
 
+def rename(path: Path, new: Path) -> None:
+    os.replace(path, new)
+    sync_directory(new.parent)
+
+
 def make_directory(path: Path, mode: int, owner: str = "root", group: str = "root") -> None:
     if not exists(path):
         path.mkdir(mode, parents=True, exist_ok=True)
@@ -244,6 +257,6 @@ def _run(unit: str, command: Sequence[str]) -> str:
     except subprocess.TimeoutExpired as error:
         raise TimedOutError(f"{unit} did not start within {_SYSTEMCTL_S:g} s; {advice}") from error
     if done.returncode:
-        said = [line for line in done.stderr.splitlines() if not line.startswith(("Created symlink", "See "))]
-        raise CoorddError(f"{unit} did not start ({' '.join(said)}); {advice}")
+        errors = [line for line in done.stderr.splitlines() if not line.startswith(("Created symlink", "See "))]
+        raise CoorddError(f"{unit} did not start ({' '.join(errors)}); {advice}")
     return done.stdout

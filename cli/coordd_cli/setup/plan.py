@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from coordd.errors import ConfigError
 from coordd.processes.children import toml_lines
-from coordd.settings.formats import JOIN_PORT, split_seed
+from coordd.settings.formats import JOIN_PORT, is_ip, split_seed, with_port
 from coordd.transport.security import ClusterSecret
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket, join_ports
 
@@ -16,7 +16,7 @@ ETC = Path("/etc/coordd")
 SECRET, MANAGEMENT_TOKEN, CLUSTER_ID = ETC / "cluster.secret", ETC / "management.token", ETC / "cluster-id"
 BACKUP_TOKEN, BACKUP_ENV, BACKUPS = ETC / "backup.token", ETC / "backup.env", Path("/var/lib/coordd-backups")
 PENDING_TOKEN = ETC / "backup.token.pending"
-"""The backup token's secret while the cluster may not know it yet."""
+"""Becomes `backup.token` once the cluster knows it. Tokens are created only while it exists."""
 JOIN_TOKEN, SERVICES = ETC / "join.token", ETC / "services.d"
 DNS_PORT = 8600
 _HEADER = "# Written by `coordctl setup`, which never changes this file again."
@@ -83,6 +83,8 @@ class Facts:
     secret: str
     """The cluster's secret that the settings lead to, or ""."""
     has_data: bool
+    address: str = ""
+    """The IP address that a server advertises by default."""
     server_id: str = ""
     """The name and incarnation in the data directory, or ""."""
     joined: str = ""
@@ -96,23 +98,30 @@ class Facts:
     def is_unfinished(self) -> bool:
         return self.daemon is SERVER and self.is_from_setup and CLUSTER_ID not in self.files
 
+    @property
+    def may_be_abandoned(self) -> bool:
+        """Return whether the server's own files show that it has never joined a cluster."""
+        return self.is_unfinished and not self.joined and bool(self.server_id or not self.has_data)
+
 
 def abandon_advice(facts: Facts) -> str:
-    """Return how to start over. Call it only for a server that has joined no cluster."""
+    """Return how to start over, to append to a message, or "" if the server may have a cluster's data."""
+    if not facts.may_be_abandoned:
+        return ""
     paths = [*(path for path in facts.files if path.parent == ETC), facts.daemon.data_dir]
     if facts.root_token in facts.files:
         paths.append(facts.root_token)
     if _HEADER in facts.files.get(facts.root_settings, ""):
         paths.append(facts.root_settings)
     listed = ", ".join(map(str, paths))
-    return f"to abandon this host's unfinished setup, stop and disable {facts.daemon.name}, and move away {listed}"
+    return f"; to abandon the unfinished setup, on each of its servers stop and disable coordd, and move away {listed}"
 
 
 def stored_ticket(facts: Facts) -> ServerTicket:
     """Return the ticket that matches this server's files, without a token."""
     if not facts.secret:
         reason = "names no secret that exists" if facts.settings else "does not exist"
-        raise ConfigError(f"{SERVER.config} {reason}: this host is no server of a cluster with a shared secret")
+        raise ConfigError(f"{SERVER.config} {reason}: this host is not a server of a cluster with a shared secret")
     return ServerTicket(facts.settings["cluster_name"], tuple(facts.settings["join"]), facts.secret)
 
 
@@ -123,7 +132,7 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
     if not facts.is_from_setup:
         raise ConfigError(f"{SERVER.config} was written by hand, so this host may belong to a cluster already")
     if (facts.settings["cluster_name"], facts.settings.get("join")) != (cluster, list(servers)):
-        raise _foreign(f"{SERVER.config} has another cluster name or other servers", facts)
+        raise ConfigError(f"{SERVER.config} has another cluster name or other servers{abandon_advice(facts)}")
     if facts.secret and facts.root_token not in facts.files:
         raise ConfigError(
             f"this server is set up already, and has no {facts.root_token}: `coordctl setup cluster` is only for the"
@@ -135,19 +144,22 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
 
 def lost_data(facts: Facts) -> ConfigError:
     return ConfigError(
-        f"this host has lost its data of the cluster {facts.files[CLUSTER_ID].strip()}, and bootstraps no second one:"
+        f"this host has lost its data of the cluster {facts.files[CLUSTER_ID].strip()}, and does not bootstrap another:"
         " if other servers have theirs, run `coordctl setup server`; otherwise see `Restore after a total loss` in"
         " troubleshooting.md"
     )
 
 
-def plan_server(ticket: ServerTicket, facts: Facts, *, cluster_id: str = "", is_first: bool = False) -> Plan:
-    """Plan a server. `cluster_id` is set if the ticket's cluster was found running."""
+def plan_server(
+    ticket: ServerTicket, facts: Facts, *, cluster_id: str = "", source: str = "", backup_token: str = ""
+) -> Plan:
+    """Plan a server. Only the first host has a `backup_token`. If the ticket's cluster runs, `cluster_id`
+    is set, and `source` is this host's address towards it."""
     if facts.settings:
         _require_same_cluster(ticket, facts)
         if not facts.is_from_setup:
             return Plan([])
-    is_initial = bool(ticket.token) and (is_first or not cluster_id)
+    is_initial = bool(ticket.token) and not cluster_id
     own = dict(map(split_seed, ticket.join)).get(facts.host_name)
     if is_initial and own is None and not facts.settings:
         raise ConfigError(
@@ -156,20 +168,17 @@ def plan_server(ticket: ServerTicket, facts: Facts, *, cluster_id: str = "", is_
         )
     host, _, port = (own or split_seed(ticket.join[0])[1]).rpartition(":")
     port = port if port.isdigit() else str(JOIN_PORT)  # an SRV name has none
-    wildcard = "[::]" if host.startswith("[") else "0.0.0.0"  # noqa: S104  the server's default
     settings: dict[str, Any] = {"cluster_name": ticket.cluster, "expect": len(ticket.join) if is_initial else 0}
     settings |= {"join": ticket.join, "secret_file": SECRET.name, "auto_bootstrap": False, "upgrade_hold": True}
-    if wildcard == "[::]":
-        settings |= {"raft_address": "[::]:8310", "client_address": "[::]:8311"}
-    if int(port) != JOIN_PORT:
-        settings["join_listen_address"] = f"{wildcard}:{port}"
+    settings |= _addresses(host.strip("[]") if is_initial else source, int(port), facts.address)
     # A dotted key opens no table, so settings can be appended. A later server has it too, and so fails closed.
     initial_acl = f'initial_acl.management_token_file = "{MANAGEMENT_TOKEN.name}"\n'
     files = [File(SERVER.config, _toml(settings) + initial_acl)]
     cli: dict[str, Any] = {"servers": join_ports(ticket)}
-    if is_first:  # before the secret, which without this file marks another server
-        files.append(File(facts.root_token, f"{ticket.token}\n", 0o600))
+    if backup_token:
         cli["token_file"] = facts.root_token
+    if backup_token and not facts.secret:
+        files += [File(facts.root_token, f"{ticket.token}\n", 0o600), secret_file(PENDING_TOKEN, backup_token)]
     if is_initial and not facts.has_data and CLUSTER_ID not in facts.files:
         files.append(secret_file(MANAGEMENT_TOKEN, ticket.token))
     if not facts.secret:  # once it exists, a run continues without the ticket
@@ -184,21 +193,34 @@ def plan_server(ticket: ServerTicket, facts: Facts, *, cluster_id: str = "", is_
     return _missing(files, (*SERVER.ports, int(port)), facts)._replace(warning=warning)
 
 
+def _addresses(host: str, join_port: int, default: str) -> dict[str, str]:
+    """Return the settings that a server needs to be reached at `host`, which may be on another network
+    than its default address."""
+    wildcard, settings = "::" if ":" in host else "0.0.0.0", {}  # noqa: S104
+    for kind, port in zip(("raft", "client"), SERVER.ports, strict=True):
+        if ":" in host:
+            settings[f"{kind}_address"] = with_port(wildcard, port)
+        if is_ip(host) and host != default:
+            settings[f"{kind}_advertise"] = with_port(host, port)
+    if join_port != JOIN_PORT:
+        settings["join_listen_address"] = with_port(wildcard, join_port)
+    return settings
+
+
 def _require_same_cluster(ticket: ServerTicket, facts: Facts) -> None:
     settings = facts.settings
     has_same_secret = facts.secret == ticket.secret or (facts.is_from_setup and not facts.secret)
     if settings["cluster_name"] != ticket.cluster or not has_same_secret:
-        raise _foreign(f"{SERVER.config} belongs to a cluster with another name or secret than the ticket's", facts)
+        raise ConfigError(f"{SERVER.config} has another name or secret than the ticket{abandon_advice(facts)}")
     if settings.get("auto_bootstrap", True) and settings.get("expect"):
         raise ConfigError(
             f"this server could bootstrap a second cluster: set auto_bootstrap = false in {SERVER.config}"
         )
 
 
-def plan_backups(ticket: ServerTicket, token: str) -> tuple[File, File]:
-    """Return `backup.token` and `backup.env`. A public key has no quote or backslash."""
-    variables = f"COORD_TOKEN_FILE={BACKUP_TOKEN}\nCOORD_SERVERS='{','.join(join_ports(ticket))}'\n"
-    return secret_file(BACKUP_TOKEN, token), File(BACKUP_ENV, variables, 0o640, group=USER)
+def backup_variables(ticket: ServerTicket) -> File:
+    servers = ",".join(join_ports(ticket))  # a public key has no quote or backslash
+    return File(BACKUP_ENV, f"COORD_TOKEN_FILE={BACKUP_TOKEN}\nCOORD_SERVERS='{servers}'\n", 0o640, group=USER)
 
 
 def plan_agent(ticket: AgentTicket, facts: Facts) -> Plan:
@@ -232,10 +254,6 @@ def _missing(files: Sequence[File], ports: Sequence[int], facts: Facts) -> Plan:
                 f" {', '.join(map(str, leftovers))}"
             )
     return Plan([file for file in files if file.path not in facts.files], () if facts.settings else ports)
-
-
-def _foreign(problem: str, facts: Facts) -> ConfigError:
-    return ConfigError(f"{problem}; {abandon_advice(facts)}" if facts.is_unfinished and not facts.joined else problem)
 
 
 def _toml(settings: Mapping[str, Any]) -> str:

@@ -1,6 +1,5 @@
 """The steps of each setup, in order. Tickets and commands go to standard output, and prose to standard error."""
 
-import sys
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -27,6 +26,7 @@ T = TypeVar("T")
 
 _FOR_PEOPLE_S, _FOR_DAEMONS_S, _POLL_S = 1800.0, 60.0, 0.5
 _DENIED = "denied"
+_UNKNOWN_ID = File(plan.CLUSTER_ID, "(the cluster's id)\n")
 _BOOTSTRAP_S = 15.0
 """How long `setup server` waits once all servers run. After `setup cluster --no-wait`, nobody may be bootstrapping."""
 
@@ -45,16 +45,16 @@ class Run:
         if kind is None and self.call.render.json:
             self.call.render.record(self.result)
 
-    def prepare(self, daemon: Daemon, decided: Plan, later: Iterable[File] = ()) -> bool:
+    def prepare(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
         """Check the host, write the files and start the daemon. Return whether the setup can go on."""
-        host.check(daemon, decided)
-        self.warn(decided.warning)
+        host.check(daemon, host_plan)
+        self.warn(host_plan.warning)
         if self.dry_run:
-            self._show([*decided.files, *later])
+            self._show([*host_plan.files, *later])
             if host.has_systemd() and not host.is_enabled(daemon.name):
                 self.changed(f"{daemon.name} would be started.")
             return False
-        for file in decided.files:
+        for file in host_plan.files:
             self.create(file)
         if daemon is AGENT:
             host.make_directory(plan.SERVICES, 0o750, group=plan.USER)
@@ -91,10 +91,10 @@ class Run:
         self.result["changed"] = True
         self.say(what)
 
-    def output(self, key: str, line: str, *, to_stderr: bool = False) -> None:
+    def output(self, key: str, line: str) -> None:
         self.result[key] = line
         if not self.call.render.json:
-            print(line, file=sys.stderr if to_stderr else sys.stdout, flush=True)
+            print(line, flush=True)
 
     def wait(self, seconds: float, attempt: Callable[[], T]) -> T:
         """Repeat `attempt` while it raises an error that may pass, and show each new one. Raises: TimedOutError."""
@@ -120,35 +120,40 @@ def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool) 
     plan.require_first_host(name, servers, facts)
     token = secret_of(facts.files.get(facts.root_token) or str(uuid.uuid4()), str(facts.root_token))
     ticket = ServerTicket(name, tuple(servers), facts.secret or ClusterSecret.generate(), token)
-    decided = plan.plan_server(ticket, facts, is_first=True)
-    if not facts.secret and not host.busy_ports(decided.ports):  # a busy port has its own message
+    host_plan = plan.plan_server(ticket, facts, backup_token=cluster.new_secret())
+    if not facts.secret and not host.busy_ports(host_plan.ports):  # a busy port has its own message
         _require_no_servers(servers)
-    later = [file for file in plan.plan_backups(ticket, "") if file.path not in facts.files]
-    is_running = run.prepare(SERVER, decided, later)
+    later = [file for file in (_UNKNOWN_ID, plan.backup_variables(ticket)) if file.path not in facts.files]
+    is_running = run.prepare(SERVER, host_plan, later)
     if run.dry_run:
         return
     facts = host.read_facts(SERVER)
     others = [seed for seed in servers if split_seed(seed)[0] != facts.host_name]
     if facts.is_unfinished and not facts.joined and (missing := cluster.unreachable(others)):
-        run.say(
-            f"Next: run `coordctl setup server` on {', '.join(split_seed(seed)[0] for seed in others)}, and paste this"
-            " ticket. Keep it secret: it has the cluster's secret and the management token."
-        )
-        run.output("server_ticket", tickets.encode(ticket))
+        _print_server_ticket(run, ticket, others, waits=waits)
         if not waits:
             run.say(f"For now this host {missing}. Repeat this command once those servers run.")
             return
-        if run.call.render.json:  # the result comes too late
-            run.say(run.result.pop("server_ticket"))
     if not is_running:
         return
-    found = run.wait(_FOR_PEOPLE_S if waits else _FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts, bootstraps=True))
-    if not _finish_server(run, facts, found):
+    seconds = _FOR_PEOPLE_S if waits else _FOR_DAEMONS_S
+    members = run.wait(seconds, lambda: _bootstrapped(ticket, facts, bootstraps=True))
+    if not _finish_server(run, ticket, facts, members):
         raise plan.lost_data(host.read_facts(SERVER))
-    if (for_agents := _finish_first_host(run, ticket, found, facts)) is None:
+    for_agents = _finish_first_host(run, ticket, members, facts)
+    if for_agents and (waits or run.call.render.json):  # a script may take any ticket of --no-wait for the servers'
+        _print_agent_ticket(run, for_agents)
+    else:
         run.say("Next: `coordctl setup ticket agent` prints a ticket for `coordctl setup agent`.")
-    else:  # with --no-wait, a script takes standard output for the servers' ticket
-        _print_agent_ticket(run, for_agents, to_stderr=not waits)
+
+
+def _print_server_ticket(run: Run, ticket: ServerTicket, others: Sequence[str], *, waits: bool) -> None:
+    next_step = f"Next: run `coordctl setup server` on {', '.join(split_seed(seed)[0] for seed in others)}"
+    if waits and run.call.render.json:  # the result would come too late, and standard error may be logged
+        run.say(f"{next_step}, with the ticket that this command returns with --no-wait.")
+        return
+    run.say(f"{next_step}, and paste this ticket. Keep it secret: it has the management token.")
+    run.output("server_ticket", tickets.encode(ticket))
 
 
 def _require_no_servers(servers: Sequence[str]) -> None:
@@ -158,71 +163,77 @@ def _require_no_servers(servers: Sequence[str]) -> None:
     for name, address in seeds:
         if cluster.answers(address):
             raise ConfigError(
-                f"{name} answers at {address}, so a cluster exists or its setup has begun: to join it, run"
-                " `coordctl setup server` with its ticket, which `coordctl setup ticket server` prints on a member"
+                f"{name} answers at {address}, so a cluster exists or its setup has begun: run"
+                " `coordctl setup ticket server` there, which prints a ticket to join it, or how to abandon that setup"
             )
 
 
 def _bootstrapped(ticket: ServerTicket, facts: Facts, *, bootstraps: bool = False) -> Servers:
-    """Return the cluster once it has a leader, or exists without this server. Raises: why not."""
-    if (found := cluster.find(ticket)) is None:
-        if facts.joined or not facts.is_unfinished:
+    """Return the members once there is a leader, or a cluster without this server. Raises: NoLeaderError."""
+    if (members := cluster.find(ticket)) is None:
+        if host.with_identity(facts).joined or not facts.is_unfinished:
             raise NoLeaderError(cluster.why_not_found(ticket))
         if missing := cluster.unreachable(ticket.join):
             raise NoLeaderError(missing)
         if not bootstraps:
             raise NoLeaderError("all servers run, and `coordctl setup cluster` has yet to bootstrap them")
-        found = _request_bootstrap(ticket, facts)
-    if found is None or (_is_member(facts, found) and not any(server.leader for server in found.servers)):
-        cause = cluster.unreachable(ticket.join, found) or "an election is running"
+        _request_bootstrap(ticket, facts)
+        members = cluster.find(ticket)
+    if members is None or (_is_member(facts, members) and not any(server.leader for server in members.servers)):
+        cause = cluster.unreachable(ticket.join, members) or "an election is running"
         raise NoLeaderError(f"there is no leader: {cause}")
-    return found
+    return members
 
 
-def _request_bootstrap(ticket: ServerTicket, facts: Facts) -> Servers | None:
+def _request_bootstrap(ticket: ServerTicket, facts: Facts) -> None:
     try:
         cluster.bootstrap(facts, ticket.token)
     except (ConflictError, OutcomeUnknownError) as error:
-        if not host.read_facts(SERVER).joined:  # otherwise this or an earlier request has succeeded
+        if not (facts := host.with_identity(facts)).joined:  # otherwise this or an earlier request has succeeded
             if isinstance(error, ConflictError):
                 raise
-            raise NoLeaderError(f"{error}; if that server has another secret: {plan.abandon_advice(facts)}") from error
-    return cluster.find(ticket)
+            raise NoLeaderError(f"{error}, which needs the same secret{plan.abandon_advice(facts)}") from error
 
 
-def _is_member(facts: Facts, found: Servers) -> bool:
-    return any(server.id == facts.server_id for server in found.servers)
+def _is_member(facts: Facts, members: Servers) -> bool:
+    return host.with_identity(facts).server_id in {server.id for server in members.servers}
 
 
-def _finish_server(run: Run, facts: Facts, found: Servers) -> bool:
-    """Record the cluster and delete the management token. Return whether this server is a member."""
+def _finish_server(run: Run, ticket: ServerTicket, facts: Facts, members: Servers) -> bool:
+    """Record the cluster and delete the management token. Return whether this server is a member.
+    Raises: ConflictError if it is none, and can't be added with its data."""
+    is_member = _is_member(facts, members)
+    if not is_member and facts.joined:
+        raise ConflictError(
+            f"this server is not a member of the cluster {members.cluster_id}, and has data of {facts.joined}: it was"
+            " removed, or the cluster was bootstrapped again; `journalctl --unit coordd` says what to do"
+        )
     if facts.is_unfinished:
-        run.create(File(plan.CLUSTER_ID, f"{found.cluster_id}\n"))
+        run.create(File(plan.CLUSTER_ID, f"{members.cluster_id}\n"))
     if facts.is_from_setup and host.delete(plan.MANAGEMENT_TOKEN):
         run.changed(f"deleted {plan.MANAGEMENT_TOKEN}, which only the bootstrap needed")
-    voters = [server_name(server.id) for server in found.servers if server.voter]
-    run.result |= {"cluster_id": found.cluster_id, "voters": voters}
-    run.say(f"The cluster {found.cluster_name} has the voters {', '.join(voters)}.")
-    return _is_member(facts, found)
+    voters = [server_name(server.id) for server in members.servers if server.voter]
+    run.result |= {"cluster_id": members.cluster_id, "voters": voters, "finished": is_member}
+    run.say(f"The cluster {members.cluster_name} has the voters {', '.join(voters)}.")
+    run.warn(cluster.unreachable(ticket.join, members))
+    return is_member
 
 
-def _finish_first_host(run: Run, ticket: ServerTicket, found: Servers, facts: Facts) -> AgentTicket | None:
+def _finish_first_host(run: Run, ticket: ServerTicket, members: Servers, facts: Facts) -> AgentTicket | None:
     """Create the tokens and start the backups. Return the first agents' ticket while it is valid."""
-    run.warn(cluster.unreachable(ticket.join, found))
-    stored = facts.files.get(plan.BACKUP_TOKEN) or facts.files.get(plan.PENDING_TOKEN)
-    secret = stored.strip() if stored else cluster.new_secret()
+    if not (secret := facts.files.get(plan.BACKUP_TOKEN, facts.files.get(plan.PENDING_TOKEN, "")).strip()):
+        run.warn(f"{plan.BACKUP_TOKEN} was removed, so the backups are left as they are")
+        return None
     with cluster.connect(ticket, ticket.token, _FOR_DAEMONS_S) as link:
         if plan.BACKUP_TOKEN not in facts.files:
-            host.create(plan.secret_file(plan.PENDING_TOKEN, secret))
             cluster.create_backup_token(link, secret)
             cluster.create_join_token(link, cluster.first_join_secret(secret), cluster.TICKET_HOURS)
+            host.rename(plan.PENDING_TOKEN, plan.BACKUP_TOKEN)
+            run.changed(f"created the token in {plan.BACKUP_TOKEN}")
         for_agents = cluster.agent_ticket(link, ticket, cluster.first_join_secret(secret))
-    for file in plan.plan_backups(ticket, secret):
-        if file.path not in facts.files:
-            run.create(file)
-    host.delete(plan.PENDING_TOKEN)
-    _start_backups(run, ticket, secret, found.cluster_id)
-    run.result["finished"] = True
+    if plan.BACKUP_ENV not in facts.files:
+        run.create(plan.backup_variables(ticket))
+    _start_backups(run, ticket, secret, members.cluster_id)
     run.say(f"Store copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
     run.say(f"production.md still asks for a copy of {plan.BACKUPS} on another site, a firewall, HTTPS and alerts.")
     return for_agents
@@ -253,25 +264,24 @@ def _start_backups(run: Run, ticket: ServerTicket, secret: str, cluster_id: str)
 def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool) -> None:
     facts, given = _read_input(SERVER, ticket_file, ServerTicket)
     ticket = given or plan.stored_ticket(facts)
-    found = None if facts.settings and facts.has_data else cluster.find(ticket)
-    decided = plan.plan_server(ticket, facts, cluster_id=found.cluster_id if found else "")
-    is_pending = not found and (facts.is_unfinished or not facts.settings)
-    if found is None and not (ticket.token or facts.settings):
+    members = None if facts.settings and facts.has_data else cluster.find(ticket)
+    cluster_id, source = (members.cluster_id, cluster.source_address(members)) if members else ("", "")
+    host_plan = plan.plan_server(ticket, facts, cluster_id=cluster_id, source=source)
+    is_pending = not members and (facts.is_unfinished or not facts.settings)
+    if members is None and not (ticket.token or facts.settings):
         raise NoLeaderError(cluster.why_not_found(ticket))
-    if not run.prepare(SERVER, decided, [File(plan.CLUSTER_ID, "(the cluster's id)\n")] if is_pending else []):
+    if not run.prepare(SERVER, host_plan, [_UNKNOWN_ID] if is_pending else []):
         return
     facts = host.read_facts(SERVER)
     if facts.is_unfinished and not waits:
-        if (found := _await_bootstrap(run, ticket, facts)) is None:
+        if (members := _await_bootstrap(run, ticket, facts)) is None:
             return
     else:
-        found = run.wait(_FOR_PEOPLE_S if waits else _FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
-    run.warn(cluster.unreachable(ticket.join, found))
-    if _finish_server(run, facts, found):
-        run.result["finished"] = True
+        members = run.wait(_FOR_PEOPLE_S if waits else _FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
+    if _finish_server(run, ticket, facts, members):
         run.say("This server is a member. Next: `coordctl setup agent` on each host that runs services.")
         return
-    line, replaced = cluster.add_peer(facts, found)
+    line, replaced = cluster.add_peer(host.with_identity(facts), members)
     condition = f" It replaces the member {replaced}, so run it only if that one is lost." if replaced else ""
     run.say(f"Next: add this server with this command, on a host that has the management token.{condition}")
     run.output("add_peer", line)
@@ -296,10 +306,10 @@ def _await_bootstrap(run: Run, ticket: ServerTicket, facts: Facts) -> Servers | 
 
 def set_up_agent(run: Run, ticket_file: Path | None) -> None:
     facts, ticket = _read_input(AGENT, ticket_file, AgentTicket)
-    decided = plan.plan_agent(ticket, facts) if ticket else Plan([])
-    if ticket and decided.files:
+    host_plan = plan.plan_agent(ticket, facts) if ticket else Plan([])
+    if ticket and host_plan.files:
         cluster.require_usable(ticket, run.call.settings.timeout_s)
-    if not run.prepare(AGENT, decided):
+    if not run.prepare(AGENT, host_plan):
         return
     facts = host.read_facts(AGENT)
 
@@ -314,8 +324,8 @@ def set_up_agent(run: Run, ticket_file: Path | None) -> None:
         run.say(f"{plan.JOIN_TOKEN} has an earlier join token: delete that file first if the agent needs the ticket's.")
     metrics = run.wait(_FOR_DAEMONS_S, joined)
     run.warn(metrics["problem"])
-    if ticket and (found := cluster.find(ticket)):
-        run.warn(cluster.unreachable(ticket.join, found, with_raft=False))
+    if ticket and (members := cluster.find(ticket)):
+        run.warn(cluster.unreachable(ticket.join, members, with_raft=False))
     run.result["finished"] = True
     run.say(f"{metrics['node']} has joined the cluster. Next: `coordctl services register web --port 8080`.")
 
@@ -323,9 +333,9 @@ def set_up_agent(run: Run, ticket_file: Path | None) -> None:
 def print_ticket(run: Run, kind: str, hours: float) -> None:
     facts = host.read_facts(SERVER)
     stored = plan.stored_ticket(facts)
-    if (found := cluster.find(stored)) is None:
-        raise NoLeaderError(cluster.why_not_found(stored))
-    ticket = ServerTicket(stored.cluster, cluster.current_join(stored, found, facts.settings), stored.secret)
+    if (members := cluster.find(stored)) is None:
+        raise NoLeaderError(cluster.why_not_found(stored) + plan.abandon_advice(facts))
+    ticket = ServerTicket(stored.cluster, cluster.current_join(stored, members, facts.settings), stored.secret)
     run.result = {}
     if kind == "server":
         run.say("Run `coordctl setup server` on the new host, and paste this ticket. It has the cluster's secret.")
@@ -340,10 +350,10 @@ def print_ticket(run: Run, kind: str, hours: float) -> None:
     _print_agent_ticket(run, for_agents)
 
 
-def _print_agent_ticket(run: Run, ticket: AgentTicket, *, to_stderr: bool = False) -> None:
+def _print_agent_ticket(run: Run, ticket: AgentTicket) -> None:
     validity = f" It admits any number of agents until {cluster.utc(ticket.expires)}." if ticket.token else ""
     run.say(f"Next: run `coordctl setup agent` on each host that runs services, and paste this ticket.{validity}")
-    run.output("agent_ticket", tickets.encode(ticket), to_stderr=to_stderr)
+    run.output("agent_ticket", tickets.encode(ticket))
 
 
 def _read_input(daemon: Daemon, file: Path | None, kind: type[tickets.T]) -> tuple[Facts, tickets.T | None]:

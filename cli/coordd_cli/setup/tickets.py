@@ -73,7 +73,7 @@ def decode(text: str, expected: type[T]) -> T:
     line = without_quotes("".join(text.split()))
     remedy = f"`coordctl setup ticket {expected.kind}` on a server prints one"
     if not (prefix := _PREFIX.match(line)):
-        raise ConfigError(f"this is no ticket: it must begin with coordd-{expected.kind}-; {remedy}")
+        raise ConfigError(f"invalid ticket: it must begin with coordd-{expected.kind}-; {remedy}")
     if prefix[1] != expected.kind:
         raise ConfigError(f"this ticket is for {prefix[1]}s, not for {expected.kind}s; {remedy}")
     if prefix[2] != _VERSION:

@@ -8,14 +8,14 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from coordd_cli.setup.tickets import ServerTicket, decode
-from tests.e2e.manual.pages import DOCS
+from tests.e2e.manual.pages import snippet
 from tests.e2e.systemd import anonymous
 from tests.e2e.systemd.guide import SERVERS
 from tests.e2e.systemd.hosts import Container
 from tests.support.waiting import wait_for
 
 Hosts = dict[str, Container]
-COMMANDS = re.findall(r"^(\w+)# +(.*?)(?: +#.*)?$", (DOCS / "install.md").read_text(), re.MULTILINE)
+COMMANDS = re.findall(r"^(\w+)# +(.*?)(?: +#.*)?$", snippet("install.md", "Install a cluster", "alpha#"), re.MULTILINE)
 """The host and the line of each command."""
 SETUP_CLUSTER = COMMANDS[0][1]
 FILES = "find /etc/coordd /root/root.token /root/.config/coordd -type f"

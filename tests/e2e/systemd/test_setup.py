@@ -150,6 +150,11 @@ def test_new_host_is_added_and_appears_in_later_tickets(site: Hosts, tickets: Ti
     )
 
 
+def test_removed_server_is_not_told_to_replace_a_member(site: Hosts, tickets: Tickets) -> None:
+    wait_for(lambda: "removed from" in site["alpha"].shell("coordctl operator raft remove-peer delta || true"), "it")
+    assert "it was removed" in run(site["delta"], SERVER, status=1)
+
+
 def test_first_backup_is_restored(site: Hosts, tickets: Tickets) -> None:
     setup_guide.restore_first_backup(site)
 
@@ -158,15 +163,16 @@ def test_deleted_tokens_stay_deleted(site: Hosts, tickets: Tickets) -> None:
     alpha = site["alpha"]
     for accessor in re.findall(r"^(\S+) +(?:Join token|Backups)", alpha.shell("coordctl acl token list"), re.MULTILINE):
         alpha.shell(f"coordctl acl token delete {accessor}")
-    alpha.shell("rm /etc/coordd/backup.env")
-    assert "agent_ticket" not in result(alpha, SETUP_CLUSTER)
+    for name in ("backup.env", "backup.token"):
+        alpha.shell(f"rm /etc/coordd/{name}")
+        assert "agent_ticket" not in result(alpha, SETUP_CLUSTER)
     assert not re.search("Join token|Backups", alpha.shell("coordctl acl token list"))
 
 
 def test_no_second_cluster_after_lost_data(site: Hosts, tickets: Tickets) -> None:
     alpha = site["alpha"]
     wipe(alpha, "")
-    assert_refused(alpha, SETUP_CLUSTER, "", "bootstraps no second one")
+    assert_refused(alpha, SETUP_CLUSTER, "", "does not bootstrap another")
     alpha.shell("cp -a /etc/coordd ~/etc; cp -a ~/root.token ~/token")
     wipe(alpha)
     assert_refused(alpha, SETUP_CLUSTER, "", "beta answers at 10.0.0.2:8312")
@@ -175,7 +181,7 @@ def test_no_second_cluster_after_lost_data(site: Hosts, tickets: Tickets) -> Non
         wipe(site[name], "")
     for name in SERVERS:
         site[name].shell("systemctl enable --now coordd")
-    assert "bootstraps no second one" in run(alpha, SETUP_CLUSTER, status=2)
+    assert "does not bootstrap another" in run(alpha, SETUP_CLUSTER, status=2)
     assert "bootstrapped" not in alpha.shell("journalctl -o cat _PID=$(systemctl show -P MainPID coordd)")
 
 
@@ -195,10 +201,10 @@ def test_setup_continues_after_a_kill_at_each_step(new: Hosts) -> None:
     alpha, beta = new["alpha"], new["beta"]
     printed, changes = until_unharmed(alpha, f"{SETUP_CLUSTER} --no-wait")
     ticket = ticket_in(printed, "server")
-    assert changes == 6
+    assert changes == 7
     assert [until_unharmed(new[name], SERVER, ticket)[1] for name in ("beta", "gamma")] == [6, 6]
-    printed, changes = until_unharmed(alpha, f"{SETUP_CLUSTER} --no-wait")
-    assert changes == 13
+    printed, changes = until_unharmed(alpha, SETUP_CLUSTER)
+    assert changes == 11
     assert until_unharmed(beta, AGENT, ticket_in(printed, "agent"))[1] == 3
     setup_guide.wait_for_voters(alpha)
     for host in new.values():
@@ -229,6 +235,20 @@ def test_two_first_hosts_form_no_cluster_until_one_gives_up(new: Hosts) -> None:
     run(beta, SERVER, ticket)
     alpha.shell("wait $first")
     setup_guide.wait_for_voters(alpha)
+
+
+def test_servers_use_the_listed_network(new: Hosts) -> None:
+    """Each host's default address is on another network."""
+    for name, host in new.items():
+        host.shell(f"ip address add 10.0.1.{NUMBERS[name]}/24 dev host0")
+    command = "coordctl setup cluster prod alpha=10.0.1.1 beta=10.0.1.2"
+    ticket = result(new["alpha"], f"{command} --no-wait")["server_ticket"]
+    new["alpha"].shell(f"{command} &> /dev/null < /dev/null & first=$!")
+    run(new["beta"], f"{SERVER} --foreground", ticket)
+    new["alpha"].shell("wait $first")
+    setup_guide.add(new, "gamma", ticket)
+    addresses = re.findall(r"(10\.0\.\d)\.\d:831[01]", new["alpha"].shell("coordctl operator raft list-peers"))
+    assert addresses == ["10.0.1"] * 6
 
 
 def test_single_host_without_systemd(new: Hosts) -> None:

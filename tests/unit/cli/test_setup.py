@@ -33,6 +33,7 @@ NEW = Facts(
     settings={},
     secret="",
     has_data=False,
+    address="10.0.0.1",
 )
 
 
@@ -118,6 +119,14 @@ def test_server_listens_where_the_ticket_says() -> None:
     assert (settings.raft_address, settings.join_listen_address) == ("[::]:8310", "[::]:9312")
 
 
+def test_server_advertises_the_network_of_its_cluster() -> None:
+    assert settings_of(plan.plan_server(SERVERS, NEW)).raft_advertise == ""
+    public = replace(NEW, address="203.0.113.1")
+    assert settings_of(plan.plan_server(SERVERS, public)).client_advertised == "10.0.0.1:8311"
+    moved = plan.plan_server(SERVERS, public, cluster_id="c1", source="10.0.0.9")
+    assert settings_of(moved).raft_advertised == "10.0.0.9:8310"
+
+
 @pytest.mark.parametrize("ticket", [SERVERS, msgspec.structs.replace(SERVERS, token="")])
 def test_later_server_cannot_bootstrap(ticket: ServerTicket) -> None:
     decided = plan.plan_server(ticket, NEW, cluster_id="c1")
@@ -126,10 +135,10 @@ def test_later_server_cannot_bootstrap(ticket: ServerTicket) -> None:
 
 
 def test_interrupted_plan_continues_with_the_rest() -> None:
-    whole = plan.plan_server(SERVERS, NEW, is_first=True)
+    whole = plan.plan_server(SERVERS, NEW, backup_token="backup")
     for count in range(1, len(whole.files) + 1):
         plan.require_first_host("prod", JOIN, facts := after(whole, count=count))
-        assert plan.plan_server(SERVERS, facts, is_first=True) == Plan(whole.files[count:])
+        assert plan.plan_server(SERVERS, facts, backup_token="backup") == Plan(whole.files[count:])
 
 
 @pytest.mark.parametrize("evidence", [{"has_data": True}, {"files": {plan.CLUSTER_ID: "c1"}}])
@@ -143,7 +152,7 @@ def test_management_token_is_not_restored(evidence: dict) -> None:
 @pytest.mark.parametrize("path", [*SERVER.files, NEW.root_token])
 def test_leftover_file_is_not_adopted(path: Path) -> None:
     with pytest.raises(ConfigError, match=f"move away {path}"):
-        plan.plan_server(SERVERS, replace(NEW, files={path: "old"}), is_first=True)
+        plan.plan_server(SERVERS, replace(NEW, files={path: "old"}), backup_token="backup")
 
 
 def test_own_settings_of_root_are_kept() -> None:
@@ -159,7 +168,7 @@ def test_server_that_continues_without_a_ticket_has_the_management_token() -> No
 
 
 def test_cluster_that_was_installed_by_hand_is_never_bootstrapped_again() -> None:
-    facts = after(plan.plan_server(SERVERS, NEW, is_first=True))
+    facts = after(plan.plan_server(SERVERS, NEW, backup_token="backup"))
     facts = replace(facts, files={path: text.partition("\n")[2] for path, text in facts.files.items()})
     with pytest.raises(ConfigError, match="written by hand"):
         plan.require_first_host("prod", JOIN, facts)
@@ -169,9 +178,9 @@ def test_cluster_that_was_installed_by_hand_is_never_bootstrapped_again() -> Non
 
 
 def test_only_an_unfinished_setup_gets_the_advice_to_abandon_it() -> None:
-    unfinished = after(plan.plan_server(SERVERS, NEW, is_first=True))
+    unfinished = after(plan.plan_server(SERVERS, NEW, backup_token="backup"))
     recorded = replace(unfinished, files={**unfinished.files, plan.CLUSTER_ID: "c1"})
-    for facts in (unfinished, recorded, replace(unfinished, joined="c1")):
+    for facts in (unfinished, recorded, replace(unfinished, joined="c1"), replace(unfinished, has_data=True)):
         with pytest.raises(ConfigError, match="another cluster name") as raised:
             plan.require_first_host("test", JOIN, facts)
         assert ("move away" in str(raised.value)) == (facts is unfinished)
