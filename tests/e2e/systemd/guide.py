@@ -23,8 +23,8 @@ def first_block(page: str, heading: str) -> str:
 
 
 def set_up_cluster(hosts: dict[str, Container]) -> None:
-    """Run all blocks after the first, which installs the programs. Fail if a request without a token ever succeeds."""
-    (everywhere, _), ([first], generate), *rest = blocks()
+    """Run the steps of the installation by hand. Fail if a request without a token ever succeeds."""
+    (everywhere, _), other_users, ([first], generate), *rest = blocks()
     assert everywhere == list(NUMBERS)
     printed = hosts[first].shell(generate)
     replaced = {
@@ -34,7 +34,7 @@ def set_up_cluster(hosts: dict[str, Container]) -> None:
     }
     addresses = [f"{hosts[name].address}:8312" for name in SERVERS]
     with anonymous.polling(hosts["h1"], public_key_in(printed), addresses) as attempts:
-        for names, lines in rest:
+        for names, lines in (*rest, other_users):
             for placeholder, value in replaced.items():
                 lines = lines.replace(placeholder, value)
             for name in names:
