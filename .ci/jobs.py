@@ -135,7 +135,7 @@ SUBJECTS = (
     subject(
         "systemd",
         "the manual's installation, on hosts with systemd",
-        8,
+        12,
         (
             "systemd",
             *below(
