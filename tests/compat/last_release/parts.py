@@ -46,6 +46,8 @@ PARTS = {
             "dev/test_demo.py",  # No program depends on the demo.
             # These test internals.
             "locks/test_guard.py",
+            "test_commands.py::test_command_imports_no_other_command",
+            "test_commands.py::test_help_loads_neither_zeromq_nor_rich",
             "watching/test_handler.py",
             # These mostly wait for TTLs and a terminal's job control.
             "locks/test_like_flock.py",
