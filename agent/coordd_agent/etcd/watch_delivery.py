@@ -14,10 +14,10 @@ import contextlib
 import math
 import time
 from bisect import bisect_right
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -34,9 +34,7 @@ from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.pages import Event, Page
 from coordd_agent.future import Future
-
-if TYPE_CHECKING:
-    from coordd_agent.etcd.watch import WatchStream
+from coordd_agent.keys.pacer import Pacer
 
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
@@ -120,13 +118,35 @@ class Timeline:
             await self.lifted
 
 
+class Stream(Protocol):
+    """What a watch needs of its `WatchStream`."""
+
+    caller: Caller
+    pacer: Pacer
+    is_closed: bool
+
+    def has(self, watch: "Watch") -> bool: ...
+
+    def release(self, watch: "Watch") -> None: ...
+
+    def try_send(self, head: bytes, events: Sequence[Event]) -> bool: ...
+
+    def enqueue(self, responses: Iterable[Message]) -> asyncio.Future[None]: ...
+
+    async def run(self, work: Callable[[], Awaitable[None]]) -> None: ...
+
+    async def fail(self, watch: "Watch", error: CoorddError) -> None: ...
+
+    async def try_read(self, watch: "Watch", query: ListKvEvents, consistency: Consistency) -> ReadResult | None: ...
+
+
 class Watch:
     """Sends the events of one range. Between two calls of `_step`, it waits for exactly one of these, which
     calls `_step` again: its buffer, its task that asks the servers, the stream's queue, or a barrier."""
 
     def __init__(
         self,
-        stream: "WatchStream",
+        stream: Stream,
         watch_id: int,
         request: Message,
         query: ListKvEvents,
