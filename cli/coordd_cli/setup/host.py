@@ -20,7 +20,7 @@ from pathlib import Path
 
 from coordd import limits
 from coordd.errors import ConfigError, CoorddError, TimedOutError
-from coordd.limits.reader import read_stream
+from coordd.limits.reader import has_content, read_stream
 from coordd.processes.advice import command_line, shell_command
 from coordd.processes.children import program
 from coordd.processes.data_dir import identity_in
@@ -159,7 +159,7 @@ def create(file: File) -> bool:
         stack.callback(os.close, directory)
         fcntl.flock(directory, fcntl.LOCK_EX)
         if exists(file.path):
-            if read_text(file.path, "text") != file.text:
+            if not has_content(file.path, file.text.encode()):
                 raise ConfigError(f"another program has just written {file.path}: run only one setup at a time")
             return False
         temporary = file.path.with_name(f".{file.path.name}.new")

@@ -13,6 +13,7 @@ from typing import Annotated, ClassVar, TypeAlias, TypeVar
 import msgspec
 
 from coordd.errors import ConfigError
+from coordd.processes.advice import shell_command
 from coordd.settings.formats import NAME, SEED, split_seed, without_quotes
 from coordd.transport.security import ClusterSecret, check_key
 
@@ -71,7 +72,7 @@ def encode(ticket: ServerTicket | AgentTicket) -> str:
 def decode(text: str, expected: type[T]) -> T:
     """Read a ticket, ignoring white space and enclosing quotes. Raises: ConfigError."""
     line = without_quotes("".join(text.split()))
-    remedy = f"`coordctl setup ticket {expected.kind}` on a server prints one"
+    remedy = f"`{shell_command('coordctl setup ticket {}', expected.kind)}` on a server prints one"
     if not (prefix := _PREFIX.match(line)):
         raise ConfigError(f"invalid ticket: it must begin with coordd-{expected.kind}-; {remedy}")
     if prefix[1] != expected.kind:

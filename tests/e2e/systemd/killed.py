@@ -1,6 +1,6 @@
 """Runs coordctl, and kills it just before or after its first change: python killed.py before|after ARGUMENT…
 
-The arguments of each program that it starts are appended to /root/commands.
+The arguments of each program that it starts are appended to ~/commands.
 """
 
 import os
@@ -28,7 +28,7 @@ def kill_at(owner: object, name: str, has_changed: Callable[..., bool] = lambda 
 
 def record(event: str, arguments: tuple[object, ...]) -> None:
     if event == "subprocess.Popen":
-        with open("/root/commands", "a") as file:
+        with open(os.path.expanduser("~/commands"), "a") as file:
             print(arguments[1], file=file)
 
 

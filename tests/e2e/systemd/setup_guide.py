@@ -18,7 +18,7 @@ Hosts = dict[str, Container]
 COMMANDS = re.findall(r"^(\w+)# +(.*?)(?: +#.*)?$", snippet("install.md", "Install a cluster", "alpha#"), re.MULTILINE)
 """The host and the line of each command."""
 SETUP_CLUSTER = COMMANDS[0][1]
-FILES = "find /etc/coordd /root/root.token /root/.config/coordd -type f"
+FILES = "find /etc/coordd ~/root.token ~/.config/coordd -type f"
 
 
 class Tickets(NamedTuple):
@@ -89,7 +89,7 @@ def set_up(hosts: Hosts) -> Tickets:
 
 
 def assert_secrets_are_private(hosts: Hosts, tickets: Tickets) -> None:
-    files = "/root/root.token /etc/coordd/{cluster.secret,backup.token}"
+    files = "~/root.token /etc/coordd/{cluster.secret,backup.token}"
     secrets = [
         *tickets,
         *hosts["alpha"].shell(f"cat {files}").split(),
@@ -126,9 +126,7 @@ def reboot(hosts: Hosts) -> None:
     hosts["alpha"].shell("systemctl is-active coordd-backup.timer coordd-backup-log")
 
 
-def wipe(
-    host: Container, paths: str = "/etc/coordd/*.* /etc/coordd/cluster-id /root/root.token /root/.config/coordd"
-) -> None:
+def wipe(host: Container, paths: str = "/etc/coordd/*.* /etc/coordd/cluster-id ~/root.token ~/.config/coordd") -> None:
     host.shell(f"systemctl disable --now coordd; rm -rf /var/lib/coordd {paths}")
 
 
