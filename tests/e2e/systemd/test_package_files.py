@@ -79,7 +79,7 @@ def test_compiled_files_match_their_sources(tree: Path) -> None:
     python = tree / "usr/lib/coordd/package/bin/python"
     command = [python, "-I", "-B", "-v", "-c", "import coordd.server.main, coordd_cli.program"]
     log = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert re.search(r"coordd_cli/__pycache__/main\.\S+ matches", log)
+    assert re.search(r"coordd_cli/__pycache__/program\.\S+ matches", log)
     assert not re.findall(rf"code object from {tree}\S+\.py$", log, re.MULTILINE)
 
 
