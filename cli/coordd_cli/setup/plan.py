@@ -114,7 +114,7 @@ def abandon_advice(facts: Facts) -> str:
     if _HEADER in facts.files.get(facts.root_settings, ""):
         paths.append(facts.root_settings)
     listed = ", ".join(map(str, paths))
-    return f"; to abandon the unfinished setup, on each of its servers stop and disable coordd, and move away {listed}"
+    return f"; to abandon this host's unfinished setup, stop and disable coordd here, and move away {listed}"
 
 
 def stored_ticket(facts: Facts) -> ServerTicket:
