@@ -298,7 +298,8 @@ def import_(
         raise InvalidError(f"{error.text}{about_file(data)}. Nothing was written") from error
     names = {pair.key: prefix + pair.key if directory is None else _in_directory(directory, pair.key) for pair in pairs}
     if directory is not None:
-        prefix = os.path.commonprefix([*names.values()])  # noqa: RUF071  keys are strings, not paths
+        first, last = min(names.values(), default=""), max(names.values(), default="")
+        prefix = next((first[:at] for at, letter in enumerate(first) if letter != last[at]), first)  # of all names
     # Not `link.read`: it would warn a token with few permissions that the result was filtered.
     locks = expect(call.link.client.read(ListLocks(prefix=prefix, keys=True)).value, Locks).locks
     locked = {entry.name for entry in locks if entry.key}
