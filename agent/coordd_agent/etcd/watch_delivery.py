@@ -187,7 +187,7 @@ class Watch:
         asyncio.get_running_loop().call_soon(self._step)
 
     def cancel(self) -> None:
-        """Stop for good, and release all resources."""
+        """Stop permanently, and release all resources."""
         self._is_cancelled = True
         for waiting in (self._task, self._timer):
             if waiting is not None:

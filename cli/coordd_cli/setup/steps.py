@@ -28,7 +28,7 @@ _FOR_PEOPLE_S, _FOR_DAEMONS_S, _POLL_S = 1800.0, 60.0, 0.5
 _DENIED = "denied"
 _UNKNOWN_ID = File(plan.CLUSTER_ID, "(the cluster's id)\n")
 _BOOTSTRAP_S = 15.0
-"""How long `setup server` waits once all servers run. After `setup cluster --no-wait`, nobody may be bootstrapping."""
+"""How long `setup server` waits once all servers run. `setup cluster --no-wait` may have exited by then."""
 
 
 class Run:
@@ -46,7 +46,7 @@ class Run:
             self.call.render.record(self.result)
 
     def prepare(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
-        """Check the host, write the files and start the daemon. Return whether the setup can go on."""
+        """Check the host, write the files and start the daemon. Return whether the setup can continue."""
         host.check(daemon, host_plan)
         self.warn(host_plan.warning)
         if self.dry_run:

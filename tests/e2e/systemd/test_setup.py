@@ -150,7 +150,7 @@ def test_new_host_is_added_and_appears_in_later_tickets(site: Hosts, tickets: Ti
     )
 
 
-def test_removed_server_is_not_told_to_replace_a_member(site: Hosts, tickets: Tickets) -> None:
+def test_removed_server_reports_its_removal(site: Hosts, tickets: Tickets) -> None:
     wait_for(lambda: "removed from" in site["alpha"].shell("coordctl operator raft remove-peer delta || true"), "it")
     assert "it was removed" in run(site["delta"], SERVER, status=1)
 
