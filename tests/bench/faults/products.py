@@ -1,4 +1,4 @@
-"""Starts coordd, etcd or Consul on the hosts of the network, with default timeouts."""
+"""Starts coordd, etcd or Consul on the hosts of the network, with the timeouts that each advises for production."""
 
 import hashlib
 import json
@@ -167,7 +167,8 @@ class Consul(ProductWithAgents):
 
     def start(self) -> None:
         for host in SERVERS:
-            self._start_agent(host, server=True, bootstrap_expect=len(SERVERS))
+            # The default of 5 is meant for small development hosts, and makes elections five times as slow.
+            self._start_agent(host, server=True, bootstrap_expect=len(SERVERS), performance={"raft_multiplier": 1})
         leader = wait_for(lambda: self._agent(SERVERS[0]).try_call("GET", "/v1/status/leader"), "a leader")
         servers = sorted(SERVERS, key=lambda server: not leader.startswith(f"{server.address}:"))
         # An agent keeps its server for two minutes or more. New agents tend to choose the same one, which a fault
