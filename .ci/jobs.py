@@ -138,9 +138,8 @@ SUBJECTS = (
         12,
         (
             "systemd",
-            *below(
-                "docs", "install.md production.md backup.md packages.md from-consul.md upgrade.md python.md agents.md"
-            ),
+            *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
+            *below("docs", "from-consul.md upgrade.md python.md agents.md"),
             *cli("commands/host setup"),
             *STARTUP,
         ),
@@ -242,7 +241,7 @@ JOBS = (
         minutes=5,
         paths=tests("e2e/clients e2e/keys e2e/locks e2e/services unit/cli/dev unit/cli/locks unit/testing")
         + core("client testing")
-        + below("docs", "agents.md dns.md examples watches.md")
+        + below("docs", "agents.md dns.md examples from-etcd.md watches.md")
         + agent("catalog cluster dns httpserver keys requests services")
         + cli("commands/keys commands/locks demo dev locks sync versions watching"),
     ),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd.guide import NUMBERS, first_block, secret_in, set_up_cluster
+from tests.e2e.systemd.guide import blocks, NUMBERS, first_block, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
@@ -85,7 +85,7 @@ def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Container
 
 def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Container]) -> None:
     h1 = installed["h1"]
-    h1.shell("useradd --create-home --shell /bin/bash app")
+    h1.shell("useradd --create-home --shell /bin/bash app; ln -s /opt/coordd ~app/venv")  # the host can't reach PyPI
     create_token, run, *_ = re.findall(r"```sh\n(.*?)\n```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
 
     def app(lines: str, status: int = 0) -> str:
@@ -200,11 +200,9 @@ def test_backup_units_allow_point_in_time_restore(installed: dict[str, Container
     """The commands come from docs/backup.md."""
     h1, directory = installed["h1"], "/var/lib/coordd-backups"
     root = f"export COORD_TOKEN={installed['alpha'].shell('cat ~/root.token').strip()}\n"
-    page = (ROOT / "docs/backup.md").read_text()
-    [token, timer] = re.findall(r"^```sh\n(coordctl acl(?:.*\n)*?)(install(?:.*\n)*?)```$", page, re.MULTILINE)[0]
-    h1.shell(timer.replace("SECRET OF THIS TOKEN", secret_in(h1.shell(root + token))))
+    (_, token), (_, timer) = blocks("backup.md")
+    h1.shell(timer.replace("SECRET OF THE BACKUP TOKEN", secret_in(h1.shell(root + token))))
     assert "coordd-backup.timer" in h1.shell("systemctl list-timers")
-    h1.shell("systemctl start coordd-backup coordd-backup-log")
     wait_for(lambda: ".log" in h1.shell(f"ls {directory}"), "a backup with a log")
     first = h1.shell(f"{root} coordctl kv put color red --output json")
     h1.shell(f"{root} coordctl kv put color blue")

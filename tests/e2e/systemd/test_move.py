@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.manual.pages import snippet
 from tests.compat.clients.example_site import MANAGEMENT, TEAM, copy_for_consul
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
@@ -107,10 +108,8 @@ def test_units_may_write_audit_logs(moved: Container) -> None:
 
 def test_agent_reads_certificates_created_by_root(moved: Container) -> None:
     """The commands and settings come from docs/agents.md."""
-    match = re.search(r"^(coordctl tls ca create\n.*\n)```\n(?:.*\n)*?```toml\n((?:.*\n)*?)```", AGENTS, re.MULTILINE)
-    assert match is not None
-    make, settings = (text.replace("10.0.0.21", moved.address) for text in match.groups())
-    moved.shell(f"cd /etc/coordd; {make}cat >> agent.toml <<'EOF'\n{settings}EOF\nsystemctl restart coordd-agent")
+    commands = re.sub(r"(?m)^install .*\n", "", snippet("agents.md", "HTTPS"))  # the files are created in place
+    moved.shell(f"cd /etc/coordd; {commands.replace('10.0.0.21', moved.address)}")
     curl = f"curl --silent --fail --cacert ca.pem https://{moved.address}:8501/v1/status/leader"
     wait_for(lambda: moved.shell(f"{curl} || true").strip(), "an answer over HTTPS")
     moved.shell("cd")

@@ -1,4 +1,4 @@
-"""Runs docs/production.md verbatim after both ways of docs/install.md, with a real Prometheus."""
+"""Runs docs/production.md and the sections that it links, after both ways of docs/install.md, with a real Prometheus."""
 
 import json
 import re
@@ -22,7 +22,8 @@ pytestmark = [
 def follow_checklist(hosts: dict[str, Container], *, by_hand: bool) -> str:
     """Run the blocks, and return their output."""
     printed = ""
-    for names, lines in blocks("production.md"):
+    pages = ("production.md", "backup.md", "agents.md", "monitoring.md")
+    for names, lines in (block for page in pages for block in blocks(page)):
         if not by_hand and re.search("upgrade_hold|backup", lines):
             continue  # steps 2 and 3
         lines = lines.replace("/usr/share/coordd", "/opt/coordd/share/coordd")  # as the page says for pip
