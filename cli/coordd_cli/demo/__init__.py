@@ -4,6 +4,7 @@ Everything is done as an operator would do it, by separate processes whose comma
 printed. From coordd itself, the demo uses only what starts processes and asks DNS.
 
 - `steps.py` says what is shown, and in which order, and runs it.
-- `stage.py` has the folder, the processes, and the functions that run commands.
+- `stage.py` has the directory and the daemons.
+- `shell.py` prints and runs the commands.
 - `report.py` prints what the steps show.
 """

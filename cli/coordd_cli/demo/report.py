@@ -43,22 +43,32 @@ class Report:
         return step
 
     def command(self, arguments: Sequence[str]) -> None:
-        line = command_line(arguments)
+        self.line(command_line(arguments))
+
+    def line(self, line: str) -> None:
+        """Record and print a line for a shell."""
         self.steps[-1].commands.append(line)
         self._print(f"    $ {line}")
 
-    def show(self, text: str) -> None:
+    def output(self, text: str) -> None:
+        """Print a command's output, which is not in the JSON."""
+        for line in text.splitlines():
+            self._print(f"    {line}")
+
+    def summarize(self, text: str) -> None:
+        """Add a result to the JSON that people have already seen in a command's output."""
         self.steps[-1].shown.append(text)
-        self._print("\n".join(f"      {line}" for line in text.splitlines()))
+
+    def show(self, text: str) -> None:
+        self.summarize(text)
+        self.output(f"# {text}")
 
     def end(self, status: Status, seconds: float, error: str = "") -> None:
         step = self.steps[-1]
         step.status, step.seconds, step.error = status, round(seconds, 3), error
-        if error:
-            self._print("\n".join(f"      {line}" for line in error.splitlines()))
-        self._print(
-            f"    {_MARKS[status]} ({seconds:.2f} s)" if status in ("ok", "failed") else f"    {_MARKS[status]}"
-        )
+        self.output(error)
+        timed = "" if status == "skipped" else f" ({seconds:.2f} s)"
+        self.output(f"{_MARKS[status]}{timed}{f': {step.expected}' if status == 'ok' else ''}")
 
     def finish(self, seconds: float, facts: dict[str, Any]) -> None:
         """Print the result. `facts` says how to use a cluster that was left running."""

@@ -1,58 +1,26 @@
-"""The demo's cluster: its directory, its processes on free local ports, and helpers that run
-coordctl."""
+"""The demo's cluster: its directory, and its processes on free local ports."""
 
 import contextlib
-import json
 import shutil
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from coordd.processes.advice import command_line, shell_command
-from coordd.processes.children import (
-    PYTHON,
-    Daemon,
-    ProcessError,
-    clean_environment,
-    free_ports,
-    program,
-    wait_for,
-)
+from coordd.processes.children import PYTHON, Daemon, ProcessError, free_ports, wait_for
 from coordd.resolver.dns_query import DnsAnswer, query
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.demo.report import Report
+from coordd_cli.demo.shell import Shell
 
-T = TypeVar("T")
-
-_COMMAND_S = 20.0
-_POLL_S = 0.1
-INITIAL_SERVERS = ("s1", "s2", "s3")
-ROOT = "root"
-"""Name of the management token."""
+_DNS_S = 5.0
 
 
 class UnmetError(ProcessError):
     """The step was done, but its expectation does not hold."""
-
-
-class CommandError(ProcessError):
-    """A command took too long, or ended with an exit code with which the step can't continue."""
-
-
-@dataclass(frozen=True)
-class Finished:
-    status: int
-    output: str
-    errors: str
-    seconds: float
-
-    def json(self) -> Any:
-        return json.loads(self.output)
 
 
 @dataclass
@@ -68,14 +36,13 @@ class Stage:
     agents: dict[str, LocalAgent] = field(default_factory=dict)
     """Each agent simulates a separate host."""
     helpers: list[Daemon] = field(default_factory=list)
-    commands: "list[subprocess.Popen[str]]" = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)
     """What a step keeps for later steps."""
     broken: bool = False
     """Whether the present step must expect the opposite."""
 
     def __post_init__(self) -> None:
-        self.environment = clean_environment(self.folder)
+        self.shell = Shell(self.folder, self.report)
         self.http_port, *self._ports = free_ports(13)
         for name in ("h1", "h2"):
             self.agents[name] = LocalAgent(self.folder / name, name, (self._ports.pop(), self._ports.pop()))
@@ -84,120 +51,57 @@ class Stage:
         hosts = {name: self.folder / name for name in names}
         for directory in hosts.values():
             directory.mkdir()
-        self.run_all(*(("keygen", "generate", "--out", str(directory / "key")) for directory in hosts.values()))
+        generate = "coordctl keygen generate --out {}/key > {}/key.pub"
+        self.shell.run_all(*(shell_command(generate, name, name) for name in names))
         added = [
             LocalServer(directory, name, (self._ports.pop(), self._ports.pop())) for name, directory in hosts.items()
         ]
         self.servers |= {program.name: program for program in added}
         return added
 
-    # --- commands
+    def dig(
+        self, name: str, kind: str = "A", until: Callable[[DnsAnswer], object] = bool, timeout: float = _DNS_S
+    ) -> DnsAnswer:
+        """Query h2's DNS until an answer meets the condition, and print it as dig would. The host may lack dig."""
+        port = self.agents["h2"].dns_port
+        self.report.command(["dig", "+short", "@127.0.0.1", "-p", str(port), kind, name])
 
-    def run(self, *arguments: str, status: int | None = 0) -> Finished:
-        """Run coordctl. Raises: CommandError for another exit code than `status`; None: any."""
-        self.report.command(["coordctl", *arguments])
-        return self._run(arguments, status)
+        def attempt() -> DnsAnswer | None:
+            answer = query("127.0.0.1", port, name, kind, 2.0)
+            return answer if until(answer) else None
 
-    def run_all(self, *commands: Sequence[str]) -> list[Finished]:
-        """Run commands at the same time. Raises: CommandError if one does not end with 0."""
-        for arguments in commands:
-            self.report.command(["coordctl", *arguments])
-        with ThreadPoolExecutor(len(commands)) as threads:
-            return list(threads.map(lambda arguments: self._run(arguments, 0), commands))
-
-    def _run(self, arguments: Sequence[str], status: int | None) -> Finished:
-        started = time.monotonic()
-        try:
-            process = subprocess.run(
-                [*program("coordctl"), *arguments],
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                timeout=_COMMAND_S,
-            )
-        except subprocess.TimeoutExpired as error:
-            raise CommandError(f"{command_line(['coordctl', *arguments])} took longer than {_COMMAND_S} s") from error
-        finished = Finished(process.returncode, process.stdout, process.stderr, time.monotonic() - started)
-        if status is not None and finished.status != status:
-            raise CommandError(f"exit code {finished.status} instead of {status}: {finished.errors.strip()}")
-        return finished
-
-    def start(self, *arguments: str) -> "subprocess.Popen[str]":
-        self.report.command(["coordctl", *arguments])
-        process = subprocess.Popen(
-            [*program("coordctl"), *arguments],
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        self.commands.append(process)
-        return process
-
-    def finish(self, process: "subprocess.Popen[str]") -> Finished:
-        try:
-            output, errors = process.communicate(timeout=_COMMAND_S)
-        except subprocess.TimeoutExpired as error:
-            raise CommandError(f"a command took longer than {_COMMAND_S} s") from error
-        self.commands.remove(process)
-        return Finished(process.returncode, output, errors, 0.0)
-
-    def poll(self, what: str, look: Callable[[Any], T | None], timeout: float, *arguments: str) -> T:
-        """Run coordctl until `look` finds something in its JSON output, and return that."""
-        arguments = (*arguments, "--output", "json")
-        self.report.command(["coordctl", *arguments])
-
-        def attempt() -> T | None:
-            finished = self._run(arguments, None)
-            return look(finished.json()) if finished.status == 0 else None
-
-        return wait_for(what, attempt, timeout, _POLL_S)
-
-    # --- who is asked, and as whom
-
-    def export_servers(self) -> None:
-        """Let all later commands find the cluster by its first three servers."""
-        servers = ",".join(self.servers[name].address for name in INITIAL_SERVERS)
-        self.report.command(["export", f"COORD_SERVERS={servers}"])
-        self.environment["COORD_SERVERS"] = servers
-
-    def via_agent(self, host: str, token: str = ROOT) -> list[str]:
-        return ["--agent", str(self.agents[host].socket), *self.as_token(token)]
-
-    def as_token(self, token: str = ROOT) -> list[str]:
-        return ["--token-file", str(self.folder / f"{token}.token")]
-
-    def ask_dns(self, host: str, name: str, record_type: str, *, printed: bool = True) -> DnsAnswer:
-        port = self.agents[host].dns_port
-        if printed:
-            self.report.command(["dig", "@127.0.0.1", "-p", str(port), record_type, name])
-        return query("127.0.0.1", port, name, record_type, 2.0)
+        answer = wait_for(f"the answer to {name} {kind} on h2", attempt, timeout, 0.05)
+        self.report.output("\n".join(record.data for record in answer.answers) or f"# {answer.status}")
+        return answer
 
     # --- processes
 
     def start_daemon(self, host: LocalProgram) -> None:
         """Start a server or an agent. Its configuration file must have been written."""
-        self.report.command([host.command, "--config", str(host.config)])
+        config, log = (path.relative_to(self.folder) for path in (host.config, host.log_file))
+        self.report.line(shell_command("{} --config {} 2>> {} &", host.command, config, log))
         host.start(guarded=not self.keep)
 
     def start_http(self) -> Daemon:
         """Start a small HTTP server, which the check of the service asks."""
-        command = [*PYTHON, "-m", "http.server", str(self.http_port), "--bind", "127.0.0.1"]
-        self.report.command(command)
+        arguments = ["-m", "http.server", str(self.http_port), "--bind", "127.0.0.1", "--directory"]
+        self.report.line(command_line(["python3", *arguments, "site"]) + " &")
         site = self.folder / "site"
         site.mkdir()
         (site / "index.html").write_text("well\n", encoding="ascii")
         helper = Daemon.start(
             "http",
-            [*command, "--directory", str(site)],
+            [*PYTHON, *arguments, str(site)],
             self.folder / "http.log",
-            self.environment,
+            self.shell.environment,
             guarded=not self.keep,
         )
         self.helpers.append(helper)
         return helper
+
+    def terminate(self, process: subprocess.Popen[Any]) -> None:
+        self.report.command(["kill", str(process.pid)])
+        process.terminate()
 
     def kill(self, host: LocalProgram) -> None:
         """Kill the process with SIGKILL, so that it can't leave the cluster gracefully."""
@@ -232,9 +136,7 @@ class Stage:
     def close(self) -> dict[str, Any]:
         """Stop all processes and remove the directory. If the cluster is kept, return how to reach
         it."""
-        for process in self.commands:
-            process.kill()
-            process.communicate()
+        self.shell.close()
         hosts: list[LocalProgram] = [*self.agents.values(), *self.servers.values()]
         daemons = [host.daemon for host in hosts if host.started] + self.helpers
         if self.keep:

@@ -5,18 +5,16 @@ needs is kept in `stage.notes`. If a step can't be done, `play` skips all later 
 expectation fails, the next steps are run, because the work that they need was done.
 """
 
-import json
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from coordd.errors import CoorddError
-from coordd.processes.children import wait_for
-from coordd.resolver.dns_query import DnsAnswer
+from coordd.processes.advice import shell_command
 from coordd.testing.programs import LocalServer
 from coordd_cli.demo.report import Report
-from coordd_cli.demo.stage import INITIAL_SERVERS, ROOT, Stage, UnmetError
+from coordd_cli.demo.shell import Row, rows_of
+from coordd_cli.demo.stage import Stage, UnmetError
 
 _CATCH_UP_S = 10.0
 _DROP_S = 10.0
@@ -24,7 +22,6 @@ _CRITICAL_S = 5.0
 _CALM_S = 1.0
 """How long a removed server is watched: several election timeouts, in case it campaigns."""
 _PASSING_S = 8.0
-_DNS_S = 5.0
 _GRANT_S = 20.0
 
 
@@ -36,12 +33,14 @@ class Step:
 
 
 def start_http(stage: Stage) -> None:
+    stage.shell.define(shell_command("cd {}", stage.folder))
     stage.notes["http"] = stage.start_http()
     stage.expect(stage.notes["http"].alive, "the HTTP server runs")
 
 
 def start_servers(stage: Stage) -> None:
-    hosts = stage.add_servers(*INITIAL_SERVERS)
+    hosts = stage.add_servers("s1", "s2", "s3")
+    stage.report.output("# the demo writes each server.toml, with the three addresses and public keys")
     for host in hosts:
         host.configure("demo", {"servers": [host.entry for host in hosts]})
         stage.start_daemon(host)
@@ -51,176 +50,148 @@ def start_servers(stage: Stage) -> None:
 
 
 def bootstrap(stage: Stage) -> None:
-    stage.run("--server", stage.servers["s1"].address, "operator", "raft", "bootstrap")
-    stage.export_servers()
-    peers = stage.poll("electing a leader", with_leader, 10.0, "operator", "raft", "list-peers")
-    stage.show(", ".join(f"{peer['name']}: {peer['role']}" for peer in peers))
+    for host in stage.servers.values():
+        stage.shell.define(shell_command("{}={}@$(cat {}/key.pub)", host.name.upper(), host.client_address, host.name))
+    stage.shell.run('coordctl --server "$S1" operator raft bootstrap')
+    stage.shell.define('export COORD_SERVERS="$S1,$S2,$S3"')
+    peers = peers_of(stage)
     stage.expect(sorted(peer["role"] for peer in peers) == ["leader", "voter", "voter"], "three voters, one leads")
 
 
-def with_leader(peers: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
-    return peers if any(peer["role"] == "leader" for peer in peers) else None
-
-
 def bootstrap_acl(stage: Stage) -> None:
-    file = stage.folder / f"{ROOT}.token"
-    stage.run("acl", "bootstrap", "--out", str(file))
-    stage.show(f"the secret is in {file}; from now on, what no token allows is denied")
-    again = stage.run("acl", "bootstrap", status=None)
-    stage.expect(again.status == 4, "a second bootstrap is denied with exit code 4")
+    stage.shell.run("coordctl acl bootstrap --out root.token")
+    stage.report.summarize(f"the secret is in {stage.folder}/root.token; from now on, what no token allows is denied")
+    again = stage.shell.run("coordctl acl bootstrap", may_fail=True)
+    stage.shell.define("export COORD_TOKEN_FILE=root.token")
+    stage.expect(again.returncode == 4, "a second bootstrap is denied with exit code 4")
 
 
-POLICIES: dict[str, dict[str, Any]] = {
-    "h1": {
-        "node": {"h1": "write"},
-        "service": {"web": "write", "api": "write"},
-        "node_prefix": {"": "read"},
-        "service_prefix": {"": "read"},
-    },
-    "h2": {"node": {"h2": "write"}, "node_prefix": {"": "read"}, "service_prefix": {"": "read"}},
-    "backup": {
-        "lock_prefix": {"backup": "write"},
-        "session_prefix": {"": "write"},
-        "key_prefix": {"backup/": "write"},
-    },
+_DISCOVERY = {'node_prefix ""': "read", 'service_prefix ""': "read"}
+POLICIES = {
+    "h1": {'node "h1"': "write", 'service "web"': "write", 'service "api"': "write", **_DISCOVERY},
+    "h2": {'node "h2"': "write", **_DISCOVERY},
+    "backup": {'lock_prefix "backup"': "write", 'session_prefix ""': "write", 'key_prefix "backup/"': "write"},
 }
 
 
 def make_tokens(stage: Stage) -> None:
-    root = stage.as_token()
-    stage.run_all(*([*root, "acl", "policy", "put", name, json.dumps(rules)] for name, rules in POLICIES.items()))
-    files = {name: str(stage.folder / f"{name}.token") for name in POLICIES}
-    stage.run_all(*([*root, "acl", "token", "create", "--policy", name, "--out", file] for name, file in files.items()))
-    tokens = stage.run(*stage.as_token(), "acl", "token", "list", "--output", "json").json()
-    policies = [policy for token in tokens for policy in token["policies"]]
+    for name, rules in POLICIES.items():
+        lines = [f'{resource} {{ policy = "{level}" }}\n' for resource, level in rules.items()]
+        (stage.folder / f"{name}.hcl").write_text("".join(lines), encoding="ascii")
+        stage.shell.run(shell_command("cat {}.hcl", name))
+    for template in ("coordctl acl policy write {} @{}.hcl", "coordctl acl token create --policy {} --out {}.token"):
+        stage.shell.run_all(*(shell_command(template, name, name) for name in POLICIES))
+    tokens = rows_of(stage.shell.run("coordctl acl token list").stdout)
+    policies = [token["policies"] for token in tokens if token["policies"]]
     stage.expect(sorted(policies) == sorted(POLICIES), "there is a token for each policy")
 
 
 def start_agents(stage: Stage) -> None:
+    stage.report.output("# the demo writes each agent.toml, with the servers and the host's token")
     for host in stage.agents.values():
         host.configure(stage.servers.values(), {"token_file": stage.folder / f"{host.name}.token"})
         stage.start_daemon(host)
     for host in stage.agents.values():
         host.wait_ready()
 
-    def both(members: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
+    def both(members: list[Row]) -> bool:
         alive = [member["name"] for member in members if member["kind"] == "agent" and member["state"] == "alive"]
-        return members if alive == sorted(stage.agents) else None
+        return alive == sorted(stage.agents)
 
-    members = stage.poll("both agents being alive", both, 10.0, *stage.via_agent("h1"), "members")
-    stage.show(", ".join(f"{member['name']} ({member['kind']}): {member['state']}" for member in members))
+    members = stage.shell.poll("coordctl --agent h1/agent.sock members", both, _CATCH_UP_S)
+    stage.report.summarize(", ".join(f"{member['name']} ({member['kind']}): {member['state']}" for member in members))
     stage.expect(len(members) == 5, "three servers and two agents are members")
 
 
 def deny(stage: Stage) -> None:
-    done = stage.run(*stage.as_token("h1"), "kv", "put", "backup/done", "no", status=None)
-    stage.show(done.errors.strip())
-    stage.expect(done.status == 4, "the agent's token may not write keys: exit code 4")
+    denied = stage.shell.run("coordctl --token-file h1.token kv put backup/done no", may_fail=True)
+    stage.report.summarize(denied.stderr.strip())
+    stage.expect(denied.returncode == 4, "the agent's token may not write keys: exit code 4")
 
 
 def register(stage: Stage) -> None:
-    agent = stage.via_agent("h1", "h1")
-    url = f"http://127.0.0.1:{stage.http_port}/"
-    port = str(stage.http_port)
-    stage.run_all(
-        [*agent, "services", "register", "web", "--port", port, "--tag", "v1", "--http", url, "--interval", "1s"],
-        [*agent, "services", "register", "api", "--port", "9000"],
+    stage.shell.define(shell_command("URL=http://127.0.0.1:{}/", stage.http_port))
+    stage.shell.define('on_h1() { coordctl --agent h1/agent.sock --token-file h1.token "$@"; }')
+    stage.shell.run_all(
+        shell_command("on_h1 services register web --port {} --tag v1 --http $URL --interval 1s", stage.http_port),
+        "on_h1 services register api --port 9000",
     )
 
-    def passing(instances: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
-        return instances if [instance["status"] for instance in instances] == ["passing"] else None
+    def passing(instances: list[Row]) -> bool:
+        return [instance["status"] for instance in instances] == ["passing"]
 
-    listed = stage.poll("the check passing", passing, _PASSING_S, *stage.via_agent("h2"), "services", "list", "web")
+    listed = stage.shell.poll("coordctl --agent h2/agent.sock services list web", passing, _PASSING_S)
     stage.expect(listed[0]["node"] == "h1", "web on h1 is passing, as h2 sees it")
 
 
 def resolve(stage: Stage) -> None:
     records = {}
     for record_type, name in (("A", "web.service.coord"), ("SRV", "_web._tcp.service.coord"), ("A", "h1.node.coord")):
-        answer = until_dns(stage, "h2", name, record_type, lambda answer: bool(answer.answers))
-        records[name] = [answer.data for answer in answer.answers]
-        stage.show(f"{name} {record_type} {records[name]}")
-    unknown = stage.ask_dns("h2", "nothing.service.coord", "A")
-    stage.show(f"nothing.service.coord A {unknown.status}")
+        answer = stage.dig(name, record_type, until=lambda answer: answer.answers)
+        records[name] = [record.data for record in answer.answers]
+        stage.report.summarize(f"{name} {record_type} {records[name]}")
+    unknown = stage.dig("nothing.service.coord")
+    stage.report.summarize(f"nothing.service.coord A {unknown.status}")
     srv = f"1 1 {stage.http_port} "
     right = records["web.service.coord"] == ["127.0.0.1"] and records["_web._tcp.service.coord"][0].startswith(srv)
     stage.expect(right and unknown.status == "NXDOMAIN", "h2 answers A and SRV for h1's service, and NXDOMAIN")
 
 
-def until_dns(stage: Stage, host: str, name: str, kind: str, wanted: Callable[[DnsAnswer], bool]) -> DnsAnswer:
-    """Ask the host's DNS until the answer is as wanted. The command is printed only once."""
-    first = stage.ask_dns(host, name, kind)
-    if wanted(first):
-        return first
-
-    def look() -> DnsAnswer | None:
-        answer = stage.ask_dns(host, name, kind, printed=False)
-        return answer if wanted(answer) else None
-
-    return wait_for(f"the answer to {name} {kind} on {host}", look, _DNS_S)
-
-
-HOLD = ["sh", "-c", "echo $COORD_LOCK_TOKEN; exec sleep 600"]
-
-
 def queue_for_lock(stage: Stage) -> None:
-    lock = [*stage.via_agent("h1", "backup"), "lock", "backup", "--ttl", "10s"]
-    first = stage.start(*lock, "--", *HOLD)
-    stage.poll("the first being granted", held_by("backup"), _GRANT_S, *stage.via_agent("h2"), "lock", "list")
-    other = [*stage.via_agent("h2", "backup"), "lock", "backup", "--ttl", "10s", "--wait", "30s"]
-    second = stage.start(*other, "--", "sh", "-c", "echo $COORD_LOCK_TOKEN")
-    queue = held_by("backup", waiting=1)
-    stage.poll("the second waiting", queue, _GRANT_S, *stage.via_agent("h2"), "lock", "list")
-    first.terminate()
-    tokens = [int(stage.finish(process).output or 0) for process in (first, second)]
-    stage.show(f"tokens: first {tokens[0]}, then {tokens[1]}")
-    stage.expect(0 < tokens[0] < tokens[1], "the second waited, and its fencing token is higher")
+    stage.shell.define("export COORD_TOKEN_FILE=backup.token")
+    first = stage.shell.start("coordctl --agent h1/agent.sock lock backup --ttl 10s -- sleep 600")
+    earlier = until_held(stage, "backup")
+    second = stage.shell.start("coordctl --agent h2/agent.sock lock backup --wait 30s -- printenv COORD_LOCK_TOKEN")
+    until_held(stage, "backup", waiting=1)
+    stage.terminate(first)
+    stage.shell.finish(first)
+    later = int(stage.shell.finish(second).stdout or 0)
+    stage.show(f"tokens: first {earlier}, then {later}")
+    stage.expect(0 < earlier < later, "the second waited, and its fencing token is higher")
 
 
 def hold_lock(stage: Stage) -> None:
     """Take a lock for the rest of the demo. It must stay, although leaders will fail."""
-    lock = [*stage.as_token("backup"), "lock", "backup-long", "--ttl", "15s"]
-    stage.notes["holder"] = stage.start(*lock, "--", *HOLD)
-    held = stage.poll("being granted", held_by("backup-long"), _GRANT_S, *stage.as_token(), "lock", "list")
-    stage.notes["token"] = held["token"]
-    fence = ["--fence", f"backup-long:{held['token']}"]
-    stage.run(*stage.as_token("backup"), "kv", "put", "backup/done", "yesterday", *fence)
-    stale = ["--fence", f"backup-long:{held['token'] - 1}"]
-    refused = stage.run(*stage.as_token("backup"), "kv", "put", "backup/done", "never", *stale, status=None)
-    stage.show(refused.errors.strip())
-    stage.expect(refused.status == 1, "a write with an older token is refused")
+    stage.notes["holder"] = stage.shell.start("coordctl lock backup-long --ttl 15s -- sleep 600")
+    stage.notes["token"] = token = until_held(stage, "backup-long")
+    put = "coordctl kv put backup/done {} --fence backup-long:{}"
+    stage.shell.run(shell_command(put, "yesterday", token))
+    refused = stage.shell.run(shell_command(put, "never", token - 1), may_fail=True)
+    stage.report.summarize(refused.stderr.strip())
+    stage.expect(refused.returncode == 1, "a write with an older token is refused")
 
 
-def held_by(name: str, waiting: int = 0) -> Callable[[list[dict[str, Any]]], dict[str, Any] | None]:
-    def look(locks: list[dict[str, Any]]) -> dict[str, Any] | None:
-        held = (lock for lock in locks if lock["name"] == name and lock["holder"])
-        return next((lock for lock in held if lock["waiting"] == waiting), None)
+def until_held(stage: Stage, name: str, waiting: int = 0) -> int:
+    """Wait until a lock has a holder and this many waiters, and return its fencing token."""
+    locks = stage.shell.poll("coordctl lock list", lambda locks: token_of(locks, name, waiting), _GRANT_S)
+    return token_of(locks, name, waiting)
 
-    return look
+
+def token_of(locks: list[Row], name: str, waiting: int = 0) -> int:
+    """Return the fencing token of a lock that is held and has this many waiters, or else 0."""
+    held = (lock for lock in locks if lock["name"] == name and lock["holder"])
+    return next((int(lock["token"]) for lock in held if int(lock["waiting"]) == waiting), 0)
 
 
 def kill_leader(stage: Stage) -> None:
-    name = leader_of(peers_of(stage))
-    host = stage.servers[name]
-    stage.run(*stage.as_token(), "kv", "put", "survivor", "before")
-    stage.kill(host)
+    stage.notes["killed"] = name = leader_of(peers_of(stage))
+    stage.shell.run("coordctl kv put survivor before")
+    stage.kill(stage.servers[name])
     started = time.monotonic()
-    written = stage.run(*stage.as_token(), "kv", "put", "survivor", "after", "--output", "json")
+    written = stage.shell.run("coordctl kv put survivor after")
     stage.show(f"the next write was acknowledged {time.monotonic() - started:.2f} s after the kill")
-    stage.notes["killed"] = name
-    stage.expect(written.json()["version"] == 2, "the write took effect, once")
+    stage.expect(written.stdout.startswith("survivor: version 2,"), "the write took effect, once")
 
 
 def show_survival(stage: Stage) -> None:
-    token = stage.as_token()
-    locks, key = stage.run_all([*token, "lock", "list", "--output", "json"], [*token, "kv", "get", "backup/done"])
-    held: dict[str, Any] = next((lock for lock in locks.json() if lock["name"] == "backup-long"), {})
+    locks, key = stage.shell.run_all("coordctl lock list", "coordctl kv get backup/done")
+    token = token_of(rows_of(locks.stdout), "backup-long")
     facts = {
-        "lock": held.get("token") == stage.notes["token"] and stage.notes["holder"].poll() is None,
-        "key": key.output == "yesterday",
-        "service": bool(stage.ask_dns("h2", "web.service.coord", "A").answers),
+        "lock": token == stage.notes["token"] and stage.notes["holder"].poll() is None,
+        "key": key.stdout == "yesterday",
+        "service": bool(stage.dig("web.service.coord").answers),
     }
-    stage.show(", ".join(f"{what}: {'there' if there else 'LOST'}" for what, there in facts.items()))
+    stage.report.summarize(", ".join(f"{what}: {'there' if there else 'LOST'}" for what, there in facts.items()))
     stage.expect(all(facts.values()), "lock, key and service are what they were")
 
 
@@ -229,65 +200,61 @@ def restart_server(stage: Stage) -> None:
     stage.start_daemon(host)
     host.wait_ready()
 
-    def caught_up(peers: list[dict[str, Any]]) -> bool | None:
-        matches = {peer["name"]: peer["match"] for peer in peers if peer["match"]}
-        return True if matches.get(host.name, 0) >= max(matches.values(), default=1) else None
+    def caught_up(peers: list[Row]) -> bool:
+        matches = {peer["name"]: int(peer["match"] or 0) for peer in peers}
+        return matches[host.name] >= max(1, *matches.values())
 
-    arguments = [*stage.as_token(), "operator", "raft", "list-peers"]
-    stage.poll(f"{host.name} catching up", caught_up, _CATCH_UP_S, *arguments)
-    stale = ["--server", host.address, *stage.as_token(), "--consistency", "stale"]
-    value = stage.run(*stale, "kv", "get", "survivor").output
-    stage.show(f"{host.name} itself says of the key written while it was away: {value!r}")
+    stage.shell.poll("coordctl operator raft list-peers", caught_up, _CATCH_UP_S)
+    read = shell_command('coordctl --server "${}" --consistency stale kv get survivor', host.name.upper())
+    value = stage.shell.run(read).stdout
+    stage.report.summarize(f"{host.name} itself says of the key written while it was away: {value!r}")
     stage.expect(value == "after", f"{host.name} has what was written without it")
 
 
 def stop_http(stage: Stage) -> None:
-    stage.notes["http"].stop()
-    seconds = until_dropped(stage, "web.service.coord", _CRITICAL_S)
-    api = stage.ask_dns("h2", "api.service.coord", "A")
-    stage.show(f"h2's DNS dropped web after {seconds:.2f} s")
+    stage.terminate(stage.notes["http"].process)
+    until_dropped(stage, "web", _CRITICAL_S)
+    api = stage.dig("api.service.coord")
     stage.expect(bool(api.answers), "web is gone from h2's DNS, and api on the same host is not")
 
 
 def kill_agent(stage: Stage) -> None:
     stage.kill(stage.agents["h1"])
-    seconds = until_dropped(stage, "api.service.coord", 2 * _DROP_S)
-    stage.show(f"h2's DNS dropped api after {seconds:.2f} s")
+    seconds = until_dropped(stage, "api", 2 * _DROP_S)
     stage.expect(seconds <= _DROP_S, f"h2's DNS dropped the services of h1 within {_DROP_S:g} s")
 
 
-def until_dropped(stage: Stage, name: str, timeout: float) -> float:
-    """Wait until h2's DNS no longer answers this name, and return how many seconds that took."""
+def until_dropped(stage: Stage, service: str, timeout: float) -> float:
+    """Wait until h2's DNS no longer has this service, and return how many seconds that took."""
     started = time.monotonic()
-    stage.ask_dns("h2", name, "A")
-    wait_for(
-        f"h2's DNS dropping {name}", lambda: not stage.ask_dns("h2", name, "A", printed=False).answers, timeout, 0.05
-    )
-    return time.monotonic() - started
+    stage.dig(f"{service}.service.coord", until=lambda answer: not answer.answers, timeout=timeout)
+    seconds = time.monotonic() - started
+    stage.show(f"h2's DNS dropped {service} after {seconds:.2f} s")
+    return seconds
 
 
-def peers_of(stage: Stage) -> list[dict[str, Any]]:
-    listed = stage.run(*stage.as_token(), "operator", "raft", "list-peers", "--output", "json", status=None).json()
-    stage.show(", ".join(f"{peer['name']}: {peer['role']}" for peer in listed))
-    peers: list[dict[str, Any]] = listed
+def leader_of(members: list[Row]) -> str:
+    return next((member["name"] for member in members if member["role"] == "leader"), "")
+
+
+def peers_of(stage: Stage, until: Callable[[list[Row]], object] = leader_of) -> list[Row]:
+    members = stage.shell.poll("coordctl members", until, _CATCH_UP_S)
+    peers = [member for member in members if member["kind"] == "server"]
+    stage.report.summarize(", ".join(f"{peer['name']}: {peer['role']}" for peer in peers))
     return peers
 
 
-def leader_of(peers: list[dict[str, Any]]) -> str:
-    return next((str(peer["name"]) for peer in peers if peer["role"] == "leader"), "")
-
-
 def term_of(stage: Stage, host: LocalServer) -> int:
-    arguments = ["--server", host.address, *stage.as_token()]
-    return int(stage.run(*arguments, "info", "term").output)
+    return int(stage.shell.run(shell_command('coordctl --server "${}" info term', host.name.upper())).stdout)
 
 
 def transfer_leadership(stage: Stage) -> None:
+    stage.shell.define("export COORD_TOKEN_FILE=root.token")
     before = leader_of(peers_of(stage))
-    done = stage.run(*stage.as_token(), "operator", "raft", "transfer-leader")
-    stage.show(f"took {done.seconds:.2f} s with the start of coordctl")
-    after = leader_of(peers_of(stage))
-    stage.expect(after not in ("", before), f"a server other than {before} is the leader")
+    started = time.monotonic()
+    stage.shell.run("coordctl operator raft transfer-leader")
+    stage.show(f"took {time.monotonic() - started:.2f} s with the start of coordctl")
+    stage.expect(leader_of(peers_of(stage)) != before, f"a server other than {before} is the leader")
 
 
 def add_server(stage: Stage) -> None:
@@ -296,28 +263,28 @@ def add_server(stage: Stage) -> None:
     host.configure("demo", {"join": {"address": member.client_address, "public_key": member.public_key}})
     stage.start_daemon(host)
     host.wait_ready()
-    where = ["--raft", host.raft_address, "--client", host.client_address, "--public-key", host.public_key]
-    arguments = [*stage.as_token(), "operator", "raft"]
-    added = stage.run(*arguments, "add-peer", host.name, *where)
-    stage.show(added.output.strip())
+    stage.shell.define(shell_command("RAFT={} CLIENT={} KEY=$(cat s4/key.pub)", host.raft_address, host.client_address))
+    stage.shell.define("S4=$CLIENT@$KEY")
+    added = stage.shell.run('coordctl operator raft add-peer s4 --raft $RAFT --client $CLIENT --public-key "$KEY"')
+    stage.report.summarize(added.stdout.strip())
 
-    def voting(peers: list[dict[str, Any]]) -> bool:
-        return any(peer["name"] == host.name and peer["role"] == "voter" for peer in peers)
+    def voting(members: list[Row]) -> bool:
+        return any(member["name"] == host.name and member["role"] == "voter" for member in members)
 
-    stage.poll("s4 becoming a voter", lambda peers: voting(peers) or None, _CATCH_UP_S, *arguments, "list-peers")
-    stage.expect(len(peers_of(stage)) == 4, "s4 is a voter")
+    stage.expect(len(peers_of(stage, until=voting)) == 4, "s4 is a voter")
 
 
 def remove_server(stage: Stage) -> None:
     peers = peers_of(stage)
     leader = stage.servers[leader_of(peers)]
-    name = next(str(peer["name"]) for peer in peers if peer["role"] == "voter")
+    name = next(peer["name"] for peer in peers if peer["role"] == "voter")
     removed = stage.servers[name]
     term = term_of(stage, leader)
-    stage.run(*stage.as_token(), "operator", "raft", "remove-peer", name)
+    stage.shell.run(shell_command("coordctl operator raft remove-peer {}", name))
     logged = stage.until_logged(removed, "removed", _CATCH_UP_S)
     stage.show(f"{name} logs: {logged['event']} ({logged.get('advice', '')})")
     time.sleep(_CALM_S)
+    stage.report.command(["kill", str(removed.pid)])
     removed.stop()
     undisturbed = term_of(stage, leader) == term
     left = peers_of(stage)

@@ -11,8 +11,10 @@ import pytest
 
 from coordd.testing.programs import LocalAgent, LocalServer
 from coordd_cli.demo.report import Report
-from coordd_cli.demo.stage import CommandError, Stage
+from coordd_cli.demo.shell import CommandError, rows_of
+from coordd_cli.demo.stage import Stage
 from coordd_cli.demo.steps import STEPS, Step, play
+from coordd_cli.render import Renderer
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.support import COORDCTL
@@ -80,6 +82,30 @@ def test_demo_removes_its_files_and_processes(capsys: pytest.CaptureFixture[str]
     assert not seen[0].helpers[0].alive
 
 
+def test_commands_run_as_printed_and_show_their_results(capsys: pytest.CaptureFixture[str]) -> None:
+    def use_shell(stage: Stage) -> None:
+        (stage.folder / "key").write_text("a $b*")
+        stage.shell.define("KEY=$(cat key)")
+        stage.shell.run_all('echo "$KEY"', "echo second")
+        stage.shell.run("echo refused >&2; exit 4", may_fail=True)
+        stage.shell.run("exit 7")
+
+    report = Report(as_json=False)
+    play([step("a", use_shell)], report, keep=False, broken=())
+    assert [line.strip() for line in capsys.readouterr().out.splitlines()[2:10]] == [
+        *("$ KEY=$(cat key)", '$ echo "$KEY"', "a $b*", "$ echo second", "second"),
+        *("$ echo refused >&2; exit 4", "refused", "$ exit 7"),
+    ]
+    assert report.steps[0].error.startswith("CommandError: exit code 7")
+
+
+def test_rows_of_a_table_keep_empty_cells_and_spaces(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"name": "a long name", "held_by": "", "token": "7"}, {"name": "b", "held_by": "x y", "token": ""}]
+    Renderer("table").rows(rows, list(rows[0]))
+    assert rows_of(capsys.readouterr().out) == rows
+    assert rows_of("") == []
+
+
 def test_step_names_are_unique() -> None:
     names = [demo_step.name for demo_step in STEPS]
     assert len(names) == len(set(names))
@@ -108,6 +134,19 @@ def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:
     assert [row["name"] for row in document["steps"] if not row["expected"]] == []
     assert (status, document["ok"]) == (0, True)
     assert os.listdir(short_dir) == []
+    assert list(document["steps"][0]) == [
+        "name",
+        "title",
+        "status",
+        "seconds",
+        "commands",
+        "shown",
+        "error",
+        "expected",
+    ]
+    enter, *commands = (line for row in document["steps"] for line in row["commands"])
+    assert enter.startswith(f"cd {short_dir}/")
+    assert [line for line in commands if len(line) > 90 or str(short_dir) in line] == []
 
 
 @pytest.mark.processes
