@@ -72,8 +72,8 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         "operator": Entry("members.operator.app", "Manage the servers of the cluster."),
         "backup": Entry("backups.backup", "Back up and restore the cluster's state."),
         "snapshot": Entry("backups.snapshot", "The same as `backup`, under Consul's names."),
-        "group": Entry("groups.group.app", "Shard keys across Raft groups on the same servers."),
-        "datacenter": Entry("datacenters.app", "Join remote datacenters, and show the state of their WAN links."),
+        "group": Entry("groups.group.app", "Shard keys across Raft groups on the same servers (experimental)."),
+        "datacenter": Entry("datacenters.app", "Join remote datacenters, and show their WAN links (experimental)."),
     },
     "Access": {
         "acl": Entry("access.acl.app", "Manage ACL tokens and policies."),

@@ -51,6 +51,7 @@ from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, KvLi
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
+from coordd_cli.exits import ExitCode
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli
@@ -649,6 +650,12 @@ def command_modules(loaded: set[str]) -> set[str]:
 def test_help_explains_each_argument_once(environment: Environment) -> None:
     shown = coordctl("acl", "token", "delete", "--help", environment=environment).stdout
     assert re.findall(r"ACCESSOR (?:<str> )? (.*)", shown) == ["The token's accessor, not its secret.  [required]"]
+
+
+def test_help_lists_the_commands_first_and_then_all_exit_codes(environment: Environment) -> None:
+    commands, _, rest = " ".join(coordctl("--help", environment=environment).stdout.split()).partition("Exit codes:")
+    assert list(map(int, re.findall(r"\d+", rest))) == list(ExitCode)
+    assert ("COORD_" in commands, commands.count("(experimental)")) == (False, 2)
 
 
 def test_global_options_appear_only_in_the_top_level_help(environment: Environment) -> None:
