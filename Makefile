@@ -2,7 +2,7 @@
 .PHONY: demo install test test-all dev check coverage clients format generate lock bench sim screenshots deb release
 
 demo:
-	python3 -m venv .venv && .venv/bin/pip install '.[cli]' && .venv/bin/coordctl demo
+	python3 -m venv .venv && .venv/bin/pip install '.[cli,etcd]' && .venv/bin/coordctl demo
 
 test: install
 	.venv/bin/pytest -q -n 2 --dist loadgroup $(ARGS)
