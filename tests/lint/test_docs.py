@@ -16,6 +16,7 @@ SCENARIOS = ROOT / "tests" / "correctness" / "scenarios"
 PAGES = [SCENARIOS / "README.md", ROOT / "docs" / "dev" / "tests.md"]
 
 DESIGN = [ROOT / "ARCHITECTURE.md", *sorted(ROOT.glob("docs/dev/*.md"))]
+DESIGN.remove(ROOT / "docs/dev/early-versions.md")  # it names settings and permissions, and no code
 DESIGN += [page for part in ("coordd", "agent", "cli") for page in sorted((ROOT / part).rglob("DESIGN.md"))]
 TEST = re.compile(r"`(tests/[^`]+)`")
 

@@ -1,4 +1,7 @@
-"""Batched writes take effect exactly once while servers, an agent and the network fail."""
+"""Batched writes take effect exactly once while servers, an agent and the network fail.
+
+`COORDD_BATCH_SEEDS=50` runs more seeds.
+"""
 
 import asyncio
 import contextlib

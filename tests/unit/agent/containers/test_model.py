@@ -19,6 +19,7 @@ from tests.unit.agent.containers.harness import Disk, Follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 SEEDS = int(os.environ.get("COORDD_CONTAINER_SEEDS", "25"))
+"""Set the variable for a longer run."""
 FAMILIES = (("web", "old"), ("db",), ("api",), ("vpn", "guest"), ("member", "infra"), ("two", "local", "env", "six"))
 """A run uses few containers, so that they interact."""
 
