@@ -4,10 +4,11 @@ An old and a new agent run throughout, so both meet old and new leaders and foll
 use each agent's Consul API, etcd API and local socket at once, so that requests travel in batches
 where both sides support that. Each writer has its own key, and checks after every acknowledged put
 that the other agent shows its value, and a version that counts each put exactly once. Each agent
-also holds a lock, a Consul session and an etcd lease.
+also holds a lock, a Consul session and an etcd lease. The cluster denies by default, and agents and writers have
+restricted tokens. At each stage, a write without a token is refused, and so is another key through every API.
 
 The upgrade is held, rolled back on all servers, repeated and finalized. So the new agent also finds
-an old server at the address of a new one.
+an old server at the address of a new one. At the end each agent restarts with the other's version, and keeps its service.
 """
 
 import argparse
@@ -22,10 +23,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+
+import pytest
 
 from coordd.client import Client
-from coordd.errors import RequestError
+from coordd.errors import DeniedError, RequestError
+from coordd.messages.command import ServiceDefinition
 from coordd.messages.levels import SUPPORTED
+from coordd.messages.local import RegisterService
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
@@ -37,8 +43,36 @@ PUTS_PER_STAGE = 10
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def _http(method: str, url: str, body: bytes) -> Any:
-    with _opener.open(urllib.request.Request(url, body, method=method), timeout=TIMEOUT_S) as response:
+AGENT_RULES = 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }'
+WRITER_RULES = """key_prefix "app/" { policy = "write" } lock_prefix "app/" { policy = "write" }
+    session_prefix "" { policy = "write" } service "web" { policy = "write" } node_prefix "" { policy = "read" }"""
+
+
+class ClosedCluster(ServerCluster):
+    """A cluster whose methods use the management token, once `enable_access_control` has created it."""
+
+    token = ""
+
+    def enable_access_control(self) -> None:
+        self.token = json.loads(run_coordctl(self, "acl", "bootstrap", "-o", "json"))["secret"]
+        for name, rules in (("agent", AGENT_RULES), ("writer", WRITER_RULES)):
+            run_coordctl(self, "acl", "policy", "write", name, rules)
+            run_coordctl(self, "acl", "token", "create", "--policy", name, "--out", self.directory / f"{name}.token")
+
+    @property
+    def environment(self) -> dict[str, str]:
+        return super().environment | {"COORD_TOKEN": self.token}
+
+    def client(self, only: ServerProcess | None = None, timeout: float = TIMEOUT_S, token: str = "") -> Client:
+        return super().client(only, timeout, token or self.token)
+
+    def info(self, server: ServerProcess, token: str = "", timeout: float = 2.0) -> dict[str, Any] | None:
+        return super().info(server, token or self.token, timeout)
+
+
+def _http(token: str, method: str, url: str, body: bytes = b"") -> Any:
+    headers = {"Authorization" if "/v3/" in url else "X-Consul-Token": token} if token else {}
+    with _opener.open(urllib.request.Request(url, body, headers, method=method), timeout=TIMEOUT_S) as response:
         return json.load(response)
 
 
@@ -52,16 +86,36 @@ class VersionedAgent:
     def __init__(self, stack: ExitStack, cluster: ServerCluster, name: str, source: str = "") -> None:
         self.name, self._etcd = name, f"127.0.0.1:{own_ports(1)[0]}"
         self._process = process = AgentProcess(cluster, name)
-        process.configure(f'[etcd]\naddress = "{self._etcd}"')
-        process.wrapper = ["env", f"PYTHONPATH={source}"] if source else ["env"]
-        process.start()
+        process.configure(f'token_file = "{cluster.directory}/agent.token"\n[etcd]\naddress = "{self._etcd}"')
+        self._start(source)
         stack.callback(process.kill)
-        self._client = stack.enter_context(Client(agent=str(process.socket), timeout=TIMEOUT_S))
+        token = (cluster.directory / "writer.token").read_text().strip()
+        self._http = partial(_http, token)
+        self._client = stack.enter_context(Client(agent=str(process.socket), timeout=TIMEOUT_S, token=token))
+        self._client.request(RegisterService(ServiceDefinition("web", "web", port=8080), ()))
         self.apis: dict[str, Callable[[str, str], object]] = {
-            "consul": lambda key, value: _http("PUT", f"{process.http}/v1/kv/{key}", value.encode()),
+            "consul": lambda key, value: self._http("PUT", f"{process.http}/v1/kv/{key}", value.encode()),
             "etcd": lambda key, value: self._call("put", key=_base64(key), value=_base64(value)),
             "native": self._client.kv_put,
         }
+
+    def _start(self, source: str) -> None:
+        self._process.wrapper = ["env", f"PYTHONPATH={source}"] if source else ["env"]
+        self._process.start()
+
+    def restart(self, source: str) -> None:
+        """Restart with another version on the same data, and check that the service returns."""
+        assert self._process.stop() == 0
+        self._start(source)
+        assert "web" in self._process.services()
+        wait_for(lambda: self.name in {each.node.node for each in self._client.instances("web")}, f"web on {self.name}")
+
+    def assert_closed(self) -> None:
+        anonymous = partial(_http, "", "PUT", f"{self._process.http}/v1/kv/app/anonymous")
+        for put in (anonymous, *(partial(put, "other", "x") for put in self.apis.values())):
+            with pytest.raises((DeniedError, HTTPError)) as refusal:
+                put()
+            assert isinstance(refusal.value, DeniedError) or refusal.value.code == 403, refusal.value
 
     def get(self, key: str) -> tuple[str, int]:
         """Return a key's value and version, by a linearizable read."""
@@ -71,20 +125,20 @@ class VersionedAgent:
     @contextmanager
     def holding(self) -> Iterator[None]:
         """Hold a lock, a session's key and a lease's key, and check at the end that none was lost."""
-        api, key = f"{self._process.http}/v1", f"{self.name}/held"
-        session = _http("PUT", f"{api}/session/create", b'{"TTL": "1h"}')["ID"]
-        assert _http("PUT", f"{api}/kv/{key}/session?acquire={session}", b"")
-        lease = _http("POST", f"http://{self._etcd}/v3/lease/grant", b'{"TTL": 3600}')["ID"]
+        api, key = f"{self._process.http}/v1", f"app/{self.name}/held"
+        session = self._http("PUT", f"{api}/session/create", b'{"TTL": "1h"}')["ID"]
+        assert self._http("PUT", f"{api}/kv/{key}/session?acquire={session}", b"")
+        lease = self._http("POST", f"http://{self._etcd}/v3/lease/grant", b'{"TTL": 3600}')["ID"]
         self._call("put", key=_base64(f"{key}/lease"), value=_base64("held"), lease=lease)
         with self._client.lock(f"{key}/lock") as lock:
             yield
             lock.check()
             assert self._client.kv_put(f"{key}/fenced", "", fence=lock.fence).ok
-        assert _http("GET", f"{api}/kv/{key}/session", b"")[0]["Session"] == session
+        assert self._http("GET", f"{api}/kv/{key}/session", b"")[0]["Session"] == session
         assert self.get(f"{key}/lease") == ("held", 1)
 
     def _call(self, method: str, **request: str) -> Any:
-        return _http("POST", f"http://{self._etcd}/v3/kv/{method}", json.dumps(request).encode())
+        return self._http("POST", f"http://{self._etcd}/v3/kv/{method}", json.dumps(request).encode())
 
 
 class Writer:
@@ -120,7 +174,7 @@ class Writer:
 def _load(agents: tuple[VersionedAgent, VersionedAgent]) -> Iterator[Callable[[str], None]]:
     """Run the writers. Yield a function that waits until each of them has made progress."""
     writers = [
-        Writer(f"{agent.name}/{api}/{number}", put, other)
+        Writer(f"app/{agent.name}/{api}/{number}", put, other)
         for agent, other in (agents, agents[::-1])
         for api, put in agent.apis.items()
         for number in range(WRITERS_PER_API)
@@ -135,6 +189,8 @@ def _load(agents: tuple[VersionedAgent, VersionedAgent]) -> Iterator[Callable[[s
     def progress(stage: str) -> None:
         for writer, run, goal in zip(writers, runs, [each.verified + PUTS_PER_STAGE for each in writers], strict=True):
             wait_for(partial(has_reached, writer, run, goal), f"puts of {writer.key} with {stage}")
+        for agent in agents:
+            agent.assert_closed()
         verified, failed = sum(each.verified for each in writers), sum(each.failed for each in writers)
         print(f"{stage}: {verified} puts verified so far, {failed} failed", flush=True)
 
@@ -159,10 +215,11 @@ def _restart_as_leader(cluster: ServerCluster, server: ServerProcess, environmen
 
 def upgrade_under_load(directory: Path, old_source: str) -> None:
     with ExitStack() as stack:
-        cluster = stack.enter_context(ServerCluster(directory, fails_nodes=True))
+        cluster = stack.enter_context(ClosedCluster(directory, fails_nodes=True))
         for server in cluster.servers:
             server.environment["PYTHONPATH"] = old_source
         cluster.bootstrap()
+        cluster.enable_access_control()
         agents = VersionedAgent(stack, cluster, "old", old_source), VersionedAgent(stack, cluster, "new")
         old_level = cluster.metrics(cluster.leader())["feature_level"]
 
@@ -183,6 +240,8 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
             run_coordctl(cluster, "operator", "upgrade", "finalize")
             wait_for(lambda: levels() == {SUPPORTED}, "the new feature level")
             progress(f"feature level {SUPPORTED}")
+        agents[0].restart("")
+        agents[1].restart(old_source)
         cluster.assert_equal_states()
 
 
