@@ -1,6 +1,7 @@
 """Prints the demo's commands, runs exactly those lines in `sh`, and prints their output.
 
 Each line gets a new shell, which first repeats the earlier definitions of variables and functions.
+`coordctl` replaces that shell, so it must be the last command of its line.
 """
 
 import re

@@ -49,8 +49,7 @@ class Stage:
 
     def add_servers(self, *names: str) -> list[LocalServer]:
         hosts = {name: self.folder / name for name in names}
-        for directory in hosts.values():
-            directory.mkdir()
+        self.shell.run(command_line(["mkdir", *names]))
         generate = "coordctl keygen generate --out {}/key > {}/key.pub"
         self.shell.run_all(*(shell_command(generate, name, name) for name in names))
         added = [
@@ -70,7 +69,7 @@ class Stage:
             answer = query("127.0.0.1", port, name, kind, 2.0)
             return answer if until(answer) else None
 
-        answer = wait_for(f"the answer to {name} {kind} on h2", attempt, timeout, 0.05)
+        answer = wait_for(f"the expected answer to {name} {kind} on h2", attempt, timeout, 0.05)
         self.report.output("\n".join(record.data for record in answer.answers) or f"# {answer.status}")
         return answer
 
@@ -85,13 +84,11 @@ class Stage:
     def start_http(self) -> Daemon:
         """Start a small HTTP server, which the check of the service asks."""
         arguments = ["-m", "http.server", str(self.http_port), "--bind", "127.0.0.1", "--directory"]
+        self.shell.run("mkdir site && echo well > site/index.html")
         self.report.line(command_line(["python3", *arguments, "site"]) + " &")
-        site = self.folder / "site"
-        site.mkdir()
-        (site / "index.html").write_text("well\n", encoding="ascii")
         helper = Daemon.start(
             "http",
-            [*PYTHON, *arguments, str(site)],
+            [*PYTHON, *arguments, str(self.folder / "site")],
             self.folder / "http.log",
             self.shell.environment,
             guarded=not self.keep,

@@ -260,6 +260,7 @@ def transfer_leadership(stage: Stage) -> None:
 def add_server(stage: Stage) -> None:
     member = stage.servers["s1"]
     (host,) = stage.add_servers("s4")
+    stage.report.output("# the demo writes s4/server.toml, with the address and public key of s1")
     host.configure("demo", {"join": {"address": member.client_address, "public_key": member.public_key}})
     stage.start_daemon(host)
     host.wait_ready()
