@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd.guide import blocks, NUMBERS, first_block, secret_in, set_up_cluster
+from tests.e2e.systemd.guide import NUMBERS, blocks, first_block, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for

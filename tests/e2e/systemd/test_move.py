@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.manual.pages import snippet
 from tests.compat.clients.example_site import MANAGEMENT, TEAM, copy_for_consul
+from tests.e2e.manual.pages import snippet
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.packages import LeftOutError, debian_program

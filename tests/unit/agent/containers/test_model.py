@@ -1,6 +1,7 @@
 """After any changes of containers, lost events and faults, an agent equals a new one that saw only the last state.
 
 Each container moves at random between the states that a real engine has recorded for it.
+`COORDD_CONTAINER_SEEDS=500` runs more seeds.
 """
 
 import asyncio
@@ -19,7 +20,6 @@ from tests.unit.agent.containers.harness import Disk, Follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 SEEDS = int(os.environ.get("COORDD_CONTAINER_SEEDS", "25"))
-"""Set the variable for a longer run."""
 FAMILIES = (("web", "old"), ("db",), ("api",), ("vpn", "guest"), ("member", "infra"), ("two", "local", "env", "six"))
 """A run uses few containers, so that they interact."""
 
