@@ -25,7 +25,7 @@ from tests.support.helm import CHART, render, server_settings
 from tests.support.launchers import python_launcher
 from tests.support.ports import own_ports
 from tests.support.released import is_in_history, unpack
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 SETUP_ACL, CHECK_UPGRADE = (
     runpy.run_path(str(CHART / "files" / name)) for name in ("setup_acl.py", "check_upgrade.py")
@@ -98,6 +98,7 @@ def test_new_cluster_is_closed_without_the_job_which_then_adds_no_token(tmp_path
     with rendered_servers(tmp_path, 3) as servers, connect(servers, tmp_path / "management") as manager:
         with connect(servers) as anonymous, pytest.raises(DeniedError):
             anonymous.kv_put("a", "1")
+        wait_for(lambda: manager.read(ListTokens()).value.tokens[0].details.created, "the leader to date the tokens")
         before = manager.read(ListTokens()).value.tokens
         assert {"helm-agent", "helm-metrics"} <= {token.description for token in before}
         with connect(servers, tmp_path / "agent") as agent:
