@@ -66,12 +66,10 @@ def subject(name: str, purpose: str, minutes: int, paths: tuple[str, ...], direc
     return extended(name, purpose, command, minutes=minutes, paths=own + paths)
 
 
-PACKAGES = """chromium chromium-driver curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 libc6-dev
+PACKAGES = """chromium chromium-driver curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 jq libc6-dev
     mmdebstrap musl-tools nginx openssl postgresql prometheus python3-venv systemd systemd-container unbound"""
 """The programs that tests need beyond Python (tests/support/runner/needs.py)."""
-ENGINES = (
-    "aardvark-dns conntrack containerd containernetworking-plugins iptables jq netavark podman podman-compose runc"
-)
+ENGINES = "aardvark-dns conntrack containerd containernetworking-plugins iptables netavark podman podman-compose runc"
 
 SIM = "python -m tests.correctness.sim"
 CLIENTS = "python -m tests.compat.clients"
@@ -405,7 +403,6 @@ JOBS = (
         "third-party clients of Consul and etcd",
         CLIENTS,
         paths=CONSUL + ETCD + tests("compat/clients"),
-        packages="jq",
     ),
     third_party(
         "patroni",

@@ -14,7 +14,7 @@ from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.needs("apt-get", "jq")]
 MIGRATE = "from-etcd.md", "Migrate the data"
 
 
