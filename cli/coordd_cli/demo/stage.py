@@ -14,7 +14,9 @@ from coordd.processes.children import PYTHON, Daemon, ProcessError, free_ports, 
 from coordd.resolver.dns_query import DnsAnswer, query
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.demo.report import Report
-from coordd_cli.demo.shell import Shell
+from coordd_cli.demo.shell import CommandError, Shell
+
+__all__ = ["CommandError", "Stage", "UnmetError"]
 
 _DNS_S = 5.0
 

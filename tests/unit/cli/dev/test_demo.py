@@ -11,8 +11,8 @@ import pytest
 
 from coordd.testing.programs import LocalAgent, LocalServer
 from coordd_cli.demo.report import Report
-from coordd_cli.demo.shell import CommandError, rows_of
-from coordd_cli.demo.stage import Stage
+from coordd_cli.demo.shell import rows_of
+from coordd_cli.demo.stage import CommandError, Stage
 from coordd_cli.demo.steps import STEPS, Step, play
 from coordd_cli.render import Renderer
 from tests.support.ports import own_ports
