@@ -13,6 +13,7 @@ import dns.exception
 import dns.message
 import dns.rrset
 
+from coordd.errors import ConfigError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.resolver import dns_query, hosts
@@ -21,7 +22,7 @@ from coordd_agent.dns.question import MalformedQuery, read_question
 from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
-from tests.fuzz.target import on_new_loop, words
+from tests.fuzz.target import check_message, on_new_loop, words
 from tests.support.dns_catalog import HandmadeCatalog, node, server
 
 _LABELS = words("service node addr query connect dc1 dc _tcp _web web coord consul arpa ip6 in-addr a " + "x" * 63)
@@ -102,7 +103,8 @@ def response_seeds() -> list[bytes]:
         response.use_edns(0)
         packet = response.to_wire()
         seeds.append(packet[2:4] + packet[6:12] + packet[len(query.to_wire()) :])
-    return [*seeds, b"\x83" + seeds[1][1:]]  # truncated, so that the client tries TCP
+    truncated, server_failure = b"\x83" + seeds[1][1:], b"\x81\2" + seeds[1][2:]
+    return [*seeds, truncated, server_failure]
 
 
 def _response(query: bytes, data: bytes) -> bytes:
@@ -165,10 +167,16 @@ class _NameServer:
 
 
 def run_client(data: bytes) -> None:
-    """The SRV records of a join address give hosts and ports."""
+    """The SRV records of a join address give hosts and ports, unless the response is a failure of the server."""
     sockets = SimpleNamespace(**vars(socket))
     sockets.socket = sockets.create_connection = lambda *_: _NameServer(data)
     with mock.patch.object(dns_query, "socket", sockets):
         answer = dns_query.query("127.0.0.1", 53, _HOST, "SRV", 60)
-        if any(record.type == "SRV" for record in answer.answers):
-            assert all(0 <= port < 1 << 16 for _, port in hosts._srv_targets(_HOST, [("127.0.0.1", 53)], ()))
+        try:
+            targets = hosts._srv_targets(_HOST, [("127.0.0.1", 53)], ())
+        except ConfigError as error:
+            check_message(str(error), data)
+            targets = []
+    has_records = any(record.type == "SRV" for record in answer.answers)
+    assert bool(targets) == (has_records and answer.status in ("NOERROR", "NXDOMAIN"))
+    assert all(0 <= port < 1 << 16 for _, port in targets)

@@ -48,5 +48,10 @@ FINDINGS = (
         "HTTPS record with a truncated ALPN",
         b"\x81\0\0\1\0\0\0\0\xc0\x0c\0\x41\0\1\0\0\0\x1e\0\x0a\0\1\0\0\1\0\3\x42h2",
     ),
+    Finding(
+        "dns-client",
+        "SRV record in a NOTIMP response",
+        b"\x81\4\0\1\0\0\0\0\xc0\x0c\0\x21\0\1\0\0\0\x1e\0\7\0\0\0\0\0\1\0",
+    ),
     Finding("grpc-check", "ORIGIN frame", b"\0\0\0\x0c\0\0\0\0\0"),
 )
