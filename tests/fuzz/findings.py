@@ -40,6 +40,8 @@ FINDINGS = (
     Finding("consul-snapshot", "expiry after the year 9999", b"\x80\x11" + encode(_TOKEN)),
     Finding("filter", "invalid pattern with a lone surrogate", rb'Name matches "[\ud800"'),
     Finding("go-template", "huge indent of a number", b"{{indent 99999999999 1}}"),
+    Finding("go-template", "map with keys of two types", b'{{sprig_set scratch 0 "a"}}'),
+    Finding("go-template", "value that doubles at each step", b'{{"a"' + b"|toJSON" * 40 + b"}}"),
     Finding("tar", "header that claims 7 GiB", _tar_header(7 << 30)),
     Finding("consul-json", "unknown field with a lone surrogate", b'\x05{"\\ud800": 1}'),
     Finding("consul-json", "error that is its own cause", b'\x05{"CreateIndex": 118446744073709551616}'),

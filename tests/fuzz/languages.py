@@ -7,9 +7,11 @@ from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 
+from coordd import limits
 from coordd.access.consul_rules import rules_of
 from coordd.access.rules import parse_rules
 from coordd.errors import InvalidError
@@ -156,6 +158,8 @@ def run_rules(data: bytes) -> None:
 _OF_THE_HOST = {"file", "env", "envOrDefault", "mustEnv", "sockaddr", "timestamp", "sprig_env", "sprig_expandenv"}
 _LONG_LOOP = re.compile(r"(?=.*range).*\d[\w.]{2}", re.DOTALL)
 """A template may loop a million times, which takes longer than the cap on one input."""
+_SMALL_VALUE = limits.TEMPLATE_VALUE._replace(size=1 << 20)
+"""A pipeline may double its value at each step, and reaching the real limit also takes longer than the cap."""
 
 
 def _pure_functions() -> dict[str, Any]:
@@ -183,7 +187,8 @@ def run_go_template(data: bytes) -> None:
     text = text_of(data)
     parsed = parse(text)
     if not _LONG_LOOP.match(text):
-        rendered = Evaluation(parsed, _pure_functions()).text()
+        with mock.patch.object(limits, "TEMPLATE_VALUE", _SMALL_VALUE):
+            rendered = Evaluation(parsed, _pure_functions()).text()
         assert "{{" in text or rendered == text
 
 

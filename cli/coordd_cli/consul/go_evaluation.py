@@ -28,7 +28,7 @@ from coordd_cli.consul.go_template import (
     Text,
     Value,
 )
-from coordd_cli.consul.go_values import Record, Strings, shown
+from coordd_cli.consul.go_values import Record, Strings, shown, sorted_items
 from coordd_cli.template_limits import Output
 
 _Scopes = list[dict[str, Any]]
@@ -100,7 +100,7 @@ class Evaluation:
                 case Action():
                     value = self._do(node, dot, scopes)
                     if not node.variables:
-                        out.append("<no value>" if value is None else shown(value))
+                        out.append(value if type(value) is str else _printed(value, node.line))
                 case TemplateCall(name="break" | "continue"):
                     raise _Leave(node.name)
                 case TemplateCall():
@@ -206,6 +206,14 @@ class Evaluation:
         return self._template if name == "executeTemplate" else self._functions[name]
 
 
+def _printed(value: Any, line: int) -> str:
+    try:
+        return "<no value>" if value is None else shown(value)
+    except Exception:
+        with _at(line):
+            raise
+
+
 def _else_if(block: Block) -> Block | None:
     """Return the next branch of a chain of `else if` or `else with`."""
     match block.otherwise:
@@ -219,7 +227,7 @@ def _items(collection: Any) -> Iterator[tuple[Any, Any]]:
         case None:
             return iter(())
         case Mapping():
-            return iter(sorted(collection.items()))
+            return iter(sorted_items(collection))
         case int() if not isinstance(collection, bool):
             return ((number, number) for number in range(collection))
         case list() | tuple() | range():

@@ -45,8 +45,16 @@ def to_bytes(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
 
 
+def sorted_items(values: Mapping[str, Any]) -> list[tuple[str, Any]]:
+    """Return the items of a map by key, the order in which Go visits them. Raises: ValueError."""
+    try:
+        return sorted(values.items())
+    except TypeError:
+        raise ValueError("a map has keys of different types, which can't be sorted") from None
+
+
 def shown(value: Any) -> str:
-    """Return a value as Go's `print` writes it. Raises: LimitError."""
+    """Return a value as Go's `print` writes it. Raises: LimitError, ValueError."""
     if isinstance(value, CONTAINERS):
         require_printable(value)
     return _shown(value)
@@ -63,7 +71,7 @@ def _shown(value: Any) -> str:
         case float():
             return _float(value)
         case Mapping():
-            return f"map[{' '.join(f'{_shown(key)}:{_shown(item)}' for key, item in sorted(value.items()))}]"
+            return f"map[{' '.join(f'{_shown(key)}:{_shown(item)}' for key, item in sorted_items(value))}]"
         case list() | tuple() | range():
             return f"[{' '.join(map(_shown, value))}]"
     return str(value)
@@ -248,7 +256,7 @@ def _json(value: Any, escaped: re.Pattern[str], line: str) -> Iterator[str]:
         case bool() | int():
             yield shown(value)
         case Mapping():
-            items = value.items() if isinstance(value, Record) else sorted(value.items())
+            items = value.items() if isinstance(value, Record) else sorted_items(value)
             for number, (key, item) in enumerate(items):
                 yield ("," if number else "{") + inner
                 yield from _json(shown(key), escaped, "")

@@ -345,6 +345,16 @@ def test_random_time_layouts_match_go() -> None:
         ("{{ range loop 11 }}{{ range loop 11 }}{{ end }}{{ end }}", "iterations"),
         ('{{ template "none" }}', "no template none"),
         ("{{ 1 | divide 0 }}", "line 1: division by zero"),
+        *(
+            ('\n{{ $m := sprig_set (sprig_dict "a" 1) 0 2 }}' + use, "line 2: a map has keys of different types")
+            for use in (
+                "{{ $m }}",
+                "{{ range $m }}{{ end }}",
+                '{{ scratch.Set "m" $m }}{{ scratch.MapValues "m" }}',
+                *(f"{{{{ {name} $m }}}}" for name in ("toJSON", "toYAML", "toTOML", "sprig_values")),
+            )
+        ),
+        ('\n{{ $m := sprig_dict }}{{ sprig_set $m "a" $m }}', "line 2: nesting exceeds"),
         ('{{ key "none" }}', "no key 'none'"),
         ('{{ range safeTree "none/" }}{{ end }}', "no keys that begin with 'none/'"),
         ('{{ range safeLs "app/a" }}{{ end }}{{ range safeLs "none" }}{{ end }}', "no keys that begin with 'none'"),
