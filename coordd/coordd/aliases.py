@@ -35,7 +35,9 @@ SERVER_OPTIONS: Mapping[str, str] = {"--refill": "--resync"}
 MODULES: Mapping[str, str] = {
     "coordd.client._async.kept": "coordd.client._async.ephemeral",
     "coordd.client._sync.kept": "coordd.client._sync.ephemeral",
+    "coordd.client.aio_lock": "coordd.client._async.lock",
     "coordd.client.archives": "coordd.client.procedures.archives",
+    "coordd.client.asks": "coordd.client.request_types",
     "coordd.client.calls": "coordd.client.protocol.calls",
     "coordd.client.changes": "coordd.client.procedures.changes",
     "coordd.client.core": "coordd.client.protocol.core",
@@ -49,6 +51,7 @@ MODULES: Mapping[str, str] = {
     "coordd.client.http_base": "coordd.client.connections.http_base",
     "coordd.client.jobs": "coordd.client.recipes.jobs",
     "coordd.client.links": "coordd.client.connections.links",
+    "coordd.client.lock": "coordd.client._sync.lock",
     "coordd.client.lock_steps": "coordd.client.recipes.lock_steps",
     "coordd.client.locks": "coordd.client.recipes.locks",
     "coordd.client.long_poll": "coordd.client.connections.long_poll",

@@ -41,8 +41,8 @@ _ONLY_RETURNED = frozenset(("Changes", "Election", "Job", "LocalAgent", "Lock", 
 
 _INTRODUCTION = """\
 The names on this page are the public API, and keep working in later releases. Every other module and name is
-internal, and may change in any release. The internal names that releases up to 0.4.0 had in `coordd.client`,
-`coordd.errors`, `coordd.messages` and `coordd.testing` are kept too.
+internal, and may change in any release. The internal names that 0.4.0 had in `coordd.client`, `coordd.errors`,
+`coordd.messages` and `coordd.testing` are kept too, as are [these of earlier releases](../../tests/compat/released_api.txt).
 [python.md](../python.md) is the tutorial.
 
 Each class with the prefix `Async` has the methods of the class without it, as coroutines, and is used with
