@@ -13,6 +13,7 @@ from coordd.messages.client import Servers, ServersRequest
 from coordd_cli.call import Call
 
 SECONDS = 5
+_SLEEP_S = 0.1
 
 Yes = Annotated[bool, typer.Option("--yes", help=f"Do not wait {SECONDS} seconds for Ctrl-C in a terminal.")]
 
@@ -36,7 +37,10 @@ def wait(call: Call, action: str) -> None:
         call.render.note(
             f"about to {action}", f"press Ctrl-C within {SECONDS} seconds to cancel (--yes skips this wait)"
         )
-        time.sleep(SECONDS)
+        # Python handles a signal that arrives just before a sleep only after that sleep.
+        deadline = time.monotonic() + SECONDS
+        while time.monotonic() < deadline:
+            time.sleep(_SLEEP_S)
     except KeyboardInterrupt:
         print("\ncancelled: nothing was changed", file=sys.stderr)
         raise

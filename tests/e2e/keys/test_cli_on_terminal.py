@@ -54,8 +54,9 @@ def key_count(root: Cli) -> int:
     return len(json.loads(root("kv", "export")))
 
 
-def test_deleting_all_keys_can_be_cancelled_and_needs_no_answer(root: Cli) -> None:
-    cancelled = on_screen(user(root, "keys"), *DELETE_ALL, cancel=True)
+@pytest.mark.parametrize("signal_wakes", [True, False])
+def test_deleting_all_keys_can_be_cancelled_and_needs_no_answer(root: Cli, signal_wakes: bool) -> None:
+    cancelled = on_screen(user(root, "keys"), *DELETE_ALL, cancel=True, signal_wakes=signal_wakes)
     assert re.match(r"about to delete ALL keys \(3\) of cluster \w+", cancelled.written)
     assert (cancelled.status, cancelled.lines[-1], key_count(root)) == (130, "cancelled: nothing was changed", 3)
     finished = on_screen(user(root, "keys"), *DELETE_ALL)

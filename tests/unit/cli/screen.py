@@ -13,11 +13,16 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import PATIENT
 
 _ATTACH = """
-import fcntl, os, signal, termios
+import fcntl, os, signal, termios, threading
 os.setsid()
 fcntl.ioctl(2, termios.TIOCSCTTY, 0)
 signal.signal(signal.SIGINT, signal.default_int_handler)
 """
+_NO_WAKEUP = """
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+"""
+"""Another thread takes the signal. Like one that arrives just before a sleep, it does not interrupt that sleep."""
 
 
 class Screen(NamedTuple):
@@ -37,12 +42,18 @@ class Screen(NamedTuple):
 
 
 def on_screen(
-    environment: Mapping[str, str], *arguments: str, cancel: bool = False, columns: int = 80, stdout: int | None = None
+    environment: Mapping[str, str],
+    *arguments: str,
+    cancel: bool = False,
+    signal_wakes: bool = True,
+    columns: int = 80,
+    stdout: int | None = None,
 ) -> Screen:
     """Run coordctl. With `cancel`, type Ctrl-C when it offers that; it then waits as long as this takes."""
     screen, device = pty.openpty()
     termios.tcsetwinsize(device, (24, columns))
-    first = f"{PATIENT}{_ATTACH}from coordd_cli import grace_period\ngrace_period.SECONDS = {3600 if cancel else 0}"
+    first = PATIENT + _ATTACH + ("" if signal_wakes else _NO_WAKEUP)
+    first += f"from coordd_cli import grace_period\ngrace_period.SECONDS = {3600 if cancel else 0}"
     process = fork_server.start("coordctl", arguments, environment, device, stdout or device, device, first)
     os.close(device)
     written = b""
