@@ -28,7 +28,7 @@ from coordd_cli.consul.go_template import (
     Text,
     Value,
 )
-from coordd_cli.consul.go_values import Record, Strings, shown, sorted_items
+from coordd_cli.consul.go_values import Record, Strings, shown, sorted_by_key
 from coordd_cli.template_limits import Output
 
 _Scopes = list[dict[str, Any]]
@@ -100,7 +100,7 @@ class Evaluation:
                 case Action():
                     value = self._do(node, dot, scopes)
                     if not node.variables:
-                        out.append(value if type(value) is str else _printed(value, node.line))
+                        out.append(_printed(value, node.line))
                 case TemplateCall(name="break" | "continue"):
                     raise _Leave(node.name)
                 case TemplateCall():
@@ -227,7 +227,7 @@ def _items(collection: Any) -> Iterator[tuple[Any, Any]]:
         case None:
             return iter(())
         case Mapping():
-            return iter(sorted_items(collection))
+            return iter(sorted_by_key(collection.items()))
         case int() if not isinstance(collection, bool):
             return ((number, number) for number in range(collection))
         case list() | tuple() | range():

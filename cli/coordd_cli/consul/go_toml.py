@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from coordd_cli.consul.go_values import shown, sorted_items, to_json
+from coordd_cli.consul.go_values import shown, sorted_by_key, to_json
 
 _BARE = re.compile("[A-Za-z0-9_-]+")
 
@@ -18,7 +18,7 @@ def to_toml(value: Any) -> str:
 def _lines(values: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
     """Yield the lines of a table: first its own values, then the tables in it."""
     indent = "  " * len(path)
-    items = sorted_items({key: item for key, item in values.items() if item is not None})
+    items = sorted_by_key((key, item) for key, item in values.items() if item is not None)
     for key, child in items:
         if not _tables(child):
             yield f"{indent}{_key(key)} = {_value(child)}"
@@ -53,7 +53,8 @@ def _value(value: Any) -> str:
         case list() | tuple() | range():
             return f"[{', '.join(map(_value, value))}]"
         case Mapping():
-            return f"{{{', '.join(f'{_key(key)} = {_value(item)}' for key, item in sorted_items(value) if item is not None)}}}"
+            items = sorted_by_key(value.items())
+            return f"{{{', '.join(f'{_key(key)} = {_value(item)}' for key, item in items if item is not None)}}}"
         case bool() | int():
             return shown(value)
     raise TypeError(f"{shown(value)[:40]} can't be written as TOML")

@@ -7,7 +7,7 @@ them back into bytes.
 import json
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from decimal import Decimal
 from functools import partial
@@ -45,10 +45,11 @@ def to_bytes(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
 
 
-def sorted_items(values: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    """Return the items of a map by key, the order in which Go visits them. Raises: ValueError."""
+def sorted_by_key(entries: Iterable[Any]) -> list[Any]:
+    """Sort the keys or items of a map, as Go does when it visits them. Raises: ValueError."""
+    listed = list(entries)  # a value that is no collection keeps its own TypeError
     try:
-        return sorted(values.items())
+        return sorted(listed)
     except TypeError:
         raise ValueError("a map has keys of different types, which can't be sorted") from None
 
@@ -71,7 +72,7 @@ def _shown(value: Any) -> str:
         case float():
             return _float(value)
         case Mapping():
-            return f"map[{' '.join(f'{_shown(key)}:{_shown(item)}' for key, item in sorted_items(value))}]"
+            return f"map[{' '.join(f'{_shown(key)}:{_shown(item)}' for key, item in sorted_by_key(value.items()))}]"
         case list() | tuple() | range():
             return f"[{' '.join(map(_shown, value))}]"
     return str(value)
@@ -256,7 +257,7 @@ def _json(value: Any, escaped: re.Pattern[str], line: str) -> Iterator[str]:
         case bool() | int():
             yield shown(value)
         case Mapping():
-            items = value.items() if isinstance(value, Record) else sorted_items(value)
+            items = value.items() if isinstance(value, Record) else sorted_by_key(value.items())
             for number, (key, item) in enumerate(items):
                 yield ("," if number else "{") + inner
                 yield from _json(shown(key), escaped, "")

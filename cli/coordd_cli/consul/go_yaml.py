@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from coordd_cli.consul.go_values import shown, sorted_items, to_bytes, translated
+from coordd_cli.consul.go_values import shown, sorted_by_key, to_bytes, translated
 
 _OF_ANOTHER_KIND = re.compile(
     r"""~|null|Null|NULL|[yYnN]|yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF
@@ -51,7 +51,7 @@ def to_yaml(value: Any) -> str:
 def _lines(value: Any, indent: str) -> Iterator[str]:
     """Yield the lines of a value. The first one has no indent, because it follows a key or a dash."""
     if isinstance(value, Mapping) and value:
-        items = value.items() if type(value) is not dict else sorted_items(value)
+        items = value.items() if type(value) is not dict else sorted_by_key(value.items())
         for number, (key, inner) in enumerate(items):
             start = f"{indent if number else ''}{_quoted(shown(key))}:"
             if inner and isinstance(inner, Mapping | list | tuple | range):

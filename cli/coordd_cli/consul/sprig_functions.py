@@ -22,7 +22,7 @@ from typing import Any
 from coordd import limits
 from coordd.expressions.patterns import compile_pattern
 from coordd.limits.nesting import LimitError, check_number
-from coordd_cli.consul.go_values import from_json, quoted, shown, sorted_items, to_bytes, to_json, to_text
+from coordd_cli.consul.go_values import from_json, quoted, shown, sorted_by_key, to_bytes, to_json, to_text
 
 pattern = partial(compile_pattern, max_seconds=2.0)
 """Compiles a regular expression, which may take long: users write templates for themselves. Raises:
@@ -301,8 +301,8 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "unset": _unset,
     "hasKey": lambda values, key: key in values,
     "pluck": lambda key, *maps: [values[key] for values in maps if key in values],
-    "keys": lambda *maps: [key for values in maps for key in sorted(values)],
-    "values": lambda values: [value for _, value in sorted_items(values)],
+    "keys": lambda *maps: [key for values in maps for key in sorted_by_key(values)],
+    "values": lambda values: [value for _, value in sorted_by_key(values.items())],
     "pick": lambda values, *keys: {key: value for key, value in values.items() if key in keys},
     "omit": lambda values, *keys: {key: value for key, value in values.items() if key not in keys},
     "dig": _dig,

@@ -30,7 +30,7 @@ from coordd_cli.consul.go_values import (
     go_time,
     printed,
     shown,
-    sorted_items,
+    sorted_by_key,
     to_bytes,
     to_json,
     to_text,
@@ -166,7 +166,7 @@ def _scratch() -> Record:
         SetX=partial(put, anew=False),
         MapSet=put_into_map,
         MapSetX=partial(put_into_map, anew=False),
-        MapValues=lambda name: [value for _, value in sorted_items(kept.get(name) or {})],
+        MapValues=lambda name: [value for _, value in sorted_by_key((kept.get(name) or {}).items())],
     )
 
 
@@ -359,7 +359,7 @@ _PLAIN: Mapping[str, Callable[..., Any]] = {
     "byPort": _by_port,
     "byTag": _by_tag,
     "explode": lambda pairs: _exploded((pair["Key"], pair["Value"]) for pair in pairs),
-    "explodeMap": lambda values: _exploded(sorted_items(values)),
+    "explodeMap": lambda values: _exploded(sorted_by_key(values.items())),
     "mergeMap": merged,
     "mergeMapWithOverride": partial(merged, override=True),
     "contains": lambda item, having: _is_in(having, item),

@@ -351,7 +351,7 @@ def test_random_time_layouts_match_go() -> None:
                 "{{ $m }}",
                 "{{ range $m }}{{ end }}",
                 '{{ scratch.Set "m" $m }}{{ scratch.MapValues "m" }}',
-                *(f"{{{{ {name} $m }}}}" for name in ("toJSON", "toYAML", "toTOML", "sprig_values")),
+                *(f"{{{{ {name} $m }}}}" for name in ("toJSON", "toYAML", "toTOML", "sprig_keys", "sprig_values")),
             )
         ),
         ('\n{{ $m := sprig_dict }}{{ sprig_set $m "a" $m }}', "line 2: nesting exceeds"),
