@@ -233,6 +233,7 @@ class Agent:
             self._resolver,
             self._control,
             self._overlay,
+            self._authorizers,
         )
         self._audit = self._make_audit()
         self._replicas = Replicas(self._client)

@@ -363,8 +363,8 @@ class AntiEntropy:
         try:
             done = await self._write(with_node_check(command, copy) if claims_node else command)
         except _REFUSALS as error:
-            if not (isinstance(error, DeniedError) and await self._write_with_service_token(command, copy)):
-                await self._send_parts(command, copy, error)
+            if refusal := await self._write_with_service_token(command, copy, error):
+                await self._send_parts(command, copy, refusal)
             return
         if not self._is_claimed:
             self._is_claimed = self.was_claimed = True
@@ -420,18 +420,21 @@ class AntiEntropy:
                 del tokens[key]
         return tokens
 
-    async def _write_with_service_token(self, command: SyncCommand, copy: CatalogCopy) -> bool:
-        """Send the command again with the token that registered the service, as Consul does.
-        Returns False if that is denied too."""
+    async def _write_with_service_token(
+        self, command: SyncCommand, copy: CatalogCopy, error: CoorddError
+    ) -> CoorddError | None:
+        """If `error` is a denial, send the command again with the token that registered the service,
+        as Consul does. Return the error to report, or None if the command was written."""
         tokens = {self._tokens.get(owner, "") for owner in _owners(command, copy)}
-        if len(tokens) != 1 or not (token := tokens.pop()):
-            return False
+        if not isinstance(error, DeniedError) or len(tokens) != 1 or not (token := tokens.pop()):
+            return error
         try:
             done = await self._write(command, token)
-        except DeniedError:
-            return False
+        except DeniedError as second:
+            text = f"{error.text}; the token that registered the service is denied too: {second.text}"
+            return DeniedError(text, hint=error.hint, reason=error.reason)
         self._written(command, copy, done.index)
-        return True
+        return None
 
     async def _withdraw(self, service_id: str, copy: CatalogCopy) -> None:
         """Deregister a service that no local token may update, so that clients are not sent to a

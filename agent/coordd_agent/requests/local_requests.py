@@ -1,6 +1,7 @@
 """Handles requests about the agent itself: this host's services and checks, and TTL updates."""
 
 import asyncio
+import logging
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -8,11 +9,11 @@ from functools import partial
 
 import msgspec
 
-from coordd.access.authorizer import Authorizer
-from coordd.errors import DeniedError, InvalidError
+from coordd.access.authorizer import Authorizer, authorizer_of
+from coordd.errors import CoorddError, DeniedError, InvalidError
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import Ok, ReadResult, ReplyBody
-from coordd.messages.command import CheckStatus
+from coordd.messages.command import CheckStatus, ServiceDefinition
 from coordd.messages.local import (
     DeregisterService,
     Leave,
@@ -35,7 +36,8 @@ from coordd.messages.query import (
 )
 from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import ABOUT_HOST
-from coordd_agent.access.local_permissions import PermissionCheck, authorized, require, visible
+from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.local_permissions import PermissionCheck, authorized, require, require_registration, visible
 from coordd_agent.catalog.anti_entropy import STALL_S, AntiEntropy, Pushed
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
@@ -49,7 +51,10 @@ from coordd_agent.services.registrations import Registrations, set_maintenance
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 
+log = logging.getLogger(__name__)
+
 _CATALOG_TIMEOUT_S = 2.0
+_OWN_RULES_TIMEOUT_S = 1.0
 _RELOAD_WAIT_S = 5.0
 _TTL_FRACTION = 0.25
 """Fraction of its TTL that an update may wait for the catalog. The service can't send the next
@@ -68,6 +73,7 @@ class LocalRequests:
     resolver: Resolver
     control: Control
     overlay: LocalOverlay | None = None
+    authorizers: Authorizers | None = None
 
     @property
     def registered(self) -> Registrations:
@@ -85,6 +91,41 @@ class LocalRequests:
         await self.registrar.change(change)
         await self.anti_entropy.push(_CATALOG_TIMEOUT_S)
 
+    async def token_to_save(
+        self, token: str, service: ServiceDefinition, check_ids: Iterable[str]
+    ) -> tuple[str, tuple[str, ...]]:
+        """Return the token to save with an authorized registration, and warnings for the caller.
+        A management token is dropped if the agent's own is known to suffice."""
+        if not token or self.authorizers is None or not self.authorizers.is_known_management(token):
+            return token, ()
+        if await self._may_register(self.authorizers, service, check_ids):
+            return "", ()
+        warning = (
+            f"the management token is saved on this host, because the agent's own token is not known to have write "
+            f"permission for service {service.name!r}; register again with a token for that service alone"
+        )
+        before = self.registered.services.get(service.id)
+        if before is None or before.token != token:
+            log.warning("%s", warning)
+        return token, (warning,)
+
+    async def _may_register(
+        self, authorizers: Authorizers, service: ServiceDefinition, check_ids: Iterable[str]
+    ) -> bool:
+        """Return whether the rules of the agent's own token allow a registration. The default policy
+        does not count, because "allow" usually lasts only while access control is introduced."""
+        own = self.control.client.token
+        try:
+            async with asyncio.timeout(_OWN_RULES_TIMEOUT_S):
+                await authorizers.of(own)
+            if (rules := authorizers.rules_of(own)) is None:
+                return False
+            authorizer = authorizer_of(msgspec.structs.replace(rules, default="deny"))
+            require_registration(authorizer, self.registered, self.anti_entropy.node.name, service, check_ids)
+        except (CoorddError, TimeoutError):
+            return False
+        return True
+
     async def await_report(self, wait_s: float) -> Pushed:
         """Wait until a TTL update has reached the catalog, unless anti-entropy is stalled."""
         return await self.anti_entropy.push(0.0 if self.anti_entropy.is_stalled else wait_s)
@@ -100,7 +141,7 @@ class LocalRequests:
         return pushed
 
     async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float, token: str = "") -> ReplyBody:
-        """Authorize and handle a request. A registered service keeps `token`, in case the agent's own
+        """Authorize and handle a request. A registered service may keep `token`, in case the agent's own
         may not write it to the catalog. Raises: RequestError."""
 
         def authorize(known: Registrations) -> None:
@@ -136,6 +177,8 @@ class LocalRequests:
                 return Ok()
             case RegisterService(service=service):
                 target_id = service.id
+                token, warnings = await self.token_to_save(token, service, {check.id for check in body.checks})
+                notes += warnings
                 change = partial(self.runner.holders.register, request=body, token=token, warn=notes.append)
             case DeregisterService(service_id=target_id):
                 change = partial(self.runner.holders.deregister, request=body)

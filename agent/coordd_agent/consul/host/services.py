@@ -72,12 +72,11 @@ async def _register(request: Request) -> Answer[bytes]:
         raise HttpError(500, problem)
     require_takes(request, wanted.checks)
     replace = request.first("replace-existing-checks", "false") in ("", "true")
+    token, _ = await local.token_to_save(request.token, service, chosen)
 
     def change(known: Registrations) -> Registrations:
         specs = tuple(map(local.with_existing_status, with_unique_ids(known, service.id, wanted.checks)))
-        return register(
-            known, service, specs, keep_checks=not replace, as_consul=True, token=request.token, later=wanted.later
-        )
+        return register(known, service, specs, keep_checks=not replace, as_consul=True, token=token, later=wanted.later)
 
     await local.change(authorized(authorize, change))
     return Answer()
