@@ -92,6 +92,8 @@ class Resolution:
         self._pool: Pool | None = None
         self._is_broken = False
         """Whether a CNAME chain has a loop, is too long, or needs a missing view."""
+        self.needs_recursors = False
+        """Whether the answer leaves out a host that only a recursor could resolve."""
         self._locality = by_locality(self.settings, self.here)
         self.qtype, self.owner = self.question.qtype, self.question.owner
         self.lookup = self._parse(self.question.name, self.qtype)
@@ -487,6 +489,8 @@ class Resolution:
             return chain
         self._is_broken = False  # musl fails a whole lookup if one family gets SERVFAIL
         self._rotates = False  # a pool has the target's name
+        if not self.settings.recursors and self.qtype in _NEED_ADDRESSES and chain[-1].type == CNAME:
+            self.needs_recursors |= isinstance(self._parse(labels_of(chain[-1].target), A), Outside)
         owner, ttl = chain[0].owner, min(rr.ttl for rr in chain)
         return [rr._replace(owner=owner, ttl=ttl) for rr in chain if rr.type in (A, AAAA)]
 

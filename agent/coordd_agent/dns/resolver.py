@@ -95,6 +95,7 @@ class Resolver:
         self.settings = settings
         self._here = here
         self._conversions = ConversionCache()
+        self._has_advised_recursors = False
         self._recursors = Recursors(settings) if settings.recursors else None
 
     def reconfigure(self, settings: DnsSettings, here: Location) -> None:
@@ -240,12 +241,19 @@ class Resolver:
             resolution = Resolution(
                 question, views, self.settings, self._rng, time.time(), self._here, client, turn, wants_pool
             )
-            return resolution.answer(), views
+            answer = resolution.answer()
         except Exception:
             self._log_failure(question)
             views.missing.clear()
             views.missing_hosts.clear()
             return DnsAnswer(SERVFAIL), views
+        if resolution.needs_recursors and not self._has_advised_recursors:
+            self._has_advised_recursors = True
+            log.warning(
+                "an answer leaves out an instance whose address is a host name; set dns.recursors to resolve it",
+                extra={"facts": {"question": b".".join(question.name).decode(errors="replace")}},
+            )
+        return answer, views
 
     def _log_failure(self, question: Question) -> None:
         """Count and log an exception. Queries are untrusted, so an error that one causes must not stop the agent."""
