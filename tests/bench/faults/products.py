@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from coordd.client import Client
+from coordd.client import Client, connect
 from coordd.messages.client import BootstrapRequest, Info, InfoRequest
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.processes.children import Daemon, clean_environment, daemon_command, program
@@ -62,6 +62,10 @@ class Product(ABC):
     @abstractmethod
     def start_lock(self, host: Host) -> Daemon:
         """Start the product's lock command. It prints the lock's name once it holds it, and exits if it loses it."""
+
+    def reported_problems(self) -> list[str]:
+        """Return the problems that the product's agents report to an operator."""
+        return []
 
     def _start(self, host: Host, name: str, command: Sequence[object]) -> Daemon:
         log = self.directory / f"{host.name}-{name}.log"
@@ -134,6 +138,14 @@ class Coordd(ProductWithAgents):
         options = ["--agent", self.directory / host.name / "agent.sock", "--token-file", self.directory / TOKEN]
         lock = ["lock", f"--ttl={TTL_S}s", lock_name(host.name), "--", *_locked_command(host)]
         return self._start(host, "lock", [*program("coordctl"), *options, *lock])
+
+    def reported_problems(self) -> list[str]:
+        def problem(host: Host) -> str:
+            socket = f"ipc://{self.directory / host.name}/agent.sock"
+            with connect({"COORD_AGENT": socket, "COORD_TOKEN": _MANAGEMENT_TOKEN}) as client:
+                return str(client.info().figures["problem"])
+
+        return list(filter(None, map(problem, CLIENTS)))
 
     def _environment(self) -> dict[str, str]:
         return clean_environment(self.directory, PYTHONPATH=python_path(self.source))

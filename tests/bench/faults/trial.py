@@ -43,7 +43,17 @@ def run(trial: Trial, directory: Path, synchronize: Callable[[], None], delay_s:
         load = _Load(trial, product)
         synchronize()
         time.sleep(delay_s)
-        return _measure(trial, product, load)
+        result = _measure(trial, product, load)
+        if trial.source == ROOT:  # an earlier commit is only measured
+            _check_that_problems_end(product)
+        return result
+
+
+def _check_that_problems_end(product: Product) -> None:
+    try:
+        wait_for(lambda: not product.reported_problems(), timeout_s=_RECOVERY_S)
+    except AssertionError:
+        raise RuntimeError(f"agents still report problems after the fault: {product.reported_problems()}") from None
 
 
 def _start_client(action: str, trial: Trial, host: Host, directory: Path) -> Daemon:

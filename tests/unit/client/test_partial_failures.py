@@ -190,6 +190,8 @@ def test_detour_around_a_slow_path_outlasts_late_replies(client: Client, end: st
     client.reply(*direct, DONE)
     client.reply(*client.path_pings[0], Ok())
     assert (hedged.forward_to, client.core.servers.detoured_leader) == ("a", "a")
+    client.write()
+    client.forward(*client.fetch_one())
     client.advance(0.5 if end == "fast path" else 1.0)
     client.reply(*client.path_pings[-1], Ok() if end == "fast path" else Error("busy", "no"))
     client.write()

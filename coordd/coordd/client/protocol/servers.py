@@ -331,9 +331,9 @@ class ServerList:
 
     def forwarded(self, leader: str, now: float) -> None:
         """Record that a follower forwards a request to this leader."""
-        known = self._leader
-        if not known.is_detoured and leader == self.leader_to_forward_to(now - _DETOUR_S, ()):
-            self._leader = known._replace(is_detoured=True)
+        # Only the end of a silence clears `is_detoured`, so a slow path must not set it.
+        if not self.detoured_leader and leader == self.leader_to_forward_to(now - _DETOUR_S, ()):
+            self._leader = self._leader._replace(is_detoured=True)
 
     # --- choice of a server -------------------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.grpc import GrpcError
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.http import Response
+from tests.correctness.sim.agents.switch import Undo
 from tests.support.waiting import eventually
 
 RESUME_S = 5.0
@@ -43,6 +44,18 @@ _CHECK = "flapping"
 
 class _ExpiredError(Exception):
     """The cluster no longer has the session or lease."""
+
+
+async def lasting_problems(cluster: SimulatedCluster, undo: Undo = lambda: None) -> dict[str, str]:
+    """End a fault, and return the problems that agents still report after `OBSERVE_S`, by host."""
+    undo()
+    clients = {name: host.client(cluster.token) for name, host in cluster.hosts.items()}
+    deadline = time.monotonic() + OBSERVE_S
+    while True:
+        reports = {name: str((await client.info()).figures["problem"]) for name, client in clients.items()}
+        if not any(reports.values()) or time.monotonic() >= deadline:
+            return {name: problem for name, problem in reports.items() if problem}
+        await asyncio.sleep(_PAUSE_S)
 
 
 class Contract:

@@ -1,16 +1,17 @@
 """One run in which one server, its links or a neighbour goes bad, while `Contract` checks every host.
 
-The contract covers a single failure, so each run has one, and most never heal. Settings and budgets
-are the defaults.
+The contract covers a single failure, so each run has one, and most last until its end. Agents must
+then stop reporting it. Settings and budgets are the defaults.
 """
 
 import asyncio
+import contextlib
 from dataclasses import dataclass, replace
 from typing import TextIO
 
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.faults import ServerFaults, wait_for_heartbeat
-from tests.correctness.sim.agents.partial_failures.contract import OBSERVE_S, RESUME_S, Contract
+from tests.correctness.sim.agents.partial_failures.contract import OBSERVE_S, RESUME_S, Contract, lasting_problems
 from tests.correctness.sim.agents.partial_failures.neighbours import Burst, exceed_mtu, write_steadily
 from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.randomness import SeededRandom
@@ -79,6 +80,7 @@ async def _simulate(cluster: SimulatedCluster, seed: int, outcome: Outcome) -> N
     if plan.has_acls:
         await cluster.enable_acls()
     hosts = [await cluster.start_agent(f"h{number}") for number in range(1, plan.hosts + 1)]
+    remaining_fault = contextlib.ExitStack()
     async with Contract(cluster) as contract:
         outcome.violations = contract.violations
         if plan.writes_per_s:
@@ -95,11 +97,13 @@ async def _simulate(cluster: SimulatedCluster, seed: int, outcome: Outcome) -> N
             server = (await wait_for_heartbeat(cluster, servers) if plan.at_heartbeat else None) or rng.choice(servers)
             outcome.scenario = f"{'leader' if plan.hits_leader else 'follower'} {server.name}: {plan.fault}"
             cluster.record(server.name, f"fault: {plan.fault}")
-            undo = faults[plan.fault](server)
+            remaining_fault.callback(faults[plan.fault](server))
             if plan.heals_after_s is not None:
                 await asyncio.sleep(plan.heals_after_s)
                 cluster.record(server.name, "recovered")
-                undo()
+                remaining_fault.close()
             await asyncio.sleep(OBSERVE_S if plan.heals_after_s is None else 2 * RESUME_S)
+    for name, problem in (await lasting_problems(cluster, remaining_fault.close)).items():
+        contract.fail(f"the agent {name}", f"still reports after the fault: {problem}")
     outcome.counts.update({f"contract: {name}": count for name, count in contract.counts.items()})
     outcome.counts[f"single fault: {plan.fault}"] += 1

@@ -11,7 +11,7 @@ from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.query import ListChecks
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.faults import CONGESTING_S, ServerFaults, wait_for_heartbeat
-from tests.correctness.sim.agents.partial_failures.contract import OBSERVE_S, RESUME_S, Contract
+from tests.correctness.sim.agents.partial_failures.contract import OBSERVE_S, RESUME_S, Contract, lasting_problems
 from tests.correctness.sim.agents.partial_failures.neighbours import Burst, exceed_mtu, write_steadily
 from tests.correctness.sim.agents.server import SocketServer
 from tests.correctness.sim.agents.switch import CLIENT_PORT, Undo
@@ -38,10 +38,11 @@ def inject(cluster: SimulatedCluster, fault: str, server: SocketServer) -> Undo:
 async def test_agent_that_reaches_only_followers_is_served(cluster: SimulatedCluster, blocked: list[str]) -> None:
     async with Contract(cluster) as contract:
         await asyncio.sleep(1)
-        cluster.switch.block(cluster.leader.name, CLIENT_PORT, blocked)
+        undo = cluster.switch.block(cluster.leader.name, CLIENT_PORT, blocked)
         await asyncio.sleep(OBSERVE_S)
     assert contract.violations == {}
     assert max(contract.longest_wait_s.values()) <= FORWARDING_S
+    assert await lasting_problems(cluster, undo) == {}
 
 
 @pytest.mark.parametrize("is_upload", [True, False], ids=["writes", "reads"])
@@ -49,19 +50,21 @@ async def test_burst_of_large_values_is_sent_once_and_costs_no_lock(cluster: Sim
     async with Contract(cluster) as contract:
         await asyncio.gather(Burst(is_upload).run(cluster, cluster.hosts["h1"], contract), asyncio.sleep(OBSERVE_S))
     assert contract.violations == {}
+    assert await lasting_problems(cluster) == {}
 
 
 async def test_leader_with_a_congested_uplink_is_replaced(cluster: SimulatedCluster) -> None:
     async with Contract(cluster) as contract:
         contract.spawn(write_steadily(cluster, 20))
         congested = cluster.leader
-        inject(cluster, "gradually congested uplink", congested)
+        undo = inject(cluster, "gradually congested uplink", congested)
         await asyncio.sleep(CONGESTING_S + RESUME_S)
         if not cluster.has_leader or cluster.leader is congested:
             contract.fail("the leader", f"was not replaced within {RESUME_S} s")
         await asyncio.sleep(OBSERVE_S - RESUME_S)
     assert contract.violations == {}
     assert cluster.leader is not congested
+    assert await lasting_problems(cluster, undo) == {}
 
 
 async def test_follower_that_cannot_send_to_the_leader_fails_no_node(cluster: SimulatedCluster) -> None:
@@ -71,9 +74,10 @@ async def test_follower_that_cannot_send_to_the_leader_fails_no_node(cluster: Si
         await asyncio.sleep(2)
         follower = await wait_for_heartbeat(cluster, cluster.followers)
         assert follower is not None, "all agents send their heartbeats to the leader"
-        inject(cluster, "outgoing peer connections dropped", follower)
+        undo = inject(cluster, "outgoing peer connections dropped", follower)
         await asyncio.sleep(2 * RESUME_S)
     assert contract.violations == {}
+    assert await lasting_problems(cluster, undo) == {}
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
@@ -81,9 +85,10 @@ async def test_small_requests_pass_an_mtu_black_hole_at_the_leader(cluster: Simu
     async with Contract(cluster) as contract:
         contract.spawn(exceed_mtu(cluster, cluster.hosts["h1"], method))
         await asyncio.sleep(1)
-        inject(cluster, "MTU black hole", cluster.leader)
+        undo = inject(cluster, "MTU black hole", cluster.leader)
         await asyncio.sleep(OBSERVE_S)
     assert contract.violations == {}
+    assert await lasting_problems(cluster, undo) == {}
 
 
 @pytest.mark.parametrize("writer", ["h1", "h2"], ids=["registered agent", "agent without sequence numbers"])
@@ -101,7 +106,7 @@ async def test_check_result_is_as_fast_as_a_key_after_the_leader_freezes(
         result: Any = follower.machine.query(ListChecks(status="critical"), ALLOW_ALL).value
         return [info.check.id for info in result.checks] == ["disk"]
 
-    cluster.leader.pause()
+    undo = inject(cluster, "freeze", cluster.leader)
     began = time.monotonic()
     assert (await host.http("PUT", "/v1/agent/check/fail/disk")).status == 200
     assert (await cluster.hosts[writer].http("PUT", "/v1/kv/a", b"1")).status == 200
@@ -109,3 +114,4 @@ async def test_check_result_is_as_fast_as_a_key_after_the_leader_freezes(
     await eventually(is_critical)
     check_s = time.monotonic() - began
     assert check_s <= min(key_s + 1, RESUME_S)
+    assert await lasting_problems(cluster, undo) == {}

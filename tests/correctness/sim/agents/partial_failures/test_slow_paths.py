@@ -15,7 +15,7 @@ from coordd.messages.codec import decode_request
 from coordd.messages.query import KvGet
 from coordd.server.requests import client_handler, inbox
 from tests.correctness.sim.agents.cluster import CLIENT_HOST, SimulatedCluster
-from tests.correctness.sim.agents.partial_failures.contract import RESUME_S
+from tests.correctness.sim.agents.partial_failures.contract import RESUME_S, lasting_problems
 from tests.correctness.sim.agents.server import SocketServer
 
 pytestmark = pytest.mark.slow
@@ -72,6 +72,7 @@ async def test_slow_path_to_the_leader_is_bypassed_until_it_recovers(
     forwarded = host.agent._client.forwarded_requests
     await request()
     assert host.agent._client.forwarded_requests == forwarded > 0
+    assert await lasting_problems(cluster) == {}
 
 
 async def test_stale_reads_leave_a_server_with_a_slow_path(cluster: SimulatedCluster) -> None:
@@ -87,10 +88,11 @@ async def test_blocking_query_leaves_a_slow_path(cluster: SimulatedCluster) -> N
     host, writer = await cluster.start_agent("h1"), cluster.client()
     index = (await writer.kv_put("a", b"0")).index
     waiter = asyncio.ensure_future(host.http("GET", f"/v1/kv/a?index={index}"))
-    cluster.switch.delay([(cluster.leader.name, "h1")], 8, ramp_s=10)
+    undo = cluster.switch.delay([(cluster.leader.name, "h1")], 8, ramp_s=10)
     await latencies(lambda: host.http("PUT", "/v1/kv/b"), 10)
     index = (await writer.kv_put("a", b"1")).index
     assert (await asyncio.wait_for(waiter, FAST_S)).json[0]["ModifyIndex"] == index
+    assert await lasting_problems(cluster, undo) == {}
 
 
 def overload(server: SocketServer, cost_s: float, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,9 +11,9 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.settings import EtcdSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
-from tests.correctness.sim.agents.partial_failures.contract import RESUME_S
+from tests.correctness.sim.agents.partial_failures.contract import RESUME_S, lasting_problems
 from tests.correctness.sim.agents.simulation import FAILOVER_S
-from tests.correctness.sim.agents.switch import CLIENT_PORT
+from tests.correctness.sim.agents.switch import CLIENT_PORT, Undo
 
 pytestmark = pytest.mark.slow
 
@@ -38,8 +38,8 @@ async def writer(cluster: SimulatedCluster) -> AsyncClient:
     return cluster.client()
 
 
-def block_leader(cluster: SimulatedCluster, host: SimulatedHost) -> None:
-    cluster.switch.block(cluster.leader.name, CLIENT_PORT, [host.name])
+def block_leader(cluster: SimulatedCluster, host: SimulatedHost) -> Undo:
+    return cluster.switch.block(cluster.leader.name, CLIENT_PORT, [host.name])
 
 
 @pytest.mark.parametrize("method", ["v3lockpb.Lock/Lock", "v3electionpb.Election/Campaign"])
@@ -56,10 +56,11 @@ async def test_lock_passes_from_waiter_to_waiter(
         waiter = asyncio.ensure_future(acquire())
         await asyncio.sleep(2)
         if not number:
-            block_leader(cluster, host)
+            undo = block_leader(cluster, host)
         assert not waiter.done()
         await writer.kv_delete(key)
         key = await asyncio.wait_for(waiter, delay_s)
+    assert await lasting_problems(cluster, undo) == {}
 
 
 async def test_watch_gets_events_and_progress(
@@ -77,7 +78,7 @@ async def test_watch_gets_events_and_progress(
     with host.grpc("etcdserverpb.Watch/Watch") as call:
         call.send(wire.WatchRequest(create_request={"key": b"a", "progress_notify": True}).SerializeToString())
         await receive_until(0)
-        block_leader(cluster, host)
+        undo = block_leader(cluster, host)
         for number, delay_s in enumerate((FAILOVER_S, FRESH_S, FRESH_S)):
             written = await writer.kv_put("a", value := b"%d" % number)
             assert await asyncio.wait_for(receive_until(written.index), delay_s) == [value]
@@ -86,6 +87,7 @@ async def test_watch_gets_events_and_progress(
             assert await asyncio.wait_for(receive_until(written.index), FRESH_S) == []
             written = await writer.kv_put("periodic", value)
             assert await asyncio.wait_for(receive_until(written.index), FAILOVER_S) == []
+    assert await lasting_problems(cluster, undo) == {}
 
 
 async def test_range_of_a_replica_has_the_last_write(
@@ -109,12 +111,13 @@ async def test_range_of_a_replica_has_the_last_write(
     for number in range(5):
         await write_and_read(b"before %d" % number, FRESH_S)
     assert any(from_replica)
-    block_leader(cluster, host)
+    undo = block_leader(cluster, host)
     await write_and_read(b"failover", RESUME_S)
     from_replica.clear()
     for number in range(12):  # the servers answer until the replica is loaded again
         await write_and_read(b"after %d" % number, FRESH_S)
     assert any(from_replica)
+    assert await lasting_problems(cluster, undo) == {}
 
 
 @pytest.mark.parametrize("mode", ["", "&consistent", "&stale"])
@@ -126,7 +129,8 @@ async def test_blocking_query_returns_each_change(
         waiter = asyncio.ensure_future(host.http("GET", f"/v1/kv/a?index={index}{mode}"))
         await asyncio.sleep(2)
         if not number:
-            block_leader(cluster, host)
+            undo = block_leader(cluster, host)
         assert not waiter.done()
         index = (await writer.kv_put("a", b"%d" % number)).index
         assert (await asyncio.wait_for(waiter, delay_s)).json[0]["ModifyIndex"] == index
+    assert await lasting_problems(cluster, undo) == {}
