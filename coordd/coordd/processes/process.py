@@ -28,6 +28,7 @@ def begin(*handled_later: signal.Signals) -> None:
     init. Signals in `handled_later` are ignored until the program installs its handlers.
     """
     _open_standard_streams()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # while it is ignored, every child seems to exit with 0
     if os.getpid() == 1:
         _fork_below_init()
     for number in (*_UNUSED_SIGNALS, *handled_later):
