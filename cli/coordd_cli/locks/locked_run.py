@@ -17,7 +17,7 @@ from coordd.client._sync.lock import release_or_log
 from coordd.client._sync.once import done_turns_of, mark_done
 from coordd.errors import AgentUnreachableError, CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
-from coordd.processes.guarded import TERMINATING, not_ignored
+from coordd.processes.guarded import TERMINATING, not_ignored, restore_locale
 from coordd_cli.call import Call
 from coordd_cli.documents import described_session, described_user, semaphore_holders_hint
 from coordd_cli.locks import outages
@@ -71,6 +71,7 @@ def run_locked(
     wait gives the exit code 128 + number.
     """
     environment, grace = {**os.environ, "COORD_LOCK_NAME": name}, min(GRACE_SHARE * ttl, MAX_GRACE_S)
+    restore_locale(environment)
     with handled(not_ignored(TERMINATING), _end_wait), outages.warnings_printed():
         try:
             held = create(outages.connect(call, name, wait))

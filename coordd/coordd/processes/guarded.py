@@ -14,7 +14,7 @@ The contract of `guard`, where the *job* is the command with all its descendants
 2. Nothing that happens to the job's terminal or process group delays the guard. It has a session of
    its own, never blocks on I/O, and a kernel timer continues it if it was stopped.
 3. The command runs as if the parent had started it: in the parent's process group and session, with
-   the parent's descriptors and ignored signals, and with the signals in MASK blocked.
+   the parent's environment, descriptors and ignored signals, and with the signals in MASK blocked.
 4. A signal to the parent reaches the command once (see `SignalFilter`). After SIGHUP, SIGINT,
    SIGQUIT or SIGTERM, processes that outlive the command get SIGTERM.
 5. The guard exits after the whole job has, or reports the processes that it can't kill. Its exit
@@ -54,7 +54,7 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -77,6 +77,7 @@ _REMAINING_DELAY_S = 0.5
 """Processes that outlive the command are reported after this time. A signal may be on its way."""
 _MAX_WAIT_S = 0.25
 """Maximum time between clock checks. Timeouts don't advance while the host is suspended."""
+_COERCED_LOCALES = ("C.UTF-8", "C.utf8", "UTF-8")
 
 
 def now() -> float:
@@ -99,6 +100,25 @@ def on_death_of(parent: int, number: int) -> None:
     control(PR_SET_PDEATHSIG, int(number))
     if os.getppid() != parent:
         sys.exit(1)
+
+
+def restore_locale(environment: MutableMapping[str, str]) -> None:
+    """Reset LC_CTYPE to what this process was started with, if /proc can be read.
+
+    In the C locale, Python exports a UTF-8 locale at startup (PEP 538). Programs such as grep would
+    then treat text in other encodings as binary.
+    """
+    if environment.get("LC_CTYPE") not in _COERCED_LOCALES:
+        return
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            _, was_set, rest = (b"\0" + file.read()).partition(b"\0LC_CTYPE=")
+    except OSError:
+        return
+    if was_set:
+        environment["LC_CTYPE"] = os.fsdecode(rest.partition(b"\0")[0])
+    else:
+        del environment["LC_CTYPE"]
 
 
 def become(command: list[str]) -> None:
@@ -626,6 +646,7 @@ def guard(orders: LineReader, reports: int, grace: float, mask: list[int], comma
     for descriptor in (orders.descriptor, reports):
         os.set_inheritable(descriptor, False)
     os.set_blocking(reports, False)
+    restore_locale(os.environ)
     while "fork" not in (received := dict(orders.read())):
         if orders.at_eof:
             return 0

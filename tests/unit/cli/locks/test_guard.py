@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -258,3 +259,11 @@ def test_waiter_of_an_older_version_finds_its_guard(
     assert read_line(guard) == "signalled"
     guard.send_signal(signal.SIGRTMAX)
     assert (guard.wait(TIMEOUT_S), has_ended(pid)) == (128 + signal.SIGKILL, True)
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError, PermissionError])
+def test_locale_is_kept_if_the_original_is_unreadable(monkeypatch: pytest.MonkeyPatch, error: type[OSError]) -> None:
+    monkeypatch.setattr(guarded, "open", Mock(side_effect=error), raising=False)
+    environment = {"LC_CTYPE": "C.UTF-8"}
+    guarded.restore_locale(environment)
+    assert environment == {"LC_CTYPE": "C.UTF-8"}

@@ -53,6 +53,7 @@ def received_signals(shell: Shell, job: psutil.Process, wrapper: psutil.Process)
         ("$LOCK sh -c 'exit 7'; echo $?", "7"),
         ("$LOCK sh -c 'ls /proc/$$/fd' 7</dev/null", "0 1 2 7"),
         ("echo 'echo no shebang $1' >script; chmod +x script; $LOCK ./script line", "no shebang line"),
+        (r"printf 'A\nA\374\n' | env -u LC_ALL -u LC_CTYPE LANG=C $LOCK grep -c '^A.*$'", "2"),
         # `cut` keeps signals 1 to 28: posix_spawn of glibc leaves 32 and 33 ignored.
         ("$LOCK grep -E '^Sig(Ign|Blk)' /proc/self/status | cut -c18-", "0000000 0000000"),
         ("(trap '' HUP INT QUIT USR1 ALRM TERM; $LOCK grep SigIgn /proc/self/status) | cut -c18-", "0006207"),
