@@ -253,7 +253,7 @@ class EventReader:
         query = read.query
         assert isinstance(query, ListKvEvents)
         if self.skips_buffer:
-            first_page, self.skips_buffer = await self._history(Read(query)), False
+            first_page, self.skips_buffer = await self._history(Read(replace(query, rebuild=True))), False
             return first_page
         page = None if query.place else self.peek(query.revision)
         if page is not None and page.events:

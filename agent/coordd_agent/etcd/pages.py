@@ -122,11 +122,12 @@ class Pages:
         self, key: tuple[Read, str], waiters: set[asyncio.Future[None]], page: asyncio.Future[Page]
     ) -> None:
         """Wake the waiters, and cache a page with events briefly. An empty page is not cached: its
-        client repeats the same query, which must then block at a server."""
+        client repeats the same query, which must then block at a server. Nor is a page that may be
+        rebuilt, which a compaction forbids at once."""
         self._pacer.wake(waiters)
         if page.cancelled():
             return
-        if page.exception() is None and page.result().events and self._cached_count < MAX_CACHED_PAGES:
+        if page.exception() is None and _is_cacheable(page.result()) and self._cached_count < MAX_CACHED_PAGES:
             self._cached_count += 1
             asyncio.get_running_loop().call_later(CACHE_TTL_S, self._evict, key)
         else:
@@ -135,6 +136,10 @@ class Pages:
     def _evict(self, key: tuple[Read, str]) -> None:
         self._cached_count -= 1
         del self._shared[key]
+
+
+def _is_cacheable(page: Page) -> bool:
+    return bool(page.events) and page.events[0].revision != page.changes.compacted
 
 
 def encode_event(event: KvEvent) -> Event:

@@ -263,6 +263,9 @@ class ListKvEvents(Wire, frozen=True, tag="qke"):
     after_index: _Count | None = None
     """Return a `KeyDelta` with the writes after this log index instead, which needs no history. A
     subscription starts at the present. Older servers ignore this, and return `KvEvents`."""
+    rebuild: bool = False
+    """If the history has dropped only the first revision's events of the range, try to rebuild them
+    from the keys: one put for each key, in key order. Older servers ignore this."""
 
 
 class GetHistory(Wire, frozen=True, tag="qkh"):
@@ -330,7 +333,7 @@ class KvEvents(Wire, frozen=True, tag="rke"):
     more: bool = False
     """Whether more events can be read at once."""
     compacted: Index = 0
-    """As `HistoryInfo.compacted`. etcd refuses to begin a watch below it."""
+    """As `HistoryInfo.compacted`, or the revision of rebuilt events. etcd refuses to begin a watch below it."""
     applied: Index = 0
     """Index of the last entry that the server has applied."""
     restored: Index = 0

@@ -6,8 +6,8 @@ revision is the current state with later changes undone, the oldest events can s
 and enabling the history copies no keys.
 
 Revisions before `compacted` can't be read. Events before `begins` are incomplete, so a watch can
-start earlier only if its range did not change in between. `retention.py` decides when events are
-dropped.
+start earlier only if its range did not change in between, or only by puts at its start revision,
+which `mvcc_reads.py` rebuilds from the keys. `retention.py` decides when events are dropped.
 """
 
 from collections.abc import Iterable, Iterator

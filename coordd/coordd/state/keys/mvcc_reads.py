@@ -263,7 +263,17 @@ def _later_events(rows: Rows, read: ReadRange) -> Keys:
 def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: str) -> KvEvents:
     at = position(rows)
     first = query.revision if query.place else query.revision + 1  # a nonzero `place` resumes within the revision
-    if first < at.begins and _changed_before(rows, query, at) >= first:
+    if first < at.begins and (changed := _changed_before(rows, query, at)) >= first:
+        if query.rebuild and not query.place and changed == first and (puts := _rebuild(rows, query, at, first)):
+            return KvEvents(
+                puts,
+                first,
+                more=True,
+                compacted=first,
+                applied=rows.index,
+                restored=rows.restored_at,
+                cluster=rows.cluster_id(),
+            )
         raise CompactedError(
             f"the changes after revision {query.revision} have been compacted: read the keys again, then watch"
             f" from revision {at.begins}",
@@ -327,6 +337,36 @@ def _event(rows: Rows, revision: Index, place: int, key: str, deleted: int, prev
 
 def _before(rows: Rows, revision: Index, place: int) -> KvPair:
     return views.pairs([KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:])]).pairs[0]
+
+
+def _rebuild(rows: Rows, query: ListKvEvents, at: KeyHistoryRow, revision: Index) -> tuple[KvEvent, ...]:
+    """Return all events of the last dropped revision that changed the range, or none if one is lost.
+
+    Until a watch's first event, etcd's clients resume at the revision at which it was created. That
+    is often their own put, whose row is still in `kv` or in the key's next event.
+    """
+    # Once retention has passed a client's compaction, its only trace is the index of this topic.
+    barrier = max(rows.topic_index(("settings",)), rows.restored_at)
+    if barrier >= revision or at.compacted >= at.begins or _may_have_deleted(rows, query, at, revision):
+        return ()
+    read = ReadRange(query.key, query.end, revision, least_modify=revision)
+    sources, maximum = _sources(rows, read, is_past=True), _RESPONSE_BYTES // PAIR_BYTES + 1
+    with closing(_listed(rows, read, sources, maximum, skips_values=False)) as listed:
+        written, cut = _page(rows, read, _with_values(rows, listed), ResponseBudget())
+    # A replaced value is lost. It is needed as `previous`, or as an event if this revision wrote it too.
+    if cut or any(row.version > 1 and (query.previous or row.create_index == revision) for row in written):
+        return ()
+    return tuple(KvEvent(revision, pair) for pair in views.pairs(written).pairs)
+
+
+def _may_have_deleted(rows: Rows, query: ListKvEvents, at: KeyHistoryRow, revision: Index) -> bool:
+    """Return whether a wholly or partly dropped revision may have deleted a key of the range."""
+    where, bounds, _ = keys_within(rows, query.key, query.end, column="+key")
+    return (
+        revision < retention.tracked_from(rows, at)
+        or deleted_ranges.last_deletion(rows, query.key, query.end) >= revision
+        or rows.key_events.scalar("max(deleted)", f"WHERE revision = ? AND {where}", (revision, *bounds)) > 0
+    )
 
 
 def _changed_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index:

@@ -7,6 +7,9 @@ from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.kv import _is_compacted_by_client
 from tests.support.state.harness import StateHarness
 from tests.unit.agent.etcd.served import EtcdApi
+from tests.unit.agent.etcd.watch_client import WatchStream, put
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
+from tests.unit.agent.support.cluster import UnitCluster
 
 pytestmark = pytest.mark.slow
 
@@ -76,3 +79,24 @@ def test_client_compaction_is_recognized_until_retention_passes_it() -> None:
     assert _is_compacted_by_client(history)
     assert not _is_compacted_by_client(write_after(200))
     state.close()
+
+
+@pytest.mark.parametrize("api", [EtcdApi, EtcdWithFeeds])
+@pytest.mark.parametrize("end", [b"", b"peers0"], ids=["key", "range"])
+async def test_quiet_watch_resumes_at_its_own_put_until_a_client_compacts(
+    cluster: UnitCluster, api: type[EtcdApi], end: bytes
+) -> None:
+    """Until its first event, etcd's Go client resumes at the revision of `created`, not after it."""
+    etcd = api(cluster)
+    etcd.state.done(SetHistory(keep_ms=0))
+    start = await put(etcd, b"peers/a", b"own")
+    await put_many(etcd)
+    async with WatchStream(etcd) as stream:
+        await stream.create(key=b"peers/a", range_end=end, start_revision=start)
+        assert await stream.values(1) == [b"own"]
+        last = await put(etcd, b"peers/a", b"next")
+        assert await stream.values(1) == [b"next"]
+        assert (await stream.progress()).header.revision == last
+        await etcd.call("Compact", revision=last)
+        await stream.create(key=b"peers/a", range_end=end, start_revision=start)
+        assert (await stream.next()).compact_revision

@@ -9,11 +9,13 @@ from coordd.errors import CompactedError
 from coordd.messages import command as c
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import (
+    Choice,
     CompactHistory,
     DeleteRange,
     GetHistory,
     HistoryInfo,
     KvChange,
+    KvEvent,
     KvEvents,
     ListKvEvents,
     Put,
@@ -216,3 +218,97 @@ def test_watch_is_complete_or_cancelled(seed: int) -> None:
         first, end = sorted(rng.sample([key for key in names if key < b"~"], 2)) if rng.random() < 0.5 else (name, None)
         expected = [text_of(key) for at, key in changes if at > start and (first <= key < end if end else key == first)]
         assert watch(state, start, text_of(first), text_of(end) if end else None) in (expected, None)
+
+
+def replay(
+    state: StateHarness, first: int, key: str = "p/", end: str | None = "p0", *, previous: bool = False
+) -> list[KvEvent] | None:
+    """Return the events that an etcd watch gets from a revision on, or None if it is cancelled."""
+    try:
+        page = state.get(KvEvents, ListKvEvents(key, end, first - 1, previous=previous, rebuild=True))
+    except CompactedError:
+        return None
+    rest = state.get(KvEvents, ListKvEvents(key, end, page.revision, page.place, previous))
+    return [*page.events, *rest.events]
+
+
+def together(*operations: Put | DeleteRange) -> KvChange:
+    return KvChange(Choice((), operations))
+
+
+A, B, OLD = Put("p/a", b"a", LEASE), Put("p/b", b"b"), Put("p/old", b"new")
+
+
+@pytest.mark.parametrize(
+    ("commands", "previous", "continues"),
+    [
+        pytest.param([together(A)], True, True, id="creation"),
+        pytest.param([together(A, B, OLD, DeleteRange("other"))], False, True, id="transaction"),
+        pytest.param([together(OLD)], True, False, id="previous value"),
+        pytest.param([together(A, DeleteRange("p/old"))], False, False, id="deletion"),
+        pytest.param([together(A, B), together(B)], False, False, id="later put"),
+        pytest.param([together(A, B), c.KvDelete("p/b")], False, False, id="later deletion"),
+        pytest.param([together(*(Put(f"p/{n}", bytes(4)) for n in range(9)))], False, False, id="large"),
+    ],
+)
+def test_dropped_start_revision_is_rebuilt_whole_or_not_at_all(
+    commands: list[c.Command], previous: bool, continues: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordd.state.keys.mvcc_reads._RESPONSE_BYTES", 2000)
+    state = with_history()
+    put(state, ["p/old", "other"])
+    first = state.index + 1
+    for command in commands:
+        state.run(command)
+    original = replay(state, first, previous=previous)
+    assert original
+    churn(state, ["other"])
+    assert replay(state, first, previous=previous) == (original if continues else None)
+    assert watch(state, first - 1, "p/", "p0") is None, "only a reader that asks gets rebuilt events"
+
+
+@pytest.mark.parametrize("last", [OLD, DeleteRange("p/old")], ids=["put", "deletion"])
+def test_partly_dropped_revision_is_rebuilt_only_without_deletions(last: Put | DeleteRange) -> None:
+    state = with_history()
+    put(state, ["p/old"])
+    put(state, ["p/a"], MIB // 2)
+    state.run(together(A, last))
+    first, original = state.index, replay(state, state.index)
+    while history(state).begins <= first:
+        put(state, ["~filler"], MIB // 16)
+    assert history(state).events == 1 + state.index - first
+    assert replay(state, first) == (original if last == OLD else None)
+
+
+@pytest.mark.parametrize("barrier", ["compact", "restore", "history off", "level 12"])
+def test_revision_is_not_rebuilt_across(barrier: str) -> None:
+    state = with_history(12 if barrier == "level 12" else SUPPORTED)
+    put(state, ["p/a", "other"])
+    first = state.index - 1
+    if barrier == "compact":
+        state.done(CompactHistory(state.index))
+    elif barrier == "restore":
+        state.restore_tables(kv=[("p/a", 0, first, first, 0, 1, "", b"")])
+    elif barrier == "history off":
+        state.done(SetHistory(enabled=False))
+        state.done(SetHistory(keep_bytes=MIB))
+    for deletions in (1, 40):  # the second round removes the oldest topics
+        churn(state, (f"other/{number}" for number in range(deletions)))
+        assert (replay(state, first), replay(state, first, "p/a", None)) == (None, None)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_replay_equals_the_full_history_or_is_cancelled(seed: int) -> None:
+    rng, state, log, rebuilt = random.Random(seed), with_history(), list[KvEvent](), 0
+    for step in range(100):
+        keys = sorted(rng.sample("abcdefgh", rng.randint(1, 3)))
+        state.run(together(*(DeleteRange(key) if rng.random() < 0.3 else Put(key, b"%d" % step) for key in keys)))
+        log += replay(state, state.index, "a", "z") or ()
+        put(state, ["~filler"] * rng.randint(0, 1), MIB // 2)
+        for first in sorted({event.revision for event in log[-20:]}):
+            key, end = sorted(rng.sample("abcdefghi", 2))
+            expected = [event for event in log if event.revision >= first and key <= event.pair.key < end]
+            events = replay(state, first, key, None if ord(end) == ord(key) + 1 else end)
+            assert events in (expected, None)
+            rebuilt += bool(events and events[0].revision < history(state).begins)
+    assert rebuilt
