@@ -33,9 +33,10 @@ class Health:
         """Return whether the last check, at most `CACHE_TTL_S` ago, found a leader."""
         return self._had_leader and time.monotonic() - self._probed_at <= CACHE_TTL_S
 
-    async def has_leader(self) -> bool:
-        """Return whether a leader with a quorum responds."""
-        if self._probe_task is None or (self._probe_task.done() and time.monotonic() - self._probed_at > CACHE_TTL_S):
+    async def has_leader(self, *, fresh: bool = False) -> bool:
+        """Return whether a leader with a quorum responds. With `fresh`, ignore the cached result."""
+        is_due = fresh or time.monotonic() - self._probed_at > CACHE_TTL_S
+        if self._probe_task is None or (self._probe_task.done() and is_due):
             self._probe_task = asyncio.get_running_loop().create_task(self._probe())
         return await asyncio.shield(self._probe_task)
 
@@ -76,6 +77,10 @@ class Health:
 
     async def _watch(self) -> None:
         failures = 0
-        while failures < MAX_FAILED_PROBES:
-            failures = 0 if await self.has_leader() else failures + 1
-            await asyncio.sleep(CACHE_TTL_S)
+        while True:
+            began = time.monotonic()
+            failures = 0 if await self.has_leader(fresh=failures > 0) else failures + 1
+            if failures >= MAX_FAILED_PROBES:
+                return
+            # A probe that timed out has already left time for an election.
+            await asyncio.sleep(max(0.0, began + CACHE_TTL_S - time.monotonic()) if failures else CACHE_TTL_S)

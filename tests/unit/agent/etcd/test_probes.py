@@ -55,6 +55,24 @@ async def test_leader_loss_wakes_its_waiters(etcd: EtcdApi, monkeypatch: pytest.
     await asyncio.wait_for(waiting[1], 60)
 
 
+@pytest.mark.parametrize(("probe_s", "expected_s"), [(0, 1), (2, 4)], ids=["refused", "timed out"])
+async def test_leader_loss_takes_two_probes_that_start_a_second_apart_or_more(
+    etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch, probe_s: int, expected_s: int
+) -> None:
+    async def fail(*_: object) -> None:
+        await asyncio.sleep(probe_s)
+        raise NoLeaderError("no majority")
+
+    virtual_time = asyncio.get_running_loop().time
+    with monkeypatch.context() as patch:
+        patch.setattr(type(etcd.backend.requests), "ask", fail)
+        began = virtual_time()
+        await etcd.backend.health.wait_for_leader_loss()
+        assert virtual_time() - began == pytest.approx(expected_s, abs=0.1)
+    await asyncio.sleep(2 * health.CACHE_TTL_S)
+    assert await etcd.backend.health.has_leader()
+
+
 async def test_waiter_that_replaces_a_cancelled_one_is_notified(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     first = asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss())
