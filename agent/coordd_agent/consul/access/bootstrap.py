@@ -13,6 +13,7 @@ from coordd.access.explain import explain, split_resource
 from coordd.access.rules import RESOURCES, WHOLES
 from coordd.access.sealing import first_token
 from coordd.errors import DeniedError, NotFoundError
+from coordd.messages import reasons
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, TokenDetails
 from coordd.messages.query import TokenInfo
 from coordd_agent.catalog.node_ids import is_id
@@ -49,6 +50,9 @@ async def _bootstrap(request: Request) -> Answer[AclBootstrapToken]:
     try:
         index = (await request.cluster.write(command)).index
     except DeniedError as error:
+        if error.reason == reasons.UNKNOWN_TOKEN and request.cluster.token:
+            request.cluster.token = ""  # none is needed, and a script may already send the token that this creates
+            return await _bootstrap(request)
         raise HttpError(403, f"Permission denied: {error.text}") from error
     token = TokenInfo(accessor, command.description, (), True, index, index, TokenDetails(created=time.time_ns()))
     return Answer(AclBootstrapToken(**msgspec.structs.asdict(token_document(token, secret)), id=secret))

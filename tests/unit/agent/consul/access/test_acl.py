@@ -58,6 +58,15 @@ async def test_second_bootstrap_is_denied_with_the_reset_index(acl_api: AclApi) 
     assert own["Policies"] == [{"ID": "00000000-0000-0000-0000-000000000001", "Name": "global-management"}]
 
 
+async def test_bootstrap_ignores_an_unknown_token_and_still_works_only_once(cluster: UnitCluster) -> None:
+    api, headers = AclApi(cluster), {"X-Consul-Token": _UNKNOWN}
+    cluster.state.done(AclConfigure("deny"))
+    assert (await api.ask("PUT", "/v1/acl/bootstrap", b"", headers)).status == 200
+    again = await api.ask("PUT", "/v1/acl/bootstrap", b"", headers)
+    assert again.status == 403
+    assert "no longer allowed" in again.text
+
+
 async def test_hcl_policy_is_enforced_and_returned_verbatim(acl_api: AclApi) -> None:
     acl_api.cluster.state.done(KvPut("app/a", b"1"))
     policy = await acl_api.create("/v1/acl/policy", Name="app", Rules=READ)
