@@ -20,7 +20,7 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
@@ -207,8 +207,11 @@ class HttpServer:
         protocol_factory: ProtocolFactory = Connection,
         memory: BodyMemory | None = None,
         counts: ConnectionCounts | None = None,
+        drain: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`memory` and `counts` may be shared with other listeners."""
+        """`memory` and `counts` may be shared with other listeners. `drain` is awaited at the end,
+        before the connections are closed."""
+        self._drain = drain
         self._protocol_factory = protocol_factory
         self._answers = answers
         self._settings = settings
@@ -249,8 +252,12 @@ class HttpServer:
                 timer.cancel()
         asyncio.get_running_loop().remove_reader(self._listener.fileno())
         self._listener.close()
-        for connection in list(self._connections):
-            connection.abort()
+        try:
+            if self._drain is not None:
+                await self._drain()
+        finally:
+            for connection in list(self._connections):
+                connection.abort()
 
     def _connection(self, handshake: Handshake) -> asyncio.Protocol:
         """Create the protocol object for a new connection, which replaces its `handshake`."""

@@ -95,6 +95,14 @@ def test_watch_sends_every_change_once_under_faults() -> None:
     assert len(breaks) <= CHANGES // 40, "a watch outlives all but its agent"
 
 
+def test_json_watch_gets_unavailable_when_its_agent_stops(api: EtcdAgent) -> None:
+    create = b'{"create_request": {"key": "YQ=="}}'
+    with urllib.request.urlopen(f"http://{api.address}/v3/watch", create, TIMEOUT_S) as reply:
+        assert json.loads(reply.readline())["result"]["created"]
+        api.agent.stop()
+        assert json.loads(reply.read())["error"]["grpc_code"] == grpc.StatusCode.UNAVAILABLE.value[0]
+
+
 def test_watch_and_serializable_transaction_need_no_quorum() -> None:
     with Cluster(3) as cluster:
         api = EtcdAgent(cluster)

@@ -15,7 +15,7 @@ from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, too_large
 from coordd_agent.etcd.connection.json_form import Json, JsonFormError, read_all, read_one, to_json, to_json_async
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
+from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, ReconnectError, http_status
 from coordd_agent.etcd.members import CLUSTER_VERSION, VERSION
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import fields_of
@@ -26,6 +26,8 @@ from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.api_requests import ETCD_REQUESTS
 
 MAX_BODY_BYTES = limits.ETCD_JSON_BODY.size
+_DRAIN_S = 0.5
+"""How long a stopping agent waits for its watches to send their last line."""
 _PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 _JSON = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 
@@ -38,6 +40,15 @@ class JsonGateway:
         self._cluster = cluster
         self._methods = methods
         self._browsers = browsers
+        self._stopping = asyncio.Event()
+        self._watches: set[asyncio.Future[None]] = set()
+        """Each completes when a watch stream has sent its last line."""
+
+    async def drain(self) -> None:
+        """Fail all watch streams with `UNAVAILABLE`, as etcd does when it stops."""
+        self._stopping.set()
+        if self._watches:
+            await asyncio.wait(self._watches, timeout=_DRAIN_S)
 
     def answer(self, incoming: Incoming) -> Reply | Coroutine[None, None, Reply]:
         if problem := self._browsers.rejection_reason(incoming.headers):
@@ -82,14 +93,35 @@ class JsonGateway:
     async def _stream(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
         """Serve a streaming method. The first response determines the HTTP status; a later error is
         sent as a line of the body."""
-        responses = method.run(caller, _iter_requests(read_all(method.request, incoming.body), method.burst))
+        is_watch = method.request == "WatchRequest"
+        requests = _iter_requests(read_all(method.request, incoming.body), method.burst)
+        responses = method.run(caller, self._until_stopped(requests) if is_watch else requests)
         try:
             await caller.require_admission()
             await self._cluster.budget.acquire(len(incoming.body), caller.token)
             first = await anext(responses, None)
         except Exception as error:
             return _error_reply(await method.failure(caller, error))
-        return Reply(200, _lines(method, caller, first, responses), dict(_JSON))
+        lines = _lines(method, caller, first, responses)
+        return Reply(200, self._tracked(lines) if is_watch else lines, dict(_JSON))
+
+    async def _until_stopped(self, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+        """Yield the requests, then raise ReconnectError when the agent stops."""
+        while (request := await anext(requests, None)) is not None:
+            yield request
+        await self._stopping.wait()
+        raise ReconnectError("coordd: the agent is stopping")
+
+    async def _tracked(self, lines: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+        """Yield the lines of a watch stream, and make `drain` wait for them."""
+        self._watches.add(finished := asyncio.get_running_loop().create_future())
+        try:
+            async with aclosing(lines):
+                async for line in lines:
+                    yield line
+        finally:
+            self._watches.remove(finished)
+            finished.set_result(None)
 
 
 def _parse(kind: str, body: bytes) -> Message:

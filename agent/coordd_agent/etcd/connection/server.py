@@ -84,7 +84,15 @@ class Api:
         answers = Probes(self._cluster, gateway)
         calls = Calls(self._cluster, {method.name: method for method in METHODS}, answers)
         protocol_factory = partial(ProtocolDetector, calls, Probes(self._cluster, None))
-        return HttpServer(answers, for_etcd(limits), listener, tls, protocol_factory=protocol_factory, memory=memory)
+        return HttpServer(
+            answers,
+            for_etcd(limits),
+            listener,
+            tls,
+            protocol_factory=protocol_factory,
+            memory=memory,
+            drain=gateway.drain,
+        )
 
     async def enable_history(self, is_enrolling: Callable[[], bool]) -> None:
         await history.enable_history(self._cluster, is_enrolling)
