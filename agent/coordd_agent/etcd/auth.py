@@ -158,13 +158,13 @@ async def _authenticate(caller: Caller, request: Message) -> Message:
     if not password or _is_too_long(name, password):
         raise WRONG_PASSWORD()
     salt = await _salt(caller, access)
-    for secret in (await _passwords.secret(salt, name, password, caller.host), password):
+    derived = await _passwords.secret(salt, name, password, caller.host)
+    for secret in (derived, password):
         try:
             await Caller(caller.cluster, secret).read(ResolveToken(without_rules=True), TokenRules)
         except DeniedError:
             continue
-        if secret != password:
-            _passwords.remember(salt, name, password, secret)
+        _passwords.remember(salt, name, password, derived)
         return wire.AuthenticateResponse(header=await caller.header(), token=secret)
     raise WRONG_PASSWORD()
 

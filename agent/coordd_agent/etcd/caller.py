@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
-from coordd.backoff import RetryPolicy
+from coordd.backoff import Backoff, RetryPolicy
 from coordd.client import request_types
 from coordd.errors import (
     BusyError,
@@ -63,7 +63,7 @@ from coordd_agent.cluster_client import send_with_downgrade, suppress_transient,
 from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.endpoints import Endpoints
-from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
+from coordd_agent.etcd.errors import NO_USER, RECONNECT_METHODS, TOO_MANY_REQUESTS, EtcdError, ReconnectError, status_of
 from coordd_agent.etcd.event_buffers import EventBuffers
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
@@ -91,6 +91,7 @@ Keepalive streams have as much again, so that other calls can't starve them."""
 MAX_WATCH_BYTES = 2 * 1024 * 1024 * 1024
 """Memory for the watches of all streams."""
 KEEP_ALIVE = "etcdserverpb.Lease/LeaseKeepAlive"
+_MIN_ADMISSION_RETRY_S, _MAX_ADMISSION_RETRY_S = 0.1, 1.0
 _EVENT_LOOP_ITERATIONS = 5
 """Loop iterations that an event from the history needs to reach the client. Write responses
 are delayed equally, to preserve the order of the servers and of etcd: events first."""
@@ -325,8 +326,17 @@ class Caller:
                     await cluster.prepared.wait()
             if cluster.rates.allow(self.token, self.host):
                 return
-        if not await cluster.authorizers.proves_management(self.token):
+        if await cluster.authorizers.proves_management(self.token):
+            return
+        if self._method not in RECONNECT_METHODS:
             raise TOO_MANY_REQUESTS()
+        # A client logs in again after a refused stream, so without a wait its logins would use up the rate.
+        backoff = Backoff(_MIN_ADMISSION_RETRY_S, _MAX_ADMISSION_RETRY_S)
+        while (delay_s := backoff.next_with_jitter()) < self._deadline - time.monotonic():
+            await asyncio.sleep(delay_s)
+            if cluster.rates.allow(self.token, self.host):
+                return
+        raise ReconnectError("coordd: too many requests")
 
     async def require_admission(self) -> None:
         """Count the request against the rate limit. Raises: EtcdError if there are too many."""
@@ -337,7 +347,7 @@ class Caller:
         """Convert an error to the status that the client receives."""
         if isinstance(error, DeniedError) and not self.token:
             return NO_USER()
-        return status_of(error)
+        return status_of(error, self._method)
 
     async def audit(self, request: wire.Message | None = None, error: Exception | None = None) -> None:
         """Write the finished request to the audit log. `request` is None if it could not be

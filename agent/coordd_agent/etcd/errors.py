@@ -22,6 +22,10 @@ from coordd_agent.limits import record_refusal
 CANCELLED, UNKNOWN, INVALID, TIMED_OUT, NOT_FOUND, EXISTS, DENIED, EXHAUSTED, PRECONDITION = 1, 2, 3, 4, 5, 6, 7, 8, 9
 OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, UNAUTHENTICATED = 11, 12, 13, 14, 16
 
+_AUTHENTICATE = "etcdserverpb.Auth/Authenticate"
+RECONNECT_METHODS = frozenset((_AUTHENTICATE, "etcdserverpb.Lease/LeaseKeepAlive", "etcdserverpb.Watch/Watch"))
+"""The calls with which a client resumes its watches and leases. An overload must not fail them for good.
+etcd's Go client logs in for each stream, and treats an error of that login as the stream's."""
 
 _HTTP_STATUS = {
     1: 408,
@@ -157,8 +161,14 @@ def _row(error: RequestError | EtcdError) -> _Row:
     return _BY_REASON.get(error.reason, _Row())
 
 
-def status_of(error: Exception) -> EtcdError:
+def status_of(error: Exception, method: str = "") -> EtcdError:
     """Return etcd's error for any exception of a method."""
+    # These messages must differ from etcd's: the Go client converts a message that it knows to an
+    # error without a gRPC status, which ends a watch.
+    if isinstance(error, BusyError) and method in RECONNECT_METHODS:
+        return ReconnectError(f"coordd: {error.text}")
+    if isinstance(error, TimedOutError) and method == _AUTHENTICATE:
+        return ReconnectError("coordd: request timed out")
     return error if isinstance(error, EtcdError) else to_etcd_error(to_client_error(error))
 
 

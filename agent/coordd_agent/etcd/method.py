@@ -119,5 +119,5 @@ class Method(NamedTuple):
         record_limit(error)
         await caller.audit(request, error)
         status = caller.status(error)
-        is_unknown = self.errors_are_unknown and not isinstance(error, ReconnectError)
+        is_unknown = self.errors_are_unknown and not isinstance(status, ReconnectError)
         return EtcdError(UNKNOWN, status.text) if is_unknown else status

@@ -158,7 +158,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             self._split(data)
         except (EtcdError, BusyError) as error:
             self._stop()
-            self._end(status_of(error))
+            self._end(status_of(error, self._method.name))
             return
         if not ended and len(self._messages) < MAX_WAITING:
             self._stream.replenish_window()
@@ -286,7 +286,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
                 await self._send_message(reply)
             self._end(None)
         except Exception as error:
-            self._end(status_of(error))
+            self._end(status_of(error, self._method.name))
 
     async def _run_stream(self, method: Method) -> None:
         try:
@@ -384,7 +384,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         try:
             self._end(None, _PREFIX.pack(0, len(response)) + response)
         except BusyError as error:
-            self._end(status_of(error))
+            self._end(status_of(error, self._method.name))
 
     def continue_in_task(self, rest: UnaryHandler) -> None:
         admitted, self._admitted = self._admitted, None

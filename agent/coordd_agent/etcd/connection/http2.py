@@ -45,6 +45,7 @@ from coordd_agent.etcd.connection.stream import (
     Stream,
     frame,
 )
+from coordd_agent.etcd.errors import RECONNECT_METHODS
 from coordd_agent.future import Future
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply
@@ -83,6 +84,7 @@ _ACK = 0x1
 _PADDED, _PRIORITY = 0x8, 0x20
 _ENABLE_PUSH, _INITIAL_WINDOW, _MAX_FRAME_SIZE, _MAX_HEAD = 2, 4, 5, 6
 _PROTOCOL_ERROR, _STREAM_CLOSED, _FRAME_SIZE, _COMPRESSION, _ENHANCE_YOUR_CALM = 1, 5, 6, 9, 11
+_REFUSED_STREAM = 7
 _FIXED_SIZES = {_PRIORITY_FRAME: 5, _RESET: 4, _PING: 8, _WINDOW: 4}
 
 
@@ -404,8 +406,8 @@ class Http2(asyncio.Protocol):
         try:
             if stream.held is not None:
                 stream.held.acquire(overhead)
-        except BusyError:
-            self._reset(stream, _ENHANCE_YOUR_CALM)
+        except BusyError:  # gRPC clients report these two codes as UNAVAILABLE and RESOURCE_EXHAUSTED
+            self._reset(stream, _REFUSED_STREAM if headers[":path"][1:] in RECONNECT_METHODS else _ENHANCE_YOUR_CALM)
             return False
         if ended:
             self._deliver(stream, b"", ended=True)

@@ -75,6 +75,7 @@ class GrpcClient:
         self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
         self.client.initiate_connection()
         methods = {f"t/{method.name.partition('/')[2]}": method for method in (*TEST_METHODS, *more)}
+        methods |= {method.name: method for method in methods.values()}
         self.backend = backend or Backend(
             cast(Any, None),
             cast(Any, NoAuthorizers()),
@@ -125,7 +126,8 @@ class GrpcClient:
     def begin(self, method: str, **headers: str) -> int:
         number = self.client.get_next_available_stream_id()
         given = {"content-type": "application/grpc"} | {name.replace("_", "-"): text for name, text in headers.items()}
-        usual = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": f"/t/{method}"}
+        path = method if method.startswith("/") else f"/t/{method}"
+        usual = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": path}
         self.client.send_headers(number, [*usual.items(), *given.items()])
         return number
 

@@ -53,6 +53,19 @@ async def test_guessing_many_names_does_not_block_logins_from_other_hosts(order:
     assert not known._worker.waiting
 
 
+@pytest.mark.parametrize("cancelled", [0, 1, 47, 48])
+async def test_shared_derivation_runs_only_while_a_login_waits(order: list[str], cancelled: int) -> None:
+    known = Passwords()
+    other, *logins = (asyncio.ensure_future(known.secret("s", user, "x")) for user in ["bob"] + ["ann"] * 48)
+    await asyncio.sleep(0)
+    for login in logins[:cancelled]:
+        login.cancel()
+    assert set(await asyncio.gather(other, *logins[cancelled:])) == {"x"}
+    await known.secret("s", "last", "x")
+    assert order.count("ann") == (cancelled < 48)
+    assert not known._derivations
+
+
 @given(st.text(min_size=1), st.text(min_size=1))
 def test_role_name_round_trips_through_a_unique_policy_name(role: str, other: str) -> None:
     assert role_of(policy_of(role)) == role
