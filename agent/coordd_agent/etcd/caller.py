@@ -122,6 +122,7 @@ class Backend:
         progress_s: float = 600.0,
         replicas: Replicas | None = None,
         budget: LoopBudget | None = None,
+        leader_term: Callable[[], int] = lambda: 0,
     ) -> None:
         """Create the backend from the agent's components.
 
@@ -129,7 +130,7 @@ class Backend:
         one. `endpoint` returns this agent's etcd endpoint. `connected` returns whether a server is
         reachable. `token_of` returns the token of a user authenticated by certificate.
         `progress_s` is the setting `etcd.progress_s`. Without `replicas`, all reads and watches go
-        to the servers.
+        to the servers. `leader_term` returns the term that the servers have last announced.
         """
         self.rates = rates or RateLimiter(0, authorizers.is_known_management)
         self.connected = connected
@@ -169,13 +170,14 @@ class Backend:
         self.state = ServerState(term=0, applied=0, bytes=0, disk_full=False)
         """The leader's state. It stays empty with servers of an earlier version."""
         self._refreshed_at = float("-inf")
+        self._leader_term = leader_term
         self._refresh_task: asyncio.Task[None] | None = None
         self.accepted = AcceptedTokens()
         self._empty_response = wire.PutResponse()
         self._header = self._empty_response.header
-        """The header of every response, but for its revision."""
-        self._encoded_header: tuple[Index, bytes] | None = None
-        """The last encoded header, with its revision."""
+        """The header of every response, but for its revision and term."""
+        self._encoded_header: tuple[Index, int, bytes] | None = None
+        """The last encoded header, with its revision and term."""
 
     def hold(self, token: str, host: str, method: str = "") -> Held:
         """Return the memory account for a request. An already authenticated token has its own share
@@ -199,14 +201,19 @@ class Backend:
     def suspect_leader(self) -> None:
         self._leaderless_until = time.monotonic() + LEADERLESS_S
 
+    @property
+    def term(self) -> int:
+        """Return the latest known Raft term. Only requests refresh `state`, so it may predate an election."""
+        return max(self.state.term, self._leader_term())
+
     def encoded_header(self, revision: Index) -> bytes:
         """Return the encoded `header` field, which is field 1 of every response. Appending the
         encoding of the other fields gives the response. Call `refresh` first unless `is_fresh`."""
-        cached = self._encoded_header
-        if cached is None or cached[0] != revision:
-            self._header.revision = revision
-            cached = self._encoded_header = revision, self._empty_response.SerializeToString()
-        return cached[1]
+        cached, term = self._encoded_header, self.term
+        if cached is None or cached[0] != revision or cached[1] != term:
+            self._header.revision, self._header.raft_term = revision, term
+            cached = self._encoded_header = revision, term, self._empty_response.SerializeToString()
+        return cached[2]
 
     @property
     def is_fresh(self) -> bool:
@@ -241,7 +248,7 @@ class Backend:
             if leader is not None:
                 self.leader = numeric_id(leader.id)
             self._header.cluster_id, self._header.member_id = numeric_id(self.id), self.leader
-            self._header.raft_term, self._encoded_header = self.state.term, None
+            self._encoded_header = None
             self.observe_revision(await self._fetch_revision())
         except CoorddError:
             if not self.id:
@@ -504,7 +511,7 @@ class Caller:
             cluster_id=numeric_id(cluster.id),
             member_id=cluster.leader,
             revision=cluster.revision if revision is None else revision,
-            raft_term=cluster.state.term,
+            raft_term=cluster.term,
         )
 
     async def encoded_header(self, revision: Index) -> bytes:

@@ -158,6 +158,11 @@ class AsyncClient(AsyncRequests):
         return self._core.root.servers.members
 
     @property
+    def leader_term(self) -> int:
+        """The Raft term of the last leader that the servers have announced, or 0."""
+        return self._core.root.servers.term
+
+    @property
     def unreachable_leaders(self) -> list[str]:
         """Addresses of the leaders, of the cluster or its Raft groups, that this client reaches only
         through followers."""

@@ -106,6 +106,11 @@ class ServerList:
         return self._leader.address
 
     @property
+    def term(self) -> int:
+        """The highest term of a list that named a leader, or 0."""
+        return self._leader.term
+
+    @property
     def epoch(self) -> int:
         """A number that rises with each new leader."""
         return self._leader.epoch

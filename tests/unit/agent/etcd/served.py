@@ -49,7 +49,7 @@ class EtcdApi:
         client, spawn = cluster.agent_client, cluster.spawn
         authorizers = Authorizers(client)
         self.requests = Requests(client, Subscriptions(client, spawn), authorizers, cast(Any, None), spawn, replicas)
-        self.backend = Backend(self.requests, authorizers, replicas=replicas)
+        self.backend = Backend(self.requests, authorizers, replicas=replicas, leader_term=lambda: client.leader_term)
 
     async def call(self, name: str, token: str = "", /, **fields: Any) -> Message:
         """Call a method, and return its response, or the first one of a stream."""

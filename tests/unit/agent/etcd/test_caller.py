@@ -88,6 +88,17 @@ async def test_first_response_of_an_agent_has_the_current_revision(etcd: EtcdApi
     assert (await Caller(etcd.backend, "").header()).revision == revision
 
 
+@pytest.mark.parametrize("method", ["Range", "LeaseLeases"])
+async def test_first_header_after_an_election_has_the_new_term(etcd: EtcdApi, method: str) -> None:
+    """Patroni rejects an endpoint whose term is lower than one that it has seen."""
+    fields = {"key": b"a"} if method == "Range" else {}
+    before = (await etcd.call(method, **fields)).header.raft_term
+    etcd.cluster.server.crash()
+    etcd.cluster.server.start()
+    await asyncio.sleep(10)
+    assert (await etcd.call(method, **fields)).header.raft_term == etcd.state.term > before
+
+
 async def test_invalid_tokens_share_one_memory_quota(etcd: EtcdApi) -> None:
     await etcd.root()
     await etcd.call("AuthEnable")
