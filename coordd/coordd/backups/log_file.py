@@ -37,7 +37,7 @@ import msgspec
 from coordd import limits
 from coordd.errors import InvalidError
 from coordd.messages.entry import COMMAND, COMMAND_BEGIN, UNREADABLE, decode_command
-from coordd.processes.files import replacing
+from coordd.processes.files import replacing, sync_directory
 from coordd.types import Index, Term
 
 _FORMAT = "coordd-log-1"
@@ -125,6 +125,7 @@ class BackupLog:
         self._file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b")
         try:
             self._resume(start)
+            sync_directory(path.parent)
         except BaseException:
             self._file.close()
             raise
@@ -177,6 +178,7 @@ class BackupLog:
                         newer.append(later, batch.lag)
                 newer.path = path
                 newer.mark_complete(complete_until(self.path, self.index))
+            sync_directory(path.parent)
         except BaseException:
             newer.close()
             raise

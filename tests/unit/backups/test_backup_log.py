@@ -1,5 +1,6 @@
 """The log file that accompanies a backup: ordering, crash recovery and corruption detection."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,20 @@ def path(tmp_path: Path) -> Path:
 
 def test_entries_have_the_indexes_after_the_backup(path: Path) -> None:
     assert list(read_entries(path)) == [(11, 2, b"one", 0), (12, 3, b"two", 0), (13, 3, b"three", 0)]
+
+
+def test_name_of_a_new_log_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    durable: set[str] = set()
+
+    def fsync(descriptor: int) -> None:
+        if os.path.samestat(os.fstat(descriptor), tmp_path.stat()):
+            durable.update(path.name for path in tmp_path.iterdir())
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    log = BackupLog(tmp_path / "a.log", START)
+    after_creation = set(durable)
+    log.hand_over(tmp_path / "b.log", START).close()
+    assert ("a.log" in after_creation, "b.log" in durable) == (True, True)
 
 
 def test_record_torn_by_a_crash_is_written_again(path: Path) -> None:
