@@ -41,6 +41,9 @@ Lookup = Callable[[AnyQuery], QueryResult | None]
 
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _STATES = ("any", *get_args(CheckStatus))
+_TYPE_ERRORS = (TypeError, AttributeError, jinja2.UndefinedError)
+_MAX_RESTORED = 64
+"""Each false default that `Template` tries to restore costs one rendering."""
 
 
 class Rendering(NamedTuple):
@@ -100,9 +103,34 @@ class Template:
 
     def render(self, lookup: Lookup) -> Rendering:
         dependencies = _Dependencies(lookup)
-        return dependencies.rendering(
-            self._path, lambda: join_output(self._template.generate(_Functions(dependencies).table()))
-        )
+        return dependencies.rendering(self._path, partial(self._text, dependencies))
+
+    def _text(self, dependencies: "_Dependencies") -> str:
+        """Render the template. If it uses a false default as a string, as `key("hosts", []).split()`
+        does, render it with "" for all false defaults, and then restore each one that causes no error."""
+        functions = _Functions(dependencies)
+
+        def attempt(unconverted: set[str] | None) -> str:
+            functions.start(unconverted)
+            return join_output(self._template.generate(functions.table()))
+
+        try:
+            return attempt(None)
+        except _TYPE_ERRORS as error:
+            if not (functions.false_defaults and dependencies.whole):
+                raise
+            try:
+                text = attempt(set())
+            except _TYPE_ERRORS:
+                raise error from None
+        restored: set[str] = set()
+        for call in sorted(functions.false_defaults)[:_MAX_RESTORED]:
+            with suppress(Exception):  # a template may raise anything
+                text = attempt(restored | {call})
+                restored.add(call)
+        for call in functions.false_defaults - restored:
+            dependencies.warnings.add(f'warning: {self._path} needs a string, so {call} returns ""; quote the default')
+        return text
 
 
 def _describe_error(error: Exception) -> str:
@@ -184,6 +212,15 @@ class _Functions:
     def __init__(self, dependencies: _Dependencies) -> None:
         self._dependencies = dependencies
         self._items: dict[AnyQuery, list[Document]] = {}
+        self.false_defaults: set[str] = set()
+        """The calls of `key` that fell back to a default such as 0, false or []."""
+        self.unconverted: set[str] | None = None
+        """The calls among them that return their default and not "". None stands for all."""
+
+    def start(self, unconverted: set[str] | None) -> None:
+        """Begin another attempt to render, with fresh items: a template may have changed them."""
+        self.unconverted = unconverted
+        self._items.clear()
 
     def table(self) -> dict[str, Callable[..., Any]]:
         lists: tuple[Callable[..., Any], ...] = (self.service, self.services, self.keys, self.nodes)
@@ -215,6 +252,10 @@ class _Functions:
             return str(value)
         if default is None and self._dependencies.whole:
             raise CoorddError(f"there is no key {name!r}")
+        if isinstance(default, int | float | list | tuple | dict) and not default:
+            self.false_defaults.add(call := f"key({name!r}, {default!r})")
+            if self.unconverted is not None and call not in self.unconverted:
+                return ""
         return "" if default is None else default
 
     def keys(self, prefix: str, required: bool = False) -> list[Document]:

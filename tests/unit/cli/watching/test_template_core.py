@@ -67,6 +67,21 @@ def test_default_is_returned_unconverted(driver: Driver) -> None:
     assert driver.outputs == ["0 False 6"]
 
 
+@pytest.mark.parametrize("default", ["[]", "{}", "false", "0", "0.0"])
+@pytest.mark.parametrize(
+    ("use", "output"), [(".split()", "[]"), (".lower()", ""), (' + "s"', "s"), ("|length", "0"), ('.count("a")', "0")]
+)
+def test_false_default_can_be_used_as_a_string(driver: Driver, default: str, use: str, output: str) -> None:
+    others = '{{key("app/a", 0)}} {{key("app/b", false)|tojson}} {{key("app/c", [])}}'
+    driver.start(f'{others} <{{{{key("app/x", {default}){use}}}}}> {{{{key("app/z", 0)}}}}', consul=False)
+    assert driver.outputs == [f"0 false [] <{output}> 0"]
+
+
+def test_false_default_hides_no_other_error(driver: Driver) -> None:
+    with pytest.raises(CoorddError, match="'typo' is undefined"):
+        driver.start('{{key("app/x", 0) + 1}} {{typo}}', consul=False, once=True)
+
+
 @pytest.mark.parametrize("text", ['{{len (service "primarY.pg")}}', '{{service("pg", tag="primarY")|length}}'])
 def test_tags_match_in_any_case(driver: Driver, text: str) -> None:
     services = tuple(c.ServiceDefinition(tag, "pg", (tag,)) for tag in ("Primary", "replica"))
