@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists, is_replaceable
-from coordd.processes.files import replace_with, temporary_for
+from coordd.processes.files import replace_with, temporary_for, write_in_place
 from coordd.processes.terminal import for_stdout
 
 _NEW_FILE_MODE = 0o644
@@ -34,6 +34,14 @@ def write_new(path: Path, content: bytes, mode: int = 0o600) -> None:
         file.write(content)
 
 
+def require_new(path: Path, advice: str = "name a new file") -> None:
+    """Raise ConfigError if the name is taken, even by a dangling link, or its directory is not writable."""
+    if exists(path) or os.path.islink(path):
+        raise ConfigError(f"{path} exists already: {advice}")
+    if not os.access(path.parent, os.W_OK):
+        raise ConfigError(f"{path} can't be written: its directory is missing or not writable")
+
+
 def require_writable(path: Path) -> None:
     """Raise ConfigError if `replace_file` would fail, as far as permissions tell."""
     try:
@@ -49,8 +57,18 @@ def require_writable(path: Path) -> None:
 
 def replace_file(path: Path, content: bytes) -> None:
     """Replace a file's content, and keep its mode, owner, group and ACL. Raises: CoorddError."""
-    with _reported(path), _staged(path, BytesIO(for_stdout(content) if is_output(path) else content)) as temporary:
-        replace_with(temporary, path)
+    with _reported(path):
+        if _keeps_inode(path):
+            write_in_place(BytesIO(for_stdout(content) if is_output(path) else content), path)
+        else:
+            with _staged(path, BytesIO(content)) as temporary:
+                replace_with(temporary, path)
+
+
+def _keeps_inode(path: Path) -> bool:
+    """Return whether `replace_file` writes in place. Containers that bind-mount a single file from
+    /dev/shm rely on that, because such a mount does not follow a rename."""
+    return not is_replaceable(path) or (path.absolute().is_relative_to("/dev") and os.access(path, os.W_OK))
 
 
 def replace_files(contents: Mapping[Path, bytes]) -> None:

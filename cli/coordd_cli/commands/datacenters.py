@@ -47,9 +47,8 @@ from coordd.messages.datacenter import (
     ServerElsewhere,
 )
 from coordd.messages.keyspace import SetHistory
-from coordd.processes.file_access import exists
 from coordd_cli.call import Call, command
-from coordd_cli.files import write_new
+from coordd_cli.files import require_new, write_new
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
 
@@ -143,8 +142,8 @@ def invite(
     With ACLs enabled, the remote servers may read only the given services and keys. A remote client that sends a
     token of this cluster has that token's permissions.
     """
-    if out is not None and exists(out):
-        raise ConfigError(f"{out} exists already: name a new file")
+    if out is not None:
+        require_new(out)
     own = _own(call)
     secret = secrets.token_hex(32)
     expires = int(time.time() + round(hours * 3600))

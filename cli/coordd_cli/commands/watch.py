@@ -7,6 +7,7 @@ retried. The newest state is therefore always handled, even if intermediate stat
 
 import math
 import shutil
+import stat
 import sys
 import time
 from collections.abc import Callable
@@ -21,9 +22,9 @@ from coordd.errors import ConfigError, CoorddError
 from coordd.limits.nesting import check_json
 from coordd.limits.reader import read_file
 from coordd.processes.advice import shell_command
-from coordd.processes.file_access import exists
+from coordd.processes.file_access import exists, own_descriptor
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.files import replace_file, require_writable
+from coordd_cli.files import is_output, replace_file, require_writable
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.parsing.values import duration
@@ -205,6 +206,10 @@ class _Watch:
         require_writable(self._state)
         if not exists(self._state):
             return Seen()
+        if is_output(self._state):
+            raise ConfigError(f"{self._state} is standard output: --state needs a regular file, to read it again")
+        if stat.S_ISFIFO(self._state.stat().st_mode) and own_descriptor(self._state) is None:
+            self._call.render.note(f"warning: waiting for the pipe {self._state}; --state needs a regular file")
         try:
             check_json(content := read_file(self._state, limits.WATCH_STATE), limits.WATCH_STATE)
             self._kept = msgspec.json.decode(content, type=Seen)

@@ -13,7 +13,7 @@ from coordd.errors import ConfigError
 from coordd.limits.reader import has_content
 from coordd.processes.advice import shell_command
 from coordd.processes.children import toml_lines
-from coordd.processes.file_access import exists
+from coordd.processes.file_access import exists, is_file
 from coordd_cli.consul.config_files import Definitions
 from coordd_cli.consul.conversion import Converted
 from coordd_cli.files import write_new
@@ -67,7 +67,7 @@ def write_file(file: NewFile, *, dry_run: bool = False) -> str:
     ConfigError."""
     try:
         if exists(file.path):
-            same = has_content(file.path, file.content.encode())
+            same = is_file(file.path) and has_content(file.path, file.content.encode())
             return "unchanged" if same else "left alone: it is there already, and differs"
         if dry_run:
             return "would be written"

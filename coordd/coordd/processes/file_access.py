@@ -63,7 +63,21 @@ def exposure(path: Path, status: os.stat_result | None = None) -> str:
     return ""
 
 
-_DESCRIPTORS = ("/dev/", "/proc/")
+_DESCRIPTORS = ("/dev/fd/", "/proc/")
+_MAX_LINKS = 40
+
+
+def own_descriptor(path: Path) -> int | None:
+    """Return the descriptor of this process that a path names, such as 1 for /dev/stdout or a link
+    to it, or None. Raises: OSError."""
+    descriptors = os.path.realpath("/dev/fd")
+    for _ in range(_MAX_LINKS):
+        if path.name.isdecimal() and os.path.realpath(path.parent) == descriptors:
+            return int(path.name)
+        if not os.path.islink(path):
+            break
+        path = path.parent / path.readlink()
+    return None
 
 
 def is_replaceable(path: Path) -> bool:
@@ -73,4 +87,4 @@ def is_replaceable(path: Path) -> bool:
         kind = path.stat().st_mode
     except FileNotFoundError:
         return True
-    return stat.S_ISREG(kind) and not str(path.absolute()).startswith(_DESCRIPTORS)
+    return stat.S_ISREG(kind) and not str(path.absolute()).startswith(_DESCRIPTORS) and own_descriptor(path) is None

@@ -8,6 +8,7 @@ A replacement is durable if the content is synced before it, and `sync_directory
 """
 
 import errno
+import fcntl
 import os
 import shutil
 import stat
@@ -15,8 +16,9 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
-from coordd.processes.file_access import exists, is_replaceable
+from coordd.processes.file_access import exists, is_replaceable, own_descriptor
 
 _IN_PLACE = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
 """Rename errors that cause a fallback to writing in place: the file is mounted, or its directory is
@@ -80,9 +82,24 @@ def replace_with(temporary: Path, path: Path) -> None:
         except OSError as error:
             if error.errno not in _IN_PLACE:
                 raise
-    with temporary.open("rb") as source, os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
+    with temporary.open("rb") as source:
+        write_in_place(source, path)
+
+
+def write_in_place(source: BinaryIO, path: Path) -> None:
+    """Overwrite an existing file, pipe or device. A descriptor that was opened with `>>` is appended to."""
+    descriptor = own_descriptor(path)
+    append = 0 if descriptor is None else fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
+    try:
+        opened = os.open(path, os.O_WRONLY | append)
+    except OSError:
+        if descriptor is None:
+            raise
+        opened = os.dup(descriptor)  # a socket, such as systemd's journal, or another user's pipe
+    with os.fdopen(opened, "wb") as file:
         shutil.copyfileobj(source, file)
         file.flush()
-        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # truncated last, so that the file is never empty
-            file.truncate()
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            if not append:
+                file.truncate()  # last, so that the file is never empty
             os.fsync(file.fileno())

@@ -3,14 +3,13 @@
 A new token's secret is generated in this process. The cluster receives only its SHA-256.
 """
 
-import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from coordd.errors import BusyError, ConfigError, ConflictError, DeniedError, InvalidError, NotFoundError, RequestError
+from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, NotFoundError, RequestError
 from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, AclStart, Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, TokenDetails
 from coordd.messages.command import (
@@ -21,11 +20,10 @@ from coordd.messages.command import (
     Done,
 )
 from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
-from coordd.processes.file_access import exists
 from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, command
 from coordd_cli.exits import ExitCode
-from coordd_cli.files import give_to_service, write_new
+from coordd_cli.files import give_to_service, require_new, write_new
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.token_options import (
@@ -414,10 +412,8 @@ def _hash(secret: str) -> bytes:
 def _require_new(out: Path | None) -> None:
     """Raise ConfigError if the file for the secret exists, or can't be written. This is checked
     before the token is made, because its secret can't be read again."""
-    if out is not None and exists(out):
-        raise ConfigError(f"{out} exists already: name a new file for the secret")
-    if out is not None and not os.access(out.parent, os.W_OK):
-        raise ConfigError(f"{out} can't be written: its directory is missing or not writable")
+    if out is not None:
+        require_new(out, "name a new file for the secret")
 
 
 def _hand_over(call: Call, accessor: str, secret: str, out: Path | None) -> None:
