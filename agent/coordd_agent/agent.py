@@ -61,7 +61,7 @@ from coordd_agent.requests.datacenters import Datacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
-from coordd_agent.services.identity import Configured, Identity, Saved, decide
+from coordd_agent.services.identity import Configured, Identity, Saved, decide, is_prepared_rename
 from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
@@ -108,7 +108,7 @@ class Agent:
         saved, identity = self._load_identity()
         self._identity = identity
         remembered, self._fallback_servers = identity.servers.learned, identity.servers.fallback
-        servers = (*self._configured_servers, *remembered)
+        servers = (*self._configured_servers, *remembered, *identity.servers.join_ports)
         self._host = Host(replace(settings, node=identity.name), identity.saved.node_id, servers, deps.host_proofs())
         node = self._host.node
         run = self._run = self._persistence.new_run()
@@ -158,9 +158,17 @@ class Agent:
             join=frozenset(split_seed(seed)[1] for seed in settings.join),
         )
         saved = self._persistence.identity(with_token=configured.enrols)
+        self._saved_members = self._persistence.members()
+        saved = replace(saved, raft_addresses=tuple(member.raft_address for member in self._saved_members))
         identity = decide(configured, saved, fresh_values())
+        if identity.saved.rename is None and is_prepared_rename(saved):
+            saved = replace(saved, rename=None)  # without a difference, the file stays as it is
         self._is_renamed = saved.name not in ("", identity.saved.name)
-        if saved.servers and not (identity.servers.learned or identity.servers.fallback):
+        if identity.servers.join_ports:
+            log.info(
+                "the cluster key has changed; using previously discovered servers only if they have the new secret"
+            )
+        elif saved.servers and not (identity.servers.learned or identity.servers.fallback):
             log.warning("all configured servers were replaced; discarding previously discovered servers")
         return saved, identity
 
@@ -177,9 +185,9 @@ class Agent:
             },  # the configuration may still have a server's former key
             connector=self._deps.connector,
         )
-        client.also_ask(remembered)
+        client.also_ask(remembered or self._identity.servers.join_ports)
         self._has_saved_servers = self._identity.servers.is_same_cluster
-        self._saved_members = self._persistence.members() if self._has_saved_servers else ()
+        self._saved_members = self._saved_members if self._has_saved_servers else ()
         self._seeds = _named_by_address(remembered or self._configured_servers)
         return client
 
@@ -601,6 +609,8 @@ class Agent:
         for address, key in self._configured_servers.items():
             if servers.get(address, key) != key:
                 log.warning("%s has a different key than in [[servers]]; update the configuration", address)
+        if self._identity.servers.join_ports and not self._client.cluster_members:
+            return  # no server has proved the new key yet
         if self._is_running and (self._client.connected or not self._fallback_servers):
             self._start(self._persistence.save_servers(servers, self._configured_servers))
 

@@ -54,22 +54,32 @@ class JoinCheck:
         if not members or _hosts(self._seeds) & _hosts(addresses):
             return ""
         with contextlib.closing(AsyncClient(self._seeds.items(), connector=self._connector)) as probe:
-            if await self._reaches_cluster(probe):
-                return ""
-        if not await self._reaches_cluster(self._client):
+            reached = await _cluster_id(probe)
+        own = self._client.cluster_id
+        if reached == own:
+            return ""
+        if await _cluster_id(self._client) != own:
             return self.problem  # an outage says nothing about the seeds
         hosts = ", ".join(sorted(_hosts(member.client_name or member.client_address for member in members)))
+        if reached:
+            return (
+                f"`join` leads to another cluster ({reached}) than the one that this agent uses ({own}); to move the "
+                "agent there, stop it, delete servers.json and cluster.json in its data_dir, and start it; to stay, "
+                f"set `join` and `cluster_key` for the current servers ({hosts}), and restart the agent"
+            )
         return (
             "`join` is outdated: none of its addresses leads to a server of this cluster; "
             f"set it to the current servers ({hosts}), and restart the agent"
         )
 
-    async def _reaches_cluster(self, client: AsyncClient) -> bool:
-        try:
-            reply = await client.request(ServersRequest(), timeout=_TIMEOUT_S)
-        except CoorddError:
-            return False
-        return isinstance(reply, Servers) and reply.cluster_id == self._client.cluster_id
+
+async def _cluster_id(client: AsyncClient) -> str | None:
+    """Return the id of the cluster that the client reaches, or None if no server responds."""
+    try:
+        reply = await client.request(ServersRequest(), timeout=_TIMEOUT_S)
+    except CoorddError:
+        return None
+    return reply.cluster_id if isinstance(reply, Servers) else None
 
 
 def _hosts(addresses: Iterable[str]) -> set[str]:

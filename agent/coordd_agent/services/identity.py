@@ -16,6 +16,9 @@ cluster's facts until no action is left. The first matching row applies:
 
 A clone holds its original's token, so a changed name proves nothing. The former node is this
 host's only if it has the saved id and one of the host's marks, and dies soon after the rename.
+
+The former token still reserves the name of a deregistered node. The agent saves it as a prepared
+rename (`reverse_rename`), which begins if the host gets that name again.
 """
 
 from collections.abc import Mapping
@@ -25,6 +28,8 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coordd.processes.data_dir import UNNAMED_HOSTS
+from coordd.resolver.hosts import is_numeric
+from coordd.settings.formats import JOIN_PORT
 
 Action: TypeAlias = Literal["none", "enrol", "wait", "deregister"]
 
@@ -69,6 +74,8 @@ class Saved:
     servers: Mapping[str, str] = field(default_factory=dict)
     seeds: Mapping[str, str] | None = None
     """The seeds at the time when `servers` were learned. Early versions did not save them."""
+    raft_addresses: tuple[str, ...] = ()
+    """The Raft addresses of `servers`. By default, a join port is on the same interface."""
 
 
 @dataclass(frozen=True)
@@ -114,6 +121,9 @@ class KnownServers:
     """Servers to use only if no seed responds."""
     is_same_cluster: bool
     """Whether the saved cluster id and the disk cache still apply."""
+    join_ports: Mapping[str, str] = field(default_factory=dict)
+    """The presumed join ports of the saved servers, with the new key, if all configured keys have changed.
+    The handshake succeeds only at a server that has the new secret."""
 
 
 @dataclass(frozen=True)
@@ -138,6 +148,19 @@ def decide(configured: Configured, saved: Saved, fresh: Fresh, observed: Observe
         saved, action = _next_step(saved, fresh, observed, _own_node(observed.former, configured.marks))
     kept_name = saved.rename.kept_name if saved.rename else ""
     return Identity(kept_name or name, saved, _known_servers(configured, saved), action)
+
+
+def reverse_rename(finished: Rename, former_name: str, fresh: Fresh) -> Rename:
+    """Return the rename that would undo a finished one."""
+    return Rename(former_name, finished.former_token, fresh.node_id, finished.secret, finished.node_id)
+
+
+def is_prepared_rename(saved: Saved) -> bool:
+    """Return whether the saved rename would begin at the current token and id, so that a later run can use it."""
+    rename = saved.rename
+    return bool(
+        rename and (rename.former_token, rename.former_id, rename.kept_name) == (saved.token, saved.node_id, "")
+    )
 
 
 def _own_node(node: FormerNode | None, marks: frozenset[str]) -> FormerNode | None:
@@ -175,7 +198,19 @@ def _known_servers(configured: Configured, saved: Saved) -> KnownServers:
         return KnownServers(servers, {}, bool(servers))
     if saved.seeds is None:
         return KnownServers({}, servers, bool(servers))
-    if not configured.join.isdisjoint(saved.seeds):
-        # Another key means a rotated secret, or a new cluster at the same addresses.
-        return KnownServers(servers, {}, bool(servers) and not keys.isdisjoint(saved.seeds.values()))
-    return KnownServers(learned={}, fallback={}, is_same_cluster=False)
+    if configured.join.isdisjoint(saved.seeds):
+        return KnownServers({}, {}, is_same_cluster=False)
+    if keys.isdisjoint(saved.seeds.values()):  # the secret was rotated, or `join` now leads to another cluster
+        return KnownServers({}, {}, is_same_cluster=False, join_ports=_join_ports(configured, saved))
+    return KnownServers(servers, {}, bool(servers))
+
+
+def _join_ports(configured: Configured, saved: Saved) -> dict[str, str]:
+    """Combine the hosts of the saved servers with the ports and the key of `join`. Server lists have no join ports."""
+    hosts = [address.rpartition(":")[0] for address in (*saved.servers, *saved.raft_addresses) if is_numeric(address)]
+    ports = {seed: seed.rpartition(":")[2] for seed in sorted(configured.join)}  # an SRV name has none
+    return {
+        f"{host}:{port if port.isdigit() else JOIN_PORT}": configured.seeds[seed]
+        for host in hosts
+        for seed, port in ports.items()
+    }

@@ -1,12 +1,16 @@
 """The rotation of the cluster secret, and the move of a cluster to new hosts, as in docs/cluster.md."""
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
+
+import pytest
 
 from coordd.client import Client
 from coordd.transport.security import ClusterSecret
 from tests.e2e.manual import steps
 from tests.e2e.manual.cluster import ManualCluster
+from tests.e2e.manual.hosts import JOIN_PORT, AgentHost
 from tests.e2e.manual.pages import snippet
 from tests.e2e.members.shared_secret import share_secret
 from tests.support.cluster import ServerCluster, wait_for_log
@@ -80,6 +84,61 @@ def test_agent_outlives_a_move_and_a_rotation_and_reports_its_outdated_join(manu
     steps.restart_empty(lost)  # it has only `join` to find the others
     steps.change_members(manual, steps.logged_add_peer(lost))
     steps.wait_for_voter(manual, lost)
+
+
+@pytest.fixture
+def green(tmp_path: Path) -> Iterator[ManualCluster]:
+    with ManualCluster(tmp_path / "green") as cluster:
+        cluster.install()
+        yield cluster
+
+
+def point_at(green: ManualCluster, blue: ManualCluster) -> AgentHost:
+    """Return a stopped agent of `blue` with the settings of `green`. Like a DNS name, an entry of `join` has stayed."""
+    agent, entry = blue.new_agent("h2"), green.servers[0].host
+    agent.edit(join=[blue.servers[0].host, entry])
+    agent.start()
+    agent.stop()
+    agent.edit(join=[entry], cluster_key=green.cluster_key)
+    (agent.directory / "join.token").write_text(green.create_join_token())
+    return agent
+
+
+def assert_moved(agent: AgentHost, green: ManualCluster) -> None:
+    wait_for(lambda: "h2" in green.run("coordctl members").stdout, "the node in the new cluster")
+    wait_for(lambda: agent.metrics().get("problem") == "", "no problem")
+    addresses = {server.client_address for server in green.servers}
+    wait_for(lambda: json.loads((agent.data / "servers.json").read_text()).keys() == addresses, "the saved servers")
+
+
+def test_agent_with_another_key_waits_for_its_new_cluster(manual: ManualCluster, green: ManualCluster) -> None:
+    agent = point_at(green, manual)
+    files = [agent.data / name for name in ("servers.json", "configured-servers.json")]
+    saved = [file.read_text() for file in files]
+    for server in green.servers:
+        server.stop()
+    for _ in range(2):
+        agent.restart()
+        put = manual.run(f"coordctl --token-file {manual.report_token} --timeout 2s kv put report/a 1", agent)
+        assert put.returncode != 0
+        assert not agent.metrics()["servers_connected"]
+        assert [file.read_text() for file in files] == saved
+    green.start()
+    assert_moved(agent, green)
+
+
+def test_agent_reports_that_join_leads_to_another_cluster(manual: ManualCluster, green: ManualCluster) -> None:
+    agent = point_at(green, manual)
+    seeds = {f"{green.servers[0].host}:{JOIN_PORT}": green.cluster_key}
+    (agent.data / "configured-servers.json").write_text(json.dumps(seeds))  # as after a start of 0.5.0
+    agent.restart()
+    wait_for(lambda: "`join` leads to another cluster" in str(agent.metrics().get("problem")), "the advice")
+    assert "delete servers.json and cluster.json" in agent.metrics()["problem"]
+    agent.stop()
+    for name in ("servers.json", "cluster.json"):
+        (agent.data / name).unlink()
+    agent.restart()
+    assert_moved(agent, green)
 
 
 def test_client_with_both_keys_reaches_a_sole_server_by_address_and_by_name(tmp_path: Path) -> None:

@@ -65,3 +65,16 @@ async def test_renamed_host_registers_despite_a_missing_file(
     assert (await host.client().info()).figures["problem"] == ""
     if removed != "token":  # without it, the former node may be another host's
         assert "has the address" not in caplog.text
+
+
+@pytest.mark.parametrize("names", [("h2", "h1", "h2"), ("h2", "h2", "h1"), ("h2", "h3", "h2")], ids="-".join)
+async def test_host_returns_to_its_previous_name(cluster: SimulatedCluster, names: tuple[str, ...]) -> None:
+    host = await start_original(cluster)
+    for name in names:
+        await host.stop()
+        host.settings = replace(host.settings, node=name)
+        await host.start()
+        await asyncio.sleep(20)
+        checks = (await host.http("GET", "/v1/health/state/any", token=cluster.token)).json
+        assert [(check["Node"], check["Status"]) for check in checks if check["Node"] != "s1"] == [(name, "passing")]
+        assert (await host.client().info()).figures["problem"] == ""

@@ -78,14 +78,20 @@ def test_saved_name_only_replaces_a_placeholder(node: str, hostname: str, saved:
     assert decide(Configured(node=node, hostname=hostname), Saved(name=saved), FRESH).name == name
 
 
-LEARNED = {"s1:1": "key of s1"}
+LEARNED = {"10.0.0.1:1": "key of s1"}
 SAME, MOVED = KnownServers(LEARNED, {}, True), KnownServers({}, {}, False)
 SEEDS = {
     "unchanged": ({"a:2": "k"}, {"a:2": "k"}, False, SAME),
     "a member's key": ({"a:2": "k"}, {"b:1": "key of s1"}, False, SAME),
     "other static keys": ({"a:2": "k"}, {"a:2": "k2"}, False, MOVED),
     "join extended": ({"a:2": "k"}, {"a:2": "k", "b:2": "k"}, True, SAME),
-    "secret rotated": ({"a:2": "k"}, {"a:2": "k2"}, True, KnownServers(LEARNED, {}, False)),
+    "secret rotated": ({"a:2": "k"}, {"a:2": "k2"}, True, KnownServers({}, {}, False, {"10.0.0.1:2": "k2"})),
+    "new key, SRV name": (
+        {"_c._tcp.a": "k"},
+        {"_c._tcp.a": "k2"},
+        True,
+        KnownServers({}, {}, False, {"10.0.0.1:8312": "k2"}),
+    ),
     "join replaced": ({"a:2": "k"}, {"b:2": "k"}, True, MOVED),
     "early version": (None, {"a:2": "k"}, False, KnownServers({}, LEARNED, True)),
     "early version, a member's key": (None, {"a:2": "key of s1"}, False, SAME),
@@ -98,3 +104,9 @@ def test_known_servers(
 ) -> None:
     configured = replace(HOST, seeds=seeds, join=frozenset(seeds if is_join else ()))
     assert decide(configured, Saved(servers=LEARNED, seeds=before), FRESH).servers == expected
+
+
+def test_new_key_is_tried_at_the_raft_addresses_too() -> None:
+    configured = replace(HOST, seeds={"a:2": "k2"}, join=frozenset({"a:2"}))
+    saved = Saved(servers=LEARNED, seeds={"a:2": "k"}, raft_addresses=("[fd00::1]:3", "unresolved:3"))
+    assert decide(configured, saved, FRESH).servers.join_ports == {"10.0.0.1:2": "k2", "[fd00::1]:2": "k2"}

@@ -226,6 +226,7 @@ REACTIONS: dict[str, Reaction] = {
     r"node name '\w+' is taken.*; if that host is gone, (deregister it|delete its token) first": free_name,
     r"write a new join token to \S+ \(`coordctl acl join-token`\)": write_join_token,
     r"^`join` is outdated: .*set it to the current servers \((?P<hosts>.*)\), and restart the agent": update_agent_join,
+    r"^`join` leads to another cluster .*the current servers \((?P<hosts>.*)\), and restart": update_agent_join,
     r"on this host is running or has just stopped; retry once it counts as failed": nothing,
     r"^(no token yet|the stored token can't be verified yet): no (server|leader|response)": nothing,
     r"^the agent has no token: it is anonymous until it enrols": nothing,
