@@ -3,6 +3,7 @@ settings, certificates and `accept_cluster` immediately. Other settings need a r
 
 import dataclasses
 import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -70,6 +71,9 @@ def configuration_errors(file: Path | None, with_files: bool = True) -> list[str
     for secret_file in (settings.secret_file, settings.join_token_file):
         if secret_file is not None and (problem := exposure(secret_file)):
             log.warning("%s", problem)
+    join = settings.join_token_file  # it is read only to enrol, and may have been deleted since
+    if join is not None and os.access(join, os.F_OK) and not os.access(join, os.R_OK):
+        log.warning("join_token_file %s can't be read, so the agent can't enrol: change its owner", join)
     return definition_errors(settings.services_dir, scripts_off=settings.checks.scripts == "off")
 
 

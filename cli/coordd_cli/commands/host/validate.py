@@ -1,7 +1,9 @@
 """`coordctl validate`: check files before a program is started or reloaded with them."""
 
 import os
+import pwd
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -10,9 +12,10 @@ import typer
 from coordd.errors import ConfigError
 from coordd.processes.children import program, unset_environment
 from coordd.processes.file_access import exists, is_directory
-from coordd.settings.config import read_toml
+from coordd.settings.config import read_text, read_toml
 from coordd_cli.call import Call, command
 from coordd_cli.settings import resolve
+from coordd_cli.setup.plan import BACKUP_ENV, ETC, USER
 
 _PROGRAMS = {"server.toml": "coordd", "agent.toml": "coordd-agent", "coordctl.toml": "coordctl"}
 """Files in /etc/coordd, and the program that reads each of them."""
@@ -49,9 +52,17 @@ def validate(
         ),
     ] = False,
 ) -> None:
-    """Warnings name what the program would ignore, such as a misspelled block. They do not change the exit code."""
-    files = [file for path in paths or [Path("/etc/coordd")] for file in _files(path)]
-    by_file = {file: validate_file(file, not no_files) for file in files}
+    """Warnings name what the program would ignore, such as a misspelled block. They do not change the exit code.
+
+    If root validates files in /etc/coordd, warnings also name the files that the user coordd can't read.
+    """
+    paths = paths or [ETC]
+    user = None if no_files else _daemon_user()
+    files = [file for path in paths for file in _files(path)]
+    by_file = {
+        file: _validate_for_user(file, user) if user and _is_installed(file) else validate_file(file, not no_files)
+        for file in files
+    }
     errors = [fault for report in by_file.values() for fault in report.errors]
     if call.render.json:
         rows = [
@@ -65,6 +76,8 @@ def validate(
                 call.render.note(f"warning: {warning}")
         for fault in errors:
             call.render.note(fault)
+    if user and ETC.resolve() in map(Path.resolve, paths) and (warning := _backup_token_warning(user)):
+        call.render.note(f"warning: {warning}")
     if errors:
         raise ConfigError(f"errors found: {len(errors)}")
 
@@ -77,9 +90,67 @@ def _files(path: Path) -> list[Path]:
     return [path / name for name in _PROGRAMS if exists(path / name)] or [path]
 
 
-def validate_file(file: Path, with_files: bool = True) -> Report:
+def _daemon_user() -> pwd.struct_passwd | None:
+    """Return the user of the units, if it exists and this process is root's."""
+    with suppress(KeyError):
+        return pwd.getpwnam(USER) if os.geteuid() == 0 else None
+    return None
+
+
+def _is_installed(file: Path) -> bool:
+    return (file.parent.resolve() / file.name).is_relative_to(ETC.resolve())
+
+
+def _validate_for_user(file: Path, user: pwd.struct_passwd) -> Report:
+    """Validate a file as root, then as the user. The user's errors are warnings, since a unit may name another user."""
+    report = validate_file(file)
+    if report.errors:
+        return report
+    absolute = Path(os.path.abspath(file))  # the user may have no access to the working directory
+    known = (report if absolute == file else validate_file(absolute)).warnings
+    try:
+        errors, warnings = validate_file(absolute, user=user)
+    except OSError as error:
+        errors, warnings = [f"{file} can't be checked: {error}"], []
+    added = [f"as the user {USER}: {text}" for text in (*errors, *warnings) if text not in known]
+    return Report([], [*report.warnings, *added])
+
+
+def _backup_token_warning(user: pwd.struct_passwd) -> str:
+    """Return a warning if the user can't read the token of the backup units, otherwise ""."""
+    try:
+        lines = read_text(BACKUP_ENV, "text").splitlines() if exists(BACKUP_ENV) else []
+        variables = dict(line.strip().split("=", 1) for line in lines if "=" in line)
+        token_file = variables.get("COORD_TOKEN_FILE", "").strip("'\"")
+        if token_file and _run(["test", "-r", token_file], user).returncode:
+            return f"as the user {USER}: the backup units' token file {token_file} can't be read"
+    except (ConfigError, OSError) as error:
+        return f"{BACKUP_ENV} can't be checked: {error}"
+    return ""
+
+
+def _run(arguments: list[str], user: pwd.struct_passwd | None) -> subprocess.CompletedProcess[str]:
+    """Run a check. Another user gets neither root's terminal nor root's variables, which may hold secrets."""
+    if user is None:
+        return subprocess.run(arguments, env=unset_environment(), capture_output=True, errors="replace", check=False)
+    return subprocess.run(
+        arguments,
+        env={"PATH": os.environ.get("PATH", os.defpath), "HOME": user.pw_dir},
+        cwd="/",
+        user=user.pw_uid,
+        group=user.pw_gid,
+        extra_groups=os.getgrouplist(user.pw_name, user.pw_gid),
+        start_new_session=True,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        errors="replace",
+        check=False,
+    )
+
+
+def validate_file(file: Path, with_files: bool = True, user: pwd.struct_passwd | None = None) -> Report:
     """Return a file's errors and warnings, as the program that reads it reports them.
-    Without `with_files`, files that the settings refer to are not read."""
+    Without `with_files`, files that the settings refer to are not read. A daemon's check runs as `user`."""
     try:
         reader = _reader(file)
     except ConfigError as error:
@@ -92,14 +163,7 @@ def validate_file(file: Path, with_files: bool = True) -> Report:
         return Report([], [])
     options = ["--check-definitions", str(file)] if not reader else ["--check", "--config", str(file)]
     options += [] if with_files else ["--no-files"]
-    done = subprocess.run(
-        [*program(reader or "coordd-agent"), *options],
-        env=unset_environment(),
-        capture_output=True,
-        text=True,
-        errors="replace",
-        check=False,
-    )
+    done = _run([*program(reader or "coordd-agent"), *options], user)
     lines = [line.partition(": ") for line in done.stderr.splitlines()]
     errors = [text for label, _, text in lines if label in _PROGRAMS.values()]
     if done.returncode and not errors:
