@@ -114,7 +114,7 @@ class ManualCluster(ServerCluster):
         self._write_files("7. Register a service", agent)
 
     def _write_files(self, heading: str, host: Host) -> None:
-        self.shell(snippet("install.md", heading).partition("systemctl")[0], host)
+        self.shell(snippet("install.md", heading).partition("systemctl")[0].partition("coordctl reload")[0], host)
 
     # --- the operator's shell ---
 

@@ -86,6 +86,7 @@ def test_installation_starts_and_enables_nothing(site: Hosts) -> None:
     for host in site.values():
         assert "overrides" not in apt(host, blocks()[0][1], OLD)
         assert host.shell("systemctl list-units --no-legend 'coordd*'").strip() == ""
+        host.shell("systemctl preset coordd coordd-agent coordd-backup-log coordd-backup.timer")  # as in a first boot
         assert host.shell("find /etc/systemd -name 'coordd*'").strip() == ""
         assert host.shell("stat -c '%a %U %G' /etc/coordd").split() == ["755", "root", "coordd"]
     assert site["h1"].shell("stat -c %a /etc/coordd/early.key").strip() == "640", "the key stays private"

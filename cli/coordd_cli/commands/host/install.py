@@ -2,6 +2,7 @@
 
 import os
 import stat
+import subprocess
 import sys
 import sysconfig
 from pathlib import Path
@@ -28,6 +29,10 @@ _IN_PACKAGE = Path(__file__).parents[2] / "systemd"
 _IN_SOURCE_TREE = Path(__file__).parents[4] / "systemd"
 _BIN = "/usr/local/bin/"
 """The binary directory in the units, which is replaced with this installation's."""
+_PRESET = "etc/systemd/system-preset/zz-coordd.preset"
+"""The first matching preset applies, so this name lets the administrator's and the distribution's take precedence."""
+_IGNORE_SINCE = 254
+"""The first version of systemd whose presets have the directive `ignore`."""
 
 
 @command
@@ -42,10 +47,14 @@ def install_units(
     """
     source = _IN_PACKAGE if is_directory(_IN_PACKAGE) else _IN_SOURCE_TREE
     programs = programs_directory()
-    for name, place in _PLACES.items():
+    texts = {
+        place: (source / name).read_text(encoding="utf-8").replace(_BIN, f"{programs}/")
+        for name, place in _PLACES.items()
+    }
+    texts[_PRESET] = preset()
+    for place, text in texts.items():
         path = root / place
         try:
-            text = (source / name).read_text(encoding="utf-8").replace(_BIN, f"{programs}/")
             path.parent.mkdir(parents=True, exist_ok=True)
             with replacing(path, path.with_name(f".{path.name}.new")) as temporary:
                 temporary.write_text(text, encoding="utf-8")
@@ -55,6 +64,22 @@ def install_units(
         call.render.done(f"{path}", file=str(path))
     for closed in close_files(root / _DIRECTORY):
         call.render.note(f"{closed} remains inaccessible to other users, although its directory becomes accessible")
+
+
+def preset() -> str:
+    """Return a systemd.preset(5) file with which the first boot of an image neither enables nor disables a unit.
+
+    Newer versions of systemd may apply `disable` at the first boot, and older ones warn of `ignore` in unrelated
+    commands. The Debian package's postinst script calls this too.
+    """
+    try:
+        done = subprocess.run(["systemctl", "--version"], capture_output=True, timeout=60, check=True)
+        has_ignore = int(done.stdout.split()[1]) >= _IGNORE_SINCE
+    except (OSError, subprocess.SubprocessError, ValueError, IndexError):
+        has_ignore = True  # `ignore` disables no unit in any version
+    units = ("coordd.service", "coordd-agent.service", "coordd-backup-log.service", "coordd-backup.timer")
+    rules = "".join(f"{'ignore' if has_ignore else 'disable'} {unit}\n" for unit in units)
+    return f"# Without a preset, systemd enables every unit at the first boot of an image.\n{rules}"
 
 
 def programs_directory() -> Path:

@@ -7,6 +7,7 @@ namespaces. It sends no queries while only the loopback interface is up.
 """
 
 import asyncio
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +15,7 @@ from pathlib import Path
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.programs import ask, catalog, check_names, check_scaling, documented_config, running
+from tests.unit.agent.dns.programs import DOCS, ask, catalog, check_names, check_scaling, running
 
 SETUP = """
 ip link set lo up
@@ -54,5 +55,6 @@ async def main(program: str) -> None:
 
 if __name__ == "__main__":
     subprocess.run(["sh", "-e", "-c", SETUP], check=True, stdout=subprocess.DEVNULL)
-    Path("/run/systemd/resolved.conf.d/coord.conf").write_text(documented_config("resolved", 8600), encoding="utf-8")
+    (config,) = re.findall(r"(?ms)^\[Resolve\]$.*?(?=^EOF$)", (DOCS / "dns.md").read_text(encoding="utf-8"))
+    Path("/run/systemd/resolved.conf.d/coord.conf").write_text(config, encoding="utf-8")
     asyncio.run(main(sys.argv[1]))

@@ -43,6 +43,20 @@ def install(root: Path) -> str:
     return done.stderr
 
 
+@pytest.mark.parametrize(("version", "directive"), [("253", "disable"), ("254", "ignore"), ("", "ignore")])
+def test_preset_suits_the_version_of_systemd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, directive: str
+) -> None:
+    if version:
+        (tmp_path / "systemctl").write_text(f"#!/bin/sh\necho 'systemd {version} ({version}.1-1)'\n")
+        (tmp_path / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    install(tmp_path)
+    _, *rules = (tmp_path / "etc/systemd/system-preset/zz-coordd.preset").read_text().splitlines()
+    units = [path.name for path in (tmp_path / "etc/systemd/system").iterdir() if "[Install]" in path.read_text()]
+    assert set(rules) == {f"{directive} {unit}" for unit in units}
+
+
 def modes(directory: Path) -> dict[str, int]:
     return {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()}
 
