@@ -121,11 +121,12 @@ def test_first_boot_of_an_image_enables_and_disables_nothing(programs: Path, tmp
     with installed_hosts(tmp_path / "hosts", programs, {"h1": 21}) as hosts:
         h1 = hosts["h1"]
         h1.shell("systemctl enable coordd-agent; systemctl mask systemd-firstboot")
+        h1.shell("cp /etc/systemd/system/{coordd,without-preset}.service")
         h1.close()
         (h1.root / "etc/machine-id").write_text("uninitialized\n")
         h1.boot()
         h1.wait()
-        h1.shell("test -e /run/systemd/first-boot || journalctl | grep -i 'first boot'")
+        h1.shell("systemctl is-enabled without-preset")  # so this was a first boot
         states = h1.shell("systemctl is-enabled coordd-agent coordd coordd-backup.timer coordd-backup-log")
         assert states.split() == ["enabled", "disabled", "disabled", "disabled"]
         assert ".preset" not in h1.shell("systemctl list-unit-files"), "systemd can parse the preset"
