@@ -65,6 +65,7 @@ class Api:
             progress_s=settings.etcd.progress_s,
             replicas=replicas,
             budget=requests.budget,
+            leader_term=lambda: client.leader_term,
         )
         self._cluster.prepared.clear()
         self._cluster.health.is_starting = True

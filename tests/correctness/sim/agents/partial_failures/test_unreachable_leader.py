@@ -134,3 +134,10 @@ async def test_blocking_query_returns_each_change(
         index = (await writer.kv_put("a", b"%d" % number)).index
         assert (await asyncio.wait_for(waiter, delay_s)).json[0]["ModifyIndex"] == index
     assert await lasting_problems(cluster, undo) == {}
+
+
+async def test_first_header_after_an_election_has_the_new_term(cluster: SimulatedCluster, host: SimulatedHost) -> None:
+    before = (await host.etcd("etcdserverpb.KV/Range", key=b"a")).header.raft_term
+    cluster.leader.crash()
+    await asyncio.sleep(2 * RESUME_S)
+    assert (await host.etcd("etcdserverpb.KV/Range", key=b"a")).header.raft_term > before
