@@ -1,8 +1,8 @@
 """The command `coordd-agent --config FILE`.
 
 The exit code is 0 after a clean shutdown, 2 for a configuration error, 3 for a data directory
-error, 4 if an address, the directory or a file is not available now, and 1 otherwise. Variables such as
-COORDD_AGENT_ADDRESS override the file, and can replace it (`coordd.settings.environment`).
+error, 4 if an address, the directory, a file or disk space is not available now, and 1 otherwise.
+Variables such as COORDD_AGENT_ADDRESS override the file, and can replace it (`coordd.settings.environment`).
 
 SIGTERM and SIGINT shut the agent down gracefully; a second one kills it. SIGHUP reloads the
 configuration, token and service files.
@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coordd.errors import ConfigError, CoorddError, InUseError, StorageError
+from coordd.errors import ConfigError, CoorddError, DiskFullError, InUseError, StorageError
 from coordd.processes.garbage import GarbageCollector
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin
@@ -39,7 +39,12 @@ _SWITCH_S = 0.0005
 _GC_STEP_S = 0.25
 _BLOCKS_PER_TASK = 80
 """The memory blocks of an etcd watch. A full collection of 100,000 would outlast the heartbeat timeout."""
-_EXIT_CODES: tuple[tuple[type[CoorddError], int], ...] = ((ConfigError, 2), (StorageError, 3), (InUseError, 4))
+_EXIT_CODES: tuple[tuple[type[CoorddError], int], ...] = (
+    (ConfigError, 2),
+    (DiskFullError, 4),
+    (StorageError, 3),
+    (InUseError, 4),
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

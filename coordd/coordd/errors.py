@@ -28,7 +28,8 @@ class DamagedError(StorageError):
 
 
 class DiskFullError(StorageError):
-    """No space is left. The transaction was rolled back, and writes work again once there is space."""
+    """No space is left. The transaction was rolled back, and writes work again once there is space.
+    Daemons that can't start exit with 4."""
 
 
 class UnsupportedError(CoorddError):

@@ -190,6 +190,7 @@ class LocalRequests:
             case SetMaintenance(service_id=target_id, reason=reason):
                 change = partial(set_maintenance, service_id=target_id, reason=reason)
         await self.registrar.change(authorized(authorize, change))
+        notes.extend(self.registrar.warnings)
         pushed = await self.anti_entropy.push(budget_s * _PUSH_FRACTION, target_id)
         if isinstance(body, RegisterService) and target_id in self.registered.maintenance:
             notes.append(_maintenance_warning(target_id))

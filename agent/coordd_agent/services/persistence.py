@@ -1,7 +1,8 @@
 """The agent's data directory: registrations, check results, its identity, run ids, its cluster and known servers.
 Writes run in a thread, so the event loop never waits for the disk.
 
-On a full disk, a small reserve makes room for the agent's identity and for withdrawn registrations.
+On a full disk, withdrawn registrations, runs and known servers are written to preallocated spare files. If a
+spare is missing or too small, deleting a small reserve may make room.
 """
 
 import asyncio
@@ -21,7 +22,15 @@ from coordd.errors import DiskFullError, StorageError
 from coordd.messages.client import ServerInfo
 from coordd.messages.command import AgentRun
 from coordd_agent.services.identity import Fresh, Rename, Saved
-from coordd_agent.services.store import DirectoryLock, fill_reserve, read_small, release_reserve, write_durably
+from coordd_agent.services.store import (
+    DirectoryLock,
+    fill_reserve,
+    fill_spare,
+    read_small,
+    release_reserve,
+    write_durably,
+    write_to_spare,
+)
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +56,7 @@ _MEMBERS_FILE = "server-list.json"
 """The last server list, with names and roles. Monitoring and DNS use it until a server responds."""
 _CLUSTER_FILE = "cluster.json"
 _RUNS_FILE = "runs"
+_FILES_WITH_SPARE = (_REGISTRATIONS_FILE, _RUNS_FILE, _CLUSTER_FILE, _SERVERS_FILE, _CONFIGURED_FILE)
 MAX_RUNS = 15
 RESULTS_FILE = "ttl-reports.json"
 """The name is historical: the file holds the results of all checks."""
@@ -238,10 +248,19 @@ class Persistence:
             except DiskFullError:
                 if not use_reserve:
                     raise
-                release_reserve(self.directory)
-                write_durably(self.directory / name, content)
+                _write_on_full_disk(self.directory / name, content)
             finally:
+                for spared in _FILES_WITH_SPARE:
+                    fill_spare(self.directory / spared, _size(self.directory / spared))
                 fill_reserve(self.directory, _RESERVE_BYTES + _size(self.directory / _REGISTRATIONS_FILE))
+
+
+def _write_on_full_disk(path: Path, content: bytes) -> None:
+    try:
+        write_to_spare(path, content)
+    except DiskFullError:
+        release_reserve(path.parent)
+        write_durably(path, content)
 
 
 def _size(path: Path) -> int:

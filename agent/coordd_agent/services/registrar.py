@@ -56,6 +56,8 @@ class Registrar:
     def __init__(self, registry: Registry, persistence: Persistence, services_dir: Path | None, files: Files) -> None:
         """Load the saved registrations and apply the service files. Raises: StorageError."""
         self.file_errors: dict[str, str] = {}
+        self.warnings: tuple[str, ...] = ()
+        """A warning for callers, while the registrations in effect can't be saved."""
         self._registry = registry
         self._persistence = persistence
         self._services_dir = services_dir
@@ -110,6 +112,8 @@ class Registrar:
             self._dirty = True
             with contextlib.suppress(StorageError):
                 await self._save(to_bytes(registered), use_reserve=True)
+            if self._dirty:
+                self.warnings = (f"not saved yet, so a restart of the agent may undo the change: {error}",)
             if any(errors):
                 log.error("a change of the registrations was refused: %s", error)
             if self._dirty and registered != self._registry.registered:
@@ -125,7 +129,7 @@ class Registrar:
         """Raises: StorageError."""
         if content != self._saved:
             await self._persistence.save_registrations(content, use_reserve=use_reserve)
-        self._saved, self._dirty = content, False
+        self._saved, self._dirty, self.warnings = content, False, ()
 
     def _refusal_for(self, error: StorageError) -> RequestError:
         if isinstance(error, DiskFullError):

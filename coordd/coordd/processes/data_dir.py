@@ -74,6 +74,14 @@ def make_private(directory: Path, program: Program) -> str:
     return ""
 
 
+def read_only_message(path: Path) -> str:
+    """Return the message for EROFS. The units' `ProtectSystem=strict` is its usual cause."""
+    return (
+        f"{path} is on a read-only file system: under systemd, add the data directory to ReadWritePaths= with"
+        " `systemctl edit`; otherwise check the mount and the disk"
+    )
+
+
 def identity_in(directory: Path) -> dict[str, str]:
     """Return the fields of a server's identity file, or none if it is missing or corrupt. That is
     reported later, when the directory is opened."""

@@ -1,7 +1,7 @@
 """The command `coordd --config FILE`: run one server.
 
 Exit codes: 0 success, 2 invalid configuration, 3 storage damaged or failed, 4 address or data
-directory in use, or a file not mounted yet, 5 the data requires a newer version.
+directory in use, a file not mounted yet, or a full disk, 5 the data requires a newer version.
 
 On SIGTERM or SIGINT the server transfers leadership and exits within three seconds; a second signal
 makes it exit immediately. SIGHUP reloads the configuration file. Environment variables such as
@@ -22,7 +22,7 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 from coordd.aliases import SERVER_OPTIONS
-from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, UnsupportedError
+from coordd.errors import ConfigError, CoorddError, DiskFullError, InUseError, StorageError, UnsupportedError
 from coordd.processes.audit_file import close_all, require_writable
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin
@@ -253,11 +253,16 @@ def _prepare_resync(settings: ServerSettings) -> int:
 
 
 def _refuse(error: CoorddError) -> int:
-    sys.stderr.write(f"coordd: {error}\n")
+    advice = "; the disk is full, and the server can start once `df` shows available space"
+    sys.stderr.write(f"coordd: {error}{advice if isinstance(error, DiskFullError) else ''}\n")
     return _exit_code(error)
 
 
 def _exit_code(error: CoorddError) -> int:
+    from coordd.storage.failures import lacks_space
+
+    if lacks_space(error):
+        return 4
     codes: dict[type[CoorddError], int] = {ConfigError: 2, InUseError: 4, UnsupportedError: 5}
     return next((code for kind, code in codes.items() if isinstance(error, kind)), 3)
 

@@ -11,6 +11,7 @@ corrupt log is rejected with every file unchanged.
 """
 
 import errno
+import os
 import shutil
 import sqlite3
 import struct
@@ -122,7 +123,11 @@ def _check_header(database: Path) -> int:
 def _verify_copy(
     directory: Path, names: tuple[str, ...], mark: Mark, records: Records, tail_bytes: int
 ) -> tuple[Mark, Verdict]:
-    with _temporary_directory(directory) as temporary:
+    try:
+        scratch = _temporary_directory(directory)
+    except OSError as error:
+        raise _copy_error(directory, names, from_os_error(error, _temporary_parent())) from error
+    with scratch as temporary:
         copy = Path(temporary) / DATABASE
         for name in names:
             try:
@@ -141,7 +146,7 @@ def _copy_error(directory: Path, names: tuple[str, ...], error: CoorddError) -> 
     size = sum((directory / name).stat().st_size for name in names)
     kind = DiskFullError if isinstance(error, DiskFullError) else StorageError
     return kind(
-        f"{directory / DATABASE} must be verified after a crash, but {tempfile.gettempdir()} lacks space or"
+        f"{directory / DATABASE} must be verified after a crash, but {_temporary_parent()} lacks space or"
         f" permissions: free {size} bytes there or set TMPDIR ({error})"
     )
 
@@ -152,9 +157,19 @@ def _temporary_directory(directory: Path) -> tempfile.TemporaryDirectory[str]:
     with storing(directory):
         stat = directory.stat()
     prefix = f"coordd-{stat.st_dev}-{stat.st_ino}-"
-    for leftover in Path(tempfile.gettempdir()).glob(prefix + "*"):
+    parent = _temporary_parent()
+    for leftover in parent.glob(prefix + "*"):
         shutil.rmtree(leftover, ignore_errors=True)
-    return tempfile.TemporaryDirectory(prefix=prefix)
+    return tempfile.TemporaryDirectory(prefix=prefix, dir=parent)
+
+
+def _temporary_parent() -> Path:
+    """Return the system's temporary directory. If none is writable, return the preferred one, so that
+    using it fails with the real reason."""
+    try:
+        return Path(tempfile.gettempdir())
+    except FileNotFoundError:
+        return Path(os.environ.get("TMPDIR") or "/tmp")  # noqa: S108  only as the parent of a private directory
 
 
 def _verify_file(

@@ -13,6 +13,7 @@ import sqlite3
 from pathlib import Path
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError, InUseError, StorageError
+from coordd.processes.data_dir import read_only_message
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 RESTORE = "restore it, or, if other servers have the data, rejoin this one with an empty data directory"
@@ -56,6 +57,13 @@ def lacks_descriptor(error: BaseException) -> bool:
     )
 
 
+def lacks_space(error: BaseException) -> bool:
+    """Return whether a full disk caused the error, even if only a new process may retry."""
+    cause = error.__cause__
+    is_caused = isinstance(cause, DiskFullError) or getattr(cause, "sqlite_errorname", "") in _NO_SPACE_OF_SQLITE
+    return isinstance(error, DiskFullError) or (is_caused and not isinstance(error, DamagedError))
+
+
 def sync_file(descriptor: int, path: Path, data_only: bool = True) -> None:
     """Sync an open file. Raises: StorageError, even on a full disk, because written data may have
     been lost."""
@@ -69,6 +77,8 @@ def from_os_error(error: OSError, path: Path) -> CoorddError:
     """Return the error that `storing` raises for an error of the operating system."""
     if error.errno in NO_SPACE:
         return DiskFullError(f"no space left for {path}: free some on its disk")
+    if error.errno == errno.EROFS:
+        return StorageError(read_only_message(path))
     if error.errno in (errno.EACCES, errno.EPERM):
         return StorageError(f"{path} is not accessible to user id {os.geteuid()}: change its owner or permissions")
     return StorageError(f"{path} can't be used ({error.strerror or error}): check the disk and the path")

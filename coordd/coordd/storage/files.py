@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordd.errors import InUseError, StorageError
-from coordd.processes.data_dir import SERVER, make_private
+from coordd.processes.data_dir import SERVER, make_private, read_only_message
 from coordd.processes.file_access import exists, is_directory
 from coordd.processes.files import write_atomically
 from coordd.storage.failures import storing, sync_file
@@ -33,6 +33,8 @@ def prepare_directory(directory: Path) -> None:
             text = f"{directory} is open to {who}, and contains other files or belongs to another user"
             raise StorageError(f"{text}: use a dedicated directory")
         if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
+            if os.statvfs(directory).f_flag & os.ST_RDONLY:
+                raise StorageError(read_only_message(directory))
             raise StorageError(
                 f"{directory} is not accessible to user id {os.geteuid()}: change its owner or permissions"
             )

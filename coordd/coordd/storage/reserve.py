@@ -10,6 +10,9 @@ The reserve is a preallocated file in the data directory. An example with 64 MiB
 
 In steps 1 and 3, space that accepted writes will still need does not count as free.
 
+Step 2 gains nothing if root has also used up the blocks that ext4 keeps for it, and those exceed
+the reserve: freed blocks then go to root first.
+
 A `Reserve` is not thread-safe. Its methods raise no errors of their own: without a reserve, a full
 disk is merely handled less gracefully.
 """

@@ -16,15 +16,15 @@ from tests.support.waiting import wait_for
 
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN
 _NO_LOG_FLUSH = 2
-_BYTES = 512 * 1024 * 1024
 
 
 class LoopDisk:
     """The disk is mounted during a `with` block."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, name: str = "disk", mib: int = 512) -> None:
         self._image = directory / "disk.img"
-        self.path = directory / "disk"
+        self.path = directory / name
+        self._mib = mib
         self._mounts = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
@@ -43,7 +43,7 @@ class LoopDisk:
     def _format(self, mounts: contextlib.ExitStack) -> None:
         """Create the image, and register any cleanup in `mounts`."""
         with self._image.open("wb") as image:
-            image.truncate(_BYTES)
+            image.truncate(self._mib << 20)
         subprocess.run(["mkfs.ext4", "-q", "-F", str(self._image)], check=True)
 
     def mount(self) -> None:

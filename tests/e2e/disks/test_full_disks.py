@@ -1,12 +1,11 @@
 """Tests that servers on full disks refuse writes with a reason, serve reads, and recover without losing a write.
 
-Each server has its own small file system, which a ballast file fills.
+Each server runs as an ordinary user on its own small ext4 disk, which root fills with a ballast file.
 """
 
 import os
-import subprocess
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -19,34 +18,30 @@ from coordd.messages.client import Consistency
 from coordd.messages.command import Deregister, KvDeleteTree, Register, ServiceDefinition
 from coordd.messages.keyspace import SetHistory
 from coordd.storage.snapshot_store import EVIDENCE
+from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
-from tests.support.small_disk import fill, small_disk
+from tests.support.small_disk import small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.support.writers import Writers, violations
 
 pytestmark = [
-    pytest.mark.needs("mounts"),
+    pytest.mark.needs("mounts", "mkfs.ext4", "setpriv"),
 ]
 
+AS_NOBODY = [as_nobody("coordd")]
+EXT4_OVERHEAD_MIB = 8
 CONSISTENCIES: tuple[Consistency, ...] = ("stale", "default", "consistent")
 
 
 @contextmanager
-def small_disks(directory: Path, count: int, mib: int = 64) -> Iterator[ServerCluster]:
-    """Yield a bootstrapped cluster with `mib` of disk for each server, and the default storage settings."""
-    with ServerCluster(directory / "cluster", count, "[storage]\nreserve_mib = 64") as cluster:
-        try:
-            for server in cluster.servers:
-                server.data.mkdir(mode=0o700)
-                subprocess.run(
-                    ["mount", "-t", "tmpfs", "-o", f"size={mib}m,mode=700", "tmpfs", str(server.data)], check=True
-                )
-            cluster.bootstrap()
-            yield cluster
-        finally:
-            for server in cluster.servers:
-                server.kill()
-                subprocess.run(["umount", "-l", str(server.data)], check=False)
+def small_disks(directory: Path, count: int, mib: int = 64, reserve_mib: int = 64) -> Iterator[ServerCluster]:
+    """Yield a bootstrapped cluster with about `mib` of disk for each server, and the default storage settings."""
+    settings = f"[storage]\nreserve_mib = {reserve_mib}"
+    with ServerCluster(directory / "cluster", count, settings) as cluster, ExitStack() as disks:
+        for server in cluster.servers:
+            disks.enter_context(data_disk(server, mib + EXT4_OVERHEAD_MIB))
+        cluster.bootstrap(preload=AS_NOBODY)
+        yield cluster
 
 
 def progress(writers: Writers, count: int = 50) -> None:
@@ -83,7 +78,7 @@ def test_one_full_disk_does_not_stop_the_cluster(tmp_path: Path, role: str) -> N
         progress(writers)
         leader = cluster.wait_until_caught_up()
         victim = leader if role == "leader" else cluster.followers()[0]
-        ballast = fill(victim.data)
+        ballast = fill(victim)
         wait_for(lambda: (cluster.info(victim) or {}).get("disk_full"), "the disk to be full")
         progress(writers, 500)
         assert victim.running
@@ -105,7 +100,7 @@ def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
         writers.start()
         progress(writers)
         cluster.wait_until_caught_up()
-        ballast = [fill(server.data) for server in cluster.servers]
+        ballast = [fill(server) for server in cluster.servers]
         with cluster.client(timeout=2.0) as client:
             write_until_refused(client)
         for server in cluster.servers:
@@ -124,7 +119,7 @@ def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> 
     """Each list flushes the last write, which is acknowledged but not committed in the state file."""
     with small_disks(tmp_path, 1) as cluster, cluster.client(timeout=2.0) as client:
         retry(lambda: client.write(SetHistory()))
-        ballast, written = fill(cluster.servers[0].data), list[str]()
+        ballast, written = fill(cluster.servers[0]), list[str]()
         keys = (f"{number:05}/" for number in range(10_000))
 
         def write_until_error() -> bool:
@@ -150,9 +145,9 @@ def test_sole_server_starts_and_serves_reads_on_a_full_disk(tmp_path: Path) -> N
         with cluster.client() as client:
             client.kv_put("known", b"value")
         with cluster.client(timeout=2.0) as client:
-            ballast = fill(server.data)
+            ballast = fill(server)
             server.stop()
-            server.start()
+            server.start(AS_NOBODY)
             write_until_refused(client)
             wait_for(lambda: "disk full" in server.log, "the full disk in the log")
             assert read(cluster, server, "default") == b"value"
@@ -171,7 +166,7 @@ def test_full_disk_accepts_deletions_and_regains_space(tmp_path: Path, servers: 
             write_until_refused(client, (f"many/{number}" for number in range(1000)))
         if restart:
             server.kill()
-            server.start()
+            server.start(AS_NOBODY)
         cluster.wait_until_caught_up()
         with cluster.client(timeout=TIMEOUT_S) as client:
             wait_for(lambda: client.write(KvDeleteTree("many/", in_parts=True)).ok, "all parts to be deleted")
@@ -244,6 +239,30 @@ def test_start_on_a_full_disk_deletes_the_kept_copy_of_a_damaged_state(tmp_path:
         server.stop()
         (server.data / EVIDENCE).write_bytes(bytes(8 << 20))
         (server.data / "reserve").unlink()  # a full disk has used up the reserve
-        fill(server.data)
-        server.start()
+        fill(server)
+        server.start(AS_NOBODY)
         assert read(cluster, server, "default") == b"value"
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_start_without_usable_space_can_be_retried(tmp_path: Path, crashes: bool) -> None:
+    """Root's 5 % exceed the reserve, as they do by default on a disk of more than 1.3 GiB."""
+    with small_disks(tmp_path, 1, reserve_mib=1) as cluster:
+        [server] = cluster.servers
+        with cluster.client() as client:
+            client.kv_put("known", b"value")
+        (server.kill if crashes else server.stop)()
+        # On a host with one disk, every temporary directory is full too.
+        one_disk = f"import tempfile; tempfile._candidate_tempdir_list = lambda: [{str(server.data)!r}]"
+        for preload in ([], [one_disk]):
+            ballast, logged = fill(server), len(server.log)
+            server.environment = {"TMPDIR": str(server.data)} if preload else {}
+            server.start([as_nobody("coordd", *preload)])
+            assert server.process.wait(TIMEOUT_S) == 4
+            assert "the disk is full" in server.log[logged:]
+        ballast.unlink()
+        server.start(AS_NOBODY)
+        assert read(cluster, server, "consistent") == b"value"
+        with cluster.client() as client:
+            put(client, "new", b"value")
+        wait_for(lambda: cluster.metrics(server)["disk_full"] is False, "the report of a full disk to end")

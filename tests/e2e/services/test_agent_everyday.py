@@ -1,4 +1,4 @@
-"""Tests a real agent with a full disk, restarts, reloads, and service files as editors leave them."""
+"""Tests a real agent with restarts, reloads, and service files as editors leave them."""
 
 import http.client
 import http.server
@@ -11,14 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from coordd.errors import RequestError
 from coordd.messages.client import Ok
-from coordd.messages.command import CreateSession, ServiceDefinition
-from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, UpdateTtlCheck
+from coordd.messages.command import CreateSession
+from coordd.messages.local import CheckSpec, UpdateTtlCheck
 from coordd.messages.query import Catalog, Checks, ListChecks, ListSessions, NodeCatalog, Sessions
 from tests.support.agents import AgentProcess, coordctl
 from tests.support.cluster import ServerCluster
-from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 TEN_MINUTES = 600_000
@@ -54,35 +52,7 @@ def checks(agent: AgentProcess) -> dict[str, str]:
     return {entry.check.id: entry.check.status for entry in value.checks}
 
 
-# --- disks and restarts -----------------------------------------------------------------------------------------------
-
-
-@pytest.mark.needs("mounts")
-def test_full_disk_refuses_registrations_but_saves_deregistrations_and_runs(agent: AgentProcess) -> None:
-    """Nodes never fail here, so a run gets the node only if its predecessor has recorded itself."""
-    with small_disk(agent.data, 1):
-        agent.start()
-        agent.register("web")
-        wait_for(lambda: (agent.data / "configured-servers.json").exists(), "the last of the agent's own files")
-        agent.register("web", port=1)  # written last, so that no later replacement of a file frees space
-        ballast = fill(agent.data)
-        with pytest.raises(RequestError, match=r"the disk of .* on this host is full") as caught:
-            agent.ask(RegisterService(ServiceDefinition("db", "db")))
-        assert (str(agent.data) in caught.value.text, set(agent.services())) == (True, {"web"})
-        agent.ask(DeregisterService("web"))
-        assert not agent.services()
-        for _ in range(2):
-            agent.kill()
-            fill(agent.data)
-            agent.start()
-            assert not agent.services()
-        ballast.unlink()
-        agent.register("db")
-        agent.kill()
-        agent.start()
-        assert set(agent.services()) == {"db"}
-        wait_for(lambda: services(agent) == {"db"}, "the catalog to follow")
-        agent.kill()
+# --- restarts ---------------------------------------------------------------------------------------------------------
 
 
 def test_stopped_agent_enters_maintenance_and_keeps_its_sessions(agent: AgentProcess) -> None:

@@ -218,5 +218,7 @@ def _report(call: Call, check: str, status: CheckStatus, note: str) -> None:
 def _print_result(call: Call, sentence: str, id_: str, reply: Ok) -> None:
     """Print the agent's result, with a note if it has not been synced to the catalog yet."""
     call.render.done(sentence, id=id_, index=reply.index, text=reply.text)
+    for warning in reply.warnings:
+        call.render.note(f"warning: {warning}")
     if reply.text:
         call.render.note(f"the catalog does not know yet: {reply.text}")

@@ -7,7 +7,7 @@ import pytest
 
 from coordd.errors import DiskFullError, StorageError
 from coordd_agent.services import persistence
-from coordd_agent.services.store import write_durably
+from coordd_agent.services.store import write_durably, write_to_spare
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 
@@ -17,18 +17,24 @@ pytestmark = pytest.mark.slow
 class Disk:
     error: type[StorageError] | None = None
     frees_reserve = False
-    """Whether deleting the reserve makes room."""
+    """Whether the spare files can be written, and deleting the reserve makes room."""
 
     def write(self, path: Path, content: bytes) -> None:
         if self.error is not None and (not self.frees_reserve or path.with_name("disk-reserve").exists()):
             raise self.error(f"{path} can't be written")
         write_durably(path, content)
 
+    def write_to_spare(self, path: Path, content: bytes) -> None:
+        if not self.frees_reserve:
+            raise DiskFullError(f"{path} can't be written")
+        write_to_spare(path, content)
+
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
     disk = Disk()
     monkeypatch.setattr(persistence, "write_durably", disk.write)
+    monkeypatch.setattr(persistence, "write_to_spare", disk.write_to_spare)
     return disk
 
 

@@ -12,7 +12,7 @@ from coordd.errors import DiskFullError, StorageError
 from coordd_agent.services import persistence as module
 from coordd_agent.services.identity import Rename, Saved
 from coordd_agent.services.persistence import MAX_RUNS, Persistence
-from coordd_agent.services.store import write_durably
+from coordd_agent.services.store import fill_spare, write_durably, write_to_spare
 from tests.support.waiting import eventually
 
 
@@ -90,6 +90,21 @@ def test_failed_write_leaves_the_file_unchanged(
         write_durably(path, b"new")
     assert type(caught.value) is kind
     assert {file: file.read_bytes() for file in tmp_path.iterdir()} == {path: b"old"}
+
+
+@pytest.mark.parametrize("link", ["", "file.replaced", "backup"])
+def test_spare_keeps_no_old_content_and_leaves_hard_links_intact(tmp_path: Path, link: str) -> None:
+    """A crash during a swap leaves `file.replaced` as a link to the current file."""
+    path = tmp_path / "file"
+    write_durably(path, b"secret")
+    fill_spare(path, 6)
+    if link:
+        os.link(path, tmp_path / link)
+    write_to_spare(path, b"new")
+    fill_spare(path, 3)
+    contents = {file.name: file.read_bytes().strip(b"\0") for file in tmp_path.iterdir()}
+    assert contents == {"file": b"new", "file.spare": b""} | ({link: b"secret"} if link == "backup" else {})
+    assert path.read_bytes() == b"new"
 
 
 def test_cancellation_during_an_urgent_save_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
