@@ -133,11 +133,11 @@ SUBJECTS = (
     subject(
         "systemd",
         "the manual's installation, on hosts with systemd",
-        12,
+        15,
         (
             "systemd",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
-            *below("docs", "from-consul.md upgrade.md python.md agents.md"),
+            *below("docs", "from-consul.md upgrade.md python.md agents.md dns.md"),
             *cli("commands/host setup"),
             *STARTUP,
         ),
@@ -238,7 +238,7 @@ JOBS = (
         pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + tests("e2e/large e2e/neighbours")),
         minutes=5,
         paths=tests("e2e/clients e2e/keys e2e/locks e2e/services unit/cli/dev unit/cli/locks unit/testing")
-        + core("client testing")
+        + core("client processes testing")
         + below("docs", "agents.md dns.md examples from-etcd.md watches.md")
         + agent("catalog cluster dns httpserver keys requests services")
         + cli("commands/keys commands/locks demo dev locks sync versions watching"),
