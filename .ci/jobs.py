@@ -67,7 +67,7 @@ def subject(name: str, purpose: str, minutes: int, paths: tuple[str, ...], direc
 
 
 PACKAGES = """chromium chromium-driver curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 jq libc6-dev
-    mmdebstrap musl-tools nginx openssl postgresql prometheus python3-venv systemd systemd-container unbound"""
+    mmdebstrap musl-tools nginx openssl postgresql prometheus python3-venv rclone systemd systemd-container unbound"""
 """The programs that tests need beyond Python (tests/support/runner/needs.py)."""
 ENGINES = "aardvark-dns conntrack containerd containernetworking-plugins iptables netavark podman podman-compose runc"
 
