@@ -56,6 +56,8 @@ UNITS = {
     "coordd-agent.service": f"man:coordd-agent(8) file:/{DOC}/docs/agents.md",
     "coordd-backup.service": f"man:coordctl-backup-save(1) file:/{DOC}/docs/backup.md",
     "coordd-backup.timer": f"man:coordctl-backup-save(1) file:/{DOC}/docs/backup.md",
+    "coordd-backup-copy.service": f"man:coordctl-backup-copy(1) file:/{DOC}/docs/backup.md",
+    "coordd-backup-copy.timer": f"man:coordctl-backup-copy(1) file:/{DOC}/docs/backup.md",
     "coordd-backup-log.service": f"man:coordctl-backup-follow(1) file:/{DOC}/docs/backup.md",
 }
 """The `Documentation=` of each unit. The files in systemd/ have none, because pip installs no documentation."""

@@ -198,6 +198,17 @@ def make_directory(path: Path, mode: int, owner: str = "root", group: str = "roo
         path.chmod(mode)  # whatever the umask
 
 
+def share_with_daemons(path: Path) -> bool:
+    """Let the daemons' user read a secret file, and no other user. Return whether that changed the file."""
+    status, (user, group) = path.stat(), _ids(USER, USER)
+    is_readable = status.st_uid == user or (status.st_gid == group and status.st_mode & 0o040)
+    if is_readable and not status.st_mode & 0o007:
+        return False
+    os.chown(path, -1, group)
+    path.chmod(0o640)
+    return True
+
+
 def _owner(name: str) -> str:
     """Return the user, or root if there is none. That is accepted only without systemd."""
     with suppress(KeyError):
@@ -222,6 +233,19 @@ def start_command(daemon: Daemon) -> str:
 def is_enabled(unit: str) -> bool:
     """Return whether a unit runs, and starts at boot."""
     return {"ActiveState=active", "UnitFileState=enabled"} <= _properties(unit)
+
+
+def is_installed(unit: str) -> bool:
+    return "LoadState=loaded" in _properties(unit)
+
+
+def has_failed(unit: str) -> bool:
+    return "ActiveState=failed" in _properties(unit)
+
+
+def restart(unit: str) -> None:
+    """Raises: CoorddError."""
+    _run(unit, ["systemctl", "restart", unit])
 
 
 def enable(unit: str) -> None:

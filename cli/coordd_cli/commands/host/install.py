@@ -21,6 +21,8 @@ _PLACES = {
     "coordd-backup.service": "etc/systemd/system/coordd-backup.service",
     "coordd-backup-log.service": "etc/systemd/system/coordd-backup-log.service",
     "coordd-backup.timer": "etc/systemd/system/coordd-backup.timer",
+    "coordd-backup-copy.service": "etc/systemd/system/coordd-backup-copy.service",
+    "coordd-backup-copy.timer": "etc/systemd/system/coordd-backup-copy.timer",
     "coordd.sysusers": "etc/sysusers.d/coordd.conf",
     "coordd.tmpfiles": "etc/tmpfiles.d/coordd.conf",
 }
@@ -77,7 +79,13 @@ def preset() -> str:
         has_ignore = int(done.stdout.split()[1]) >= _IGNORE_SINCE
     except (OSError, subprocess.SubprocessError, ValueError, IndexError):
         has_ignore = True  # `ignore` disables no unit in any version
-    units = ("coordd.service", "coordd-agent.service", "coordd-backup-log.service", "coordd-backup.timer")
+    units = (
+        "coordd.service",
+        "coordd-agent.service",
+        "coordd-backup-log.service",
+        "coordd-backup-copy.timer",
+        "coordd-backup.timer",
+    )
     rules = "".join(f"{'ignore' if has_ignore else 'disable'} {unit}\n" for unit in units)
     return f"# Without a preset, systemd enables every unit at the first boot of an image.\n{rules}"
 

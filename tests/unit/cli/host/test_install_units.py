@@ -16,6 +16,7 @@ PROGRAMS = {
     "coordd.service": "coordd",
     "coordd-agent.service": "coordd-agent",
     "coordd-backup.service": "coordctl",
+    "coordd-backup-copy.service": "coordctl",
     "coordd-backup-log.service": "coordctl",
 }
 
