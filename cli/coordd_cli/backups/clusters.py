@@ -57,12 +57,12 @@ def fetch_origin(link: Link) -> Origin:
     return Origin(servers.cluster_id, servers.cluster_name)
 
 
-def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) -> list[Path]:
+def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link] | None) -> list[Path]:
     """Return the backups of one cluster, plus unreadable backups, which may belong to any cluster.
 
     `named` is the cluster's name or id. If it is empty and the backups belong to several clusters,
-    the cluster that `link` connects to is chosen. Raises: UsageError if the choice is ambiguous,
-    NotFoundError if the named cluster has no backup.
+    the cluster that `link` connects to is chosen, if there is a link. Raises: UsageError if the choice
+    is ambiguous, NotFoundError if the named cluster has no backup.
     """
     owners = {backup: cluster_of(backup) for backup in backups}
     origins = {owner for owner in owners.values() if owner is not None}
@@ -72,8 +72,10 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
     clusters = sorted({owner for owner in owners.values() if owner is not None})
     chosen = [cluster for cluster in clusters if not named or named in cluster]
     if len(chosen) > 1:
-        listed = f"these backups belong to several clusters: {', '.join(map(str, clusters))}"
-        if named:
+        newest = {owner: backup.name for backup, owner in owners.items()}
+        choices = ", ".join(f"{cluster} up to {newest[cluster]}" for cluster in clusters)
+        listed = f"these backups belong to several clusters: {choices}"
+        if named or link is None:
             raise UsageError(f"{listed}; name one by its id, with --cluster")
         try:
             own = fetch_origin(link())
@@ -84,4 +86,7 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
             raise UsageError(f"{listed}, and none belongs to {own}; name one with --cluster")
     if clusters and not chosen:
         raise NotFoundError(f"there is no backup of cluster {named}, only of {', '.join(map(str, clusters))}")
-    return [backup for backup, owner in owners.items() if owner is None or owner in chosen]
+    others = {cluster.id for cluster in clusters if cluster.id and cluster not in chosen}  # a copy's subdirectories
+    return [
+        backup for backup, owner in owners.items() if (owner in chosen if owner else backup.parent.name not in others)
+    ]

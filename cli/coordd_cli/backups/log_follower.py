@@ -38,10 +38,18 @@ class LogFollower:
     """Archives the log of one cluster to one directory. Mutable."""
 
     def __init__(
-        self, link: Link, directory: Path, render: Renderer, first: Link | None = None, group: str = ""
+        self,
+        link: Link,
+        directory: Path,
+        render: Renderer,
+        first: Link | None = None,
+        group: str = "",
+        *,
+        records: bool = True,
     ) -> None:
         """For a `group`, `link` connects to the group, and `first` to the root cluster, whose
-        backups include it."""
+        backups include it. `records` is whether a new backup is reported to the cluster."""
+        self._records = records
         self._link = link
         self._first = first or link
         self._group = group
@@ -156,7 +164,8 @@ class LogFollower:
         the first entries reveal it if another cluster replaces this one in between."""
         self._cluster = fetch_origin(self._link)
         backup, meta = save_in(self._first, self._directory)
-        record(self._first, self._render, meta)
+        if self._records:
+            record(self._first, self._render, meta)
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")
@@ -185,9 +194,10 @@ class _Group:
 class Followers:
     """Follows the logs of a cluster and its groups, including groups added later. Mutable."""
 
-    def __init__(self, link: Link, directory: Path, render: Renderer) -> None:
+    def __init__(self, link: Link, directory: Path, render: Renderer, *, records: bool = True) -> None:
         self._link, self._directory, self._render = link, directory, render
-        self._first = LogFollower(link, directory, render)
+        self._records = records
+        self._first = LogFollower(link, directory, render, records=records)
         self._groups: dict[str, _Group] = {}
         """By the id of their cluster."""
         self._look_at = 0.0
@@ -230,7 +240,7 @@ class Followers:
     def _begin(self, group: GroupInfo) -> None:
         link = self._link.to_group(group)
         try:
-            follower = LogFollower(link, self._directory, self._render, self._link, group.name)
+            follower = LogFollower(link, self._directory, self._render, self._link, group.name, records=self._records)
         except BaseException:
             link.close()
             raise

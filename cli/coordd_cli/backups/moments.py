@@ -4,25 +4,40 @@ The root cluster's log and each group's must be known to be complete up to that 
 can show that too: if a group has the index at which its log ends, nothing was written in between.
 """
 
+import os
 import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import time as clock_time
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from coordd.backups import synced_file
 from coordd.backups.archive_file import Archive, GroupArchive, Meta
-from coordd.backups.log_file import log_of, mark_of, read_entries
+from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.point_in_time import LogEndsError, Moment, RootCommits, newest_before, state_at
 from coordd.backups.with_groups import Backup, read_archive
-from coordd.errors import NotFoundError
-from coordd.processes.file_access import exists
+from coordd.errors import InvalidError, NotFoundError
+from coordd.processes.file_access import exists, is_directory
 from coordd_cli import progress
 from coordd_cli.backups.clusters import group_in, of_one_cluster
-from coordd_cli.backups.files import kept_in, name_invalid, opened, wrap_os_errors
-from coordd_cli.call import Call
+from coordd_cli.backups.coverage import (
+    Coverage,
+    backups_in,
+    coverage_of,
+    furthest,
+    latest_of,
+    saved_after,
+    warn_if_log_continues,
+)
+from coordd_cli.backups.files import name_invalid, opened, wrap_os_errors
+from coordd_cli.call import Call, UsageError
+from coordd_cli.parsing.values import whole_number
+
+LATEST = "latest"
+_Clock: TypeAlias = Callable[[tzinfo | None], datetime]
 
 
 class _GroupBackup(NamedTuple):
@@ -34,46 +49,146 @@ class _GroupBackup(NamedTuple):
     root_index: int
 
 
+def parse_moment(text: str, clock: _Clock = datetime.now) -> Moment:
+    """Parse the index or time that `--at` names. Raises: UsageError."""
+    if text.isdecimal():
+        return Moment(index=whole_number(text))
+    try:
+        time_ = _last(clock_time.fromisoformat(text), clock) if text[2:3] == ":" else datetime.fromisoformat(text)
+    except ValueError as error:
+        raise UsageError(
+            f"{text!r} is neither an index nor a time such as 14:05 or 2026-03-01T14:05:00Z, nor `latest`"
+        ) from error
+    if time_.tzinfo is None:
+        raise UsageError(f"{text} needs a time zone: {text}Z for UTC")
+    since = time_ - datetime.fromtimestamp(0, UTC)
+    return Moment(time=(since // timedelta(microseconds=1)) * 1000)
+
+
+def _last(time_: clock_time, clock: _Clock) -> datetime:
+    """Return the most recent occurrence of this time of day, in its time zone or the local one."""
+    now = clock(time_.tzinfo)
+    today = datetime.combine(now, time_)
+    return (today if today <= now else today - timedelta(days=1)).astimezone()
+
+
+def opened_offline(call: Call, source: Path, at: str = LATEST, cluster: str = "") -> AbstractContextManager[Backup]:
+    """Open a backup file, a directory of backups or a fetched copy, without contacting a server. A
+    file is opened without its log. Raises: CoorddError."""
+    is_latest = at in ("", LATEST)
+    if is_directory(source):
+        if is_latest:
+            return opened_latest(call, source, cluster)
+        return opened_at(call, source, parse_moment(at), cluster, offline=True)
+    if not is_latest:
+        raise UsageError(f"--at requires a directory, not {source}")
+    if cluster and os.path.isfile(source):  # a pipe can be read only once
+        of_one_cluster([source], cluster, None)
+    warn_if_log_continues(source, call.render.note)
+    return opened(source)
+
+
 @contextmanager
-def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iterator[Backup]:
+def opened_latest(call: Call, directory: Path, cluster: str) -> Iterator[Backup]:
+    """Open the latest state that the backups in a directory and their logs reach, and report its
+    time. Raises: CoorddError."""
+    with ExitStack() as stack:
+        with wrap_os_errors(f"the backups in {directory} can't be read"):
+            own = of_one_cluster(backups_in(directory, call.render.note), cluster, None)
+            if not own:
+                raise NotFoundError(f"there is no backup of `backup save --keep` in {directory} or its subdirectories")
+            backup, time = _Rebuild(call, stack, own).latest()
+        call.render.note(f"the backups have all writes up to {_format(time)}, index {backup.first.meta.index}")
+        yield backup
+
+
+@contextmanager
+def opened_at(call: Call, directory: Path, moment: Moment, cluster: str, *, offline: bool = False) -> Iterator[Backup]:
     """Open the state at a point in time, rebuilt from a backup in the directory and its logs.
     `cluster` is passed to `of_one_cluster` as `named`. Raises: CoorddError."""
-    with wrap_os_errors(f"the backups in {directory} can't be read"), ExitStack() as stack:
-        every = kept_in(directory)
-        own = of_one_cluster(every, cluster, lambda: call.link)
-        try:
-            backup = newest_before(moment, own)
-        except NotFoundError as error:
-            others = "; there are backups of other clusters: name one with --cluster" if len(own) < len(every) else ""
-            raise NotFoundError(error.text + others) from error
-        rebuild = _Rebuild(call, stack, own, has_marks=exists(mark_of(log_of(backup))))
-        first = rebuild.root(moment, backup)
-        time = moment.time or first.meta.time
-        yield Backup(first, {group.name: rebuild.group(time, group, log_of(backup)) for group in first.meta.groups})
+    with ExitStack() as stack:
+        with wrap_os_errors(f"the backups in {directory} can't be read"):
+            every = backups_in(directory, call.render.note)
+            own = of_one_cluster(every, cluster, None if offline else lambda: call.link)
+            try:
+                backup = newest_before(moment, own)
+            except NotFoundError as error:
+                others = "; there are backups of other clusters: name one with --cluster"
+                raise NotFoundError(error.text + (others if len(own) < len(every) else "")) from error
+            rebuilt = _Rebuild(call, stack, own).at(moment, backup)
+        yield rebuilt
 
 
 class _Rebuild:
-    def __init__(self, call: Call, stack: ExitStack, backups: list[Path], *, has_marks: bool) -> None:
-        """`has_marks` is False for the logs of an earlier version, which recorded no completeness."""
+    def __init__(self, call: Call, stack: ExitStack, backups: list[Path]) -> None:
         self._call = call
         self._stack = stack
         self._backups = backups
-        self._has_marks = has_marks
         self._commits = RootCommits()
 
-    def root(self, moment: Moment, backup: Path) -> Archive:
-        with opened(backup) as begun:
-            try:
-                return self._state_at(moment, backup, begun.first)
-            except LogEndsError as error:
-                if moment.index:
-                    raise
-                later = (meta.time for file in self._backups if (meta := group_in(file, "")) is not None)
-                resumes_at = min((time for time in later if time > moment.time), default=0)
-                raise NotFoundError(f"{error.text}, or {_choices(error.time, resumes_at)}") from error
+    def at(self, moment: Moment, backup: Path) -> Backup:
+        """Rebuild a moment from the newest backup before it, or from one whose log reaches further."""
+        try:
+            first = self._root(moment, backup)
+        except LogEndsError as error:
+            base = self._furthest_before(moment)
+            if base.last_index > error.index and base.file != backup:
+                return self.at(moment, base.file)
+            if moment.index:
+                raise
+            later = (meta.time for file in self._backups if (meta := group_in(file, "")) is not None)
+            resumes_at = min((time for time in later if time > moment.time), default=0)
+            raise NotFoundError(f"{error.text}, or {_choices(error.time, resumes_at)}") from error
+        time = moment.time or first.meta.time
+        return Backup(first, {group.name: self._group(time, group, log_of(backup)) for group in first.meta.groups})
 
-    def group(self, time: int, group: GroupArchive, root_log: Path) -> Archive:
-        """Return the state of a group at a time. Raises: CoorddError."""
+    def latest(self) -> tuple[Backup, int]:
+        """Rebuild the state at the time until which all logs are complete, and return that time too."""
+        note = self._call.render.note
+        with progress.phase("reading the logs"):
+            root, time = latest_of(self._backups, note)
+        if root.last_index == root.meta.index and not root.meta.groups:
+            return self._stack.enter_context(opened(root.file)), time
+        first = self._root(Moment(index=root.last_index), root.file)
+        ends, complete = {"": root}, {"": time}
+        try:
+            for group in first.meta.groups:  # the log of a removed group ends early, and limits nothing
+                ends[group.name], complete[group.name] = latest_of(self._backups, note, group.name, group.cluster_id)
+            limiting = min(complete, key=complete.__getitem__)
+            time = complete[limiting]
+            if limiting and time < first.meta.time:
+                root = self._furthest_before(Moment(time=time))
+                first = self._root(Moment(time=time), root.file, saved_after(root.file))
+            groups = {
+                group.name: self._group(time, group, root.log, complete.get(group.name, 0))
+                for group in first.meta.groups
+            }
+        except (InvalidError, NotFoundError) as error:
+            raise InvalidError(f"the state at {_format(time)} can't be restored: {error.text}") from error
+        reached = {name: archive.meta.index for name, archive in {"": first, **groups}.items()}
+        for name, end in ends.items():
+            if end.last_time > time or reached.get(name, 0) < end.last_index:
+                note(
+                    f"the log of {_describe(limiting)} is complete only until {_format(time)}, so later writes"
+                    f" of {_describe(name)} are omitted, up to index {end.last_index} at {_format(end.last_time)}"
+                )
+        return Backup(first, groups), time
+
+    def _furthest_before(self, moment: Moment) -> Coverage:
+        metas = ((file, group_in(file, "")) for file in self._backups)
+        earlier = [coverage_of(file, meta) for file, meta in metas if meta is not None and moment.reached_by(meta)]
+        if not earlier:
+            raise NotFoundError("there is no backup from before that moment")
+        return furthest(earlier)
+
+    def _root(self, moment: Moment, backup: Path, complete_at: int = 0) -> Archive:
+        self._commits = RootCommits()
+        with opened(backup) as begun:
+            return self._state_at(moment, backup, begun.first, complete_at=complete_at)
+
+    def _group(self, time: int, group: GroupArchive, root_log: Path, known_complete: int = 0) -> Archive:
+        """Return the state of a group at a time. `known_complete` is a time until which its furthest log
+        is complete. Raises: CoorddError."""
         candidates = list(self._backups_of(group))
         is_too_new = partial(self._commits.has_later_decision, group.name, root_log)
         earlier = (backup for backup in reversed(candidates) if backup.meta.time <= time)
@@ -81,19 +196,25 @@ class _Rebuild:
         if base is None:
             first = f": the first is from {_format(candidates[0].saved_after + 999)}" if candidates else ""
             raise NotFoundError(f"there is no backup of the group {group.name} from before that moment{first}")
-        log = log_of(base.file, group.name)
-        last = max((entry.index for entry in read_entries(log)), default=0) if exists(log) else 0
-        last = max(last, base.meta.index)
+        coverages = [coverage_of(backup.file, backup.meta, group.name) for backup in candidates]
+        chosen = coverages[candidates.index(base)]
+        if chosen.last_time <= time:  # the log of an older backup may reach further
+            chosen = furthest([coverage for coverage in coverages if coverage.meta.index <= base.meta.index])
+        if chosen.extent.error:
+            raise InvalidError(chosen.extent.error)
+        log, last = chosen.log, chosen.last_index
         complete_at = max(backup.saved_after for backup in candidates if backup.meta.index <= last)
+        if last == furthest(coverages).last_index:
+            complete_at = max(complete_at, known_complete)
         resumes_at = min((backup.saved_after for backup in candidates if backup.meta.index > last), default=0)
-        if not (self._has_marks or resumes_at) and complete_at < time:
+        if not (exists(mark_of(root_log)) or resumes_at) and complete_at < time:
             self._call.render.note(
                 f"an earlier version archived these logs: if the log of the group {group.name} was not followed"
                 " until that moment, its last writes are missing"
             )
             complete_at = time
-        with base.file.open("rb") as source, ExitStack() as files:
-            with name_invalid(base.file):
+        with chosen.file.open("rb") as source, ExitStack() as files:
+            with name_invalid(chosen.file):
                 archive = read_archive(source, files, group.name)
             try:
                 return self._state_at(Moment(time=time), log.with_suffix(".snap"), archive, group.name, complete_at)
@@ -115,6 +236,10 @@ class _Rebuild:
         spool = self._stack.enter_context(synced_file.temporary())
         with tempfile.TemporaryDirectory() as work, progress.phase("replaying the log"):
             return state_at(moment, backup, archive, Path(work), spool, self._commits, group, complete_at)
+
+
+def _describe(group: str) -> str:
+    return f"the group {group}" if group else "the root cluster"
 
 
 def _choices(complete_at: int, resumes_at: int) -> str:

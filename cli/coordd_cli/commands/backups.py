@@ -5,8 +5,7 @@ import os
 import sys
 import time
 from contextlib import AbstractContextManager
-from datetime import UTC, datetime, timedelta
-from datetime import time as clock_time
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,7 +16,6 @@ from coordd.processes.terminal import print_bytes
 from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
-from coordd_cli.parsing.values import whole_number
 from coordd_cli.render import shortened
 
 if TYPE_CHECKING:
@@ -44,13 +42,21 @@ At = Annotated[
     str,
     typer.Option(
         "--at",
-        metavar="TIME|INDEX",
-        help="Use the state at this point, such as 14:05. FILE is a directory written by `backup follow`.",
+        metavar="TIME|INDEX|latest",
+        help="Use the state at this point, such as 14:05. FILE is a directory written by `backup follow`, or a copy.",
     ),
 ]
 Of = Annotated[
     str,
     typer.Option("--cluster", metavar="NAME|ID", help="With --at: the cluster to use, if several back up to FILE."),
+]
+NoRecord = Annotated[
+    bool,
+    typer.Option(
+        "--no-record",
+        envvar="COORD_BACKUP_NO_RECORD",
+        help="Don't reset the metric backup_age_seconds, because a backup counts only once it is copied.",
+    ),
 ]
 _PAUSE_S = 1.0
 
@@ -66,6 +72,7 @@ def save(
         int,
         typer.Option("--keep", min=0, help="Save into the directory FILE, and keep the newest N backups.", metavar="N"),
     ] = 0,
+    no_record: NoRecord = False,
 ) -> None:
     """Save a snapshot of the current state. The file is verified before it gets its final name. It contains
     secrets, so only you can read it."""
@@ -79,7 +86,7 @@ def save(
         meta = save_to_stdout(call.link, stale=stale)
     else:
         meta = save_as(call.link, path, stale=stale)
-    if not is_discarded(sys.stdout.fileno() if file == "-" else path):
+    if not no_record and not is_discarded(sys.stdout.fileno() if file == "-" else path):
         record(call.link, call.render, meta, stale=stale)
     if file != "-" and not is_output(path):  # the message would be appended to the backup
         call.render.done(f"{path}: the state at index {meta.index}", **_facts(path, meta))
@@ -130,12 +137,15 @@ def restore(
     In a terminal, restoring the whole state or all keys first waits five seconds for Ctrl-C.
     """
     from coordd_cli.backups import transfers
+    from coordd_cli.backups.coverage import warn_if_log_continues
     from coordd_cli.versions.cluster import known_prefixes
     from coordd_cli.versions.retention import restore_notes
 
     if dry_run and prefix is None:
         raise UsageError("--dry-run requires --prefix; use '' for all keys")
     with _opened(call, file, at, cluster) as archive:
+        if not at and file != "-":
+            warn_if_log_continues(Path(file), call.render.note)
         if missing := archive.missing(prefix or ""):
             call.render.note(_partial_message(file, missing))
         if prefix is not None:
@@ -202,6 +212,7 @@ def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool, y
 def follow(
     call: Call,
     folder: Annotated[Path, typer.Argument(metavar="DIR", help="The directory that `backup save --keep` writes to.")],
+    no_record: NoRecord = False,
 ) -> None:
     """Continuously archive changes next to the newest backup in a directory, for `restore --at`."""
     from coordd_cli.backups.files import require_directory
@@ -209,7 +220,7 @@ def follow(
 
     require_directory(folder)
     try:
-        follower = Followers(call.link, folder, call.render)
+        follower = Followers(call.link, folder, call.render, records=not no_record)
         while True:
             if not follower.run_once():
                 time.sleep(_PAUSE_S)
@@ -245,8 +256,10 @@ def _opened(call: Call, file: str, at: str = "", cluster: str = "") -> "Abstract
     from coordd_cli.backups.files import opened, opened_stdin
 
     if at:
-        from coordd_cli.backups.moments import opened_at
+        from coordd_cli.backups.moments import LATEST, opened_at, opened_latest
 
+        if at == LATEST:
+            return opened_latest(call, _directory(file, "--at"), cluster)
         return opened_at(call, _directory(file, "--at"), _moment(at), cluster)
     return opened_stdin() if file == "-" else opened(Path(file))
 
@@ -266,25 +279,9 @@ def _partial_message(file: str, groups: list[str]) -> str:
 
 
 def _moment(text: str) -> "Moment":
-    from coordd.backups.point_in_time import Moment
+    from coordd_cli.backups.moments import parse_moment
 
-    if text.isdecimal():
-        return Moment(index=whole_number(text))
-    try:
-        time_ = _last(clock_time.fromisoformat(text)) if text[2:3] == ":" else datetime.fromisoformat(text)
-    except ValueError as error:
-        raise UsageError(f"{text!r} is neither an index nor a time such as 14:05 or 2026-03-01T14:05:00Z") from error
-    if time_.tzinfo is None:
-        raise UsageError(f"{text} needs a time zone: {text}Z for UTC")
-    since = time_ - datetime.fromtimestamp(0, UTC)
-    return Moment(time=(since // timedelta(microseconds=1)) * 1000)
-
-
-def _last(time_: clock_time) -> datetime:
-    """Return the most recent occurrence of this time of day, in its time zone or the local one."""
-    now = datetime.now(time_.tzinfo)
-    today = datetime.combine(now, time_)
-    return (today if today <= now else today - timedelta(days=1)).astimezone()
+    return parse_moment(text, datetime.now)
 
 
 def _utc(nanoseconds: int) -> str:

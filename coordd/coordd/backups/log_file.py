@@ -75,6 +75,22 @@ class LoggedEntry(NamedTuple):
     """Nanoseconds since 1970 by the leader's clock; 0 unless the entry is a command."""
 
 
+class Extent(NamedTuple):
+    """How far the intact part of a log reaches."""
+
+    start: Start | None = None
+    """None if the log is missing, or lacks its first record."""
+    last_index: Index = 0
+    last_time: int = 0
+    """The time of the last command, or 0 without one."""
+    mark: tuple[Index, int] = (0, 0)
+    """The index and time in `NAME.complete`. In a copy, that index may be ahead of the log."""
+    is_truncated: bool = False
+    """Whether the last record is incomplete."""
+    error: str = ""
+    """Why the rest of the log can't be read."""
+
+
 _start = msgspec.msgpack.Decoder(Start).decode
 _batch = msgspec.msgpack.Decoder(_Batch).decode
 
@@ -92,13 +108,18 @@ def mark_of(log: Path) -> Path:
 def complete_until(log: Path, last: Index) -> int:
     """Return the time before which nothing was written after the log's last entry, or 0 if that is
     unknown. Raises: OSError."""
+    index, time = _read_mark(log)
+    return time if index <= last else 0
+
+
+def _read_mark(log: Path) -> tuple[Index, int]:
     try:
         with mark_of(log).open("rb") as file:
             content = file.read(_MARK.size + _LENGTH_BYTES + 1)
     except FileNotFoundError:
-        return 0
+        return 0, 0
     index, time = _MARK.unpack(content[: _MARK.size].ljust(_MARK.size))
-    return int(time) if content == _encode_mark(index, time) and index <= last else 0
+    return (index, time) if content == _encode_mark(index, time) else (0, 0)
 
 
 def _encode_mark(index: Index, time: int) -> bytes:
@@ -199,14 +220,40 @@ class BackupLog:
 def read_entries(path: Path) -> Iterator[LoggedEntry]:
     """Yield all entries of a file in order. Raises: InvalidError where it is damaged; OSError."""
     with path.open("rb") as file:
-        lag_before = None
-        for first, batch in _batches(file, path):
-            last_term = batch.entries[-1][0]
-            for index, (term, entry) in enumerate(batch.entries, first):
-                lag = batch.lag if term == last_term or lag_before is None else lag_before
-                time = decode_command(entry)[0].state_time + lag if entry[0] == COMMAND else 0
-                yield LoggedEntry(index, term, entry, time)
-            lag_before = batch.lag
+        yield from _entries(file, path)
+
+
+def extent_of(path: Path) -> Extent:
+    """Read a whole log, which may be missing, damaged or growing."""
+    start, index, time, mark, error = None, 0, 0, (0, 0), ""
+    size = end = 0
+    try:
+        mark = _read_mark(path)  # first, or a running follower would move it ahead of the log
+        with path.open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            if start := next((_decode_start(record, path) for record, _ in _records(file, path)), None):
+                index, end = start.index, file.tell()
+            file.seek(0)
+            for entry in _entries(file, path):
+                index, time, end = entry.index, entry.time or time, file.tell()
+    except FileNotFoundError:
+        pass
+    except InvalidError as invalid:
+        error = invalid.text
+    except OSError as failure:
+        error = f"{path} can't be read ({failure.strerror})"
+    return Extent(start, index, time, mark, end < size, error)
+
+
+def _entries(file: IO[bytes], path: Path) -> Iterator[LoggedEntry]:
+    lag_before = None
+    for first, batch in _batches(file, path):
+        last_term = batch.entries[-1][0]
+        for index, (term, entry) in enumerate(batch.entries, first):
+            lag = batch.lag if term == last_term or lag_before is None else lag_before
+            time = decode_command(entry)[0].state_time + lag if entry[0] == COMMAND else 0
+            yield LoggedEntry(index, term, entry, time)
+        lag_before = batch.lag
 
 
 def _batches(file: IO[bytes], path: Path) -> Iterator[tuple[Index, _Batch]]:

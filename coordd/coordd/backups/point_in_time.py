@@ -155,7 +155,7 @@ class LogEndsError(NotFoundError):
     """A log is not known to reach the moment."""
 
     def __init__(self, backup: Path, index: Index, time: int) -> None:
-        super().__init__(f"the log of {backup} ends at index {index}: give that index to restore the latest state")
+        super().__init__(f"the log of {backup} ends at index {index}: use --at latest to restore the latest state")
         self.index = index
         self.time = time
         """The log is complete up to this time, in nanoseconds since 1970."""

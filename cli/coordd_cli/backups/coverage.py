@@ -1,0 +1,135 @@
+"""Find the backups in a directory or a fetched copy, and how far their logs reach.
+
+The newest backup does not always reach furthest: a copy may lack its log, or hold the files of two
+backup hosts. So all logs are read. Whatever suggests that later writes existed is an error or a warning.
+"""
+
+import os
+from collections.abc import Callable
+from glob import escape
+from pathlib import Path
+from typing import NamedTuple
+
+from coordd.backups.archive_file import Meta
+from coordd.backups.log_file import Extent, extent_of, log_of
+from coordd.errors import InvalidError, NotFoundError
+from coordd_cli.backups.clusters import cluster_of, group_in
+from coordd_cli.backups.files import kept_in
+
+
+class Coverage(NamedTuple):
+    """What one backup and its log hold of the root cluster, or of one Raft group."""
+
+    file: Path
+    meta: Meta
+    log: Path
+    extent: Extent
+
+    @property
+    def last_index(self) -> int:
+        return max(self.meta.index, self.extent.last_index)
+
+    @property
+    def last_time(self) -> int:
+        return self.extent.last_time or self.meta.time
+
+
+def backups_in(directory: Path, warn: Callable[[str], None]) -> list[Path]:
+    """Return the backups in a directory and its subdirectories, oldest first. If the directory has
+    backups of its own, only subdirectories that are named after their cluster's id count. Raises: OSError."""
+    own, copied = kept_in(directory), list[Path]()
+    for child in filter(os.path.isdir, directory.iterdir()):
+        if child.name == "lost+found" or (own and not os.access(child, os.R_OK | os.X_OK)):
+            continue
+        backups = kept_in(child)
+        if not own or any(origin and origin.id == child.name for origin in map(cluster_of, backups)):
+            copied += backups
+        if not backups and any(child.glob("state-*.log")):
+            warn(f"{child} has logs but no backup, so it can't be restored")
+    return sorted(own + copied, key=lambda backup: backup.stem.split("-")[1])
+
+
+def coverage_of(file: Path, meta: Meta, group: str = "") -> Coverage:
+    log = log_of(file, group)
+    extent = extent_of(log)
+    if extent.start and (extent.start.index, extent.start.term) != (meta.index, meta.term):
+        extent = Extent(error=f"{log} does not belong to the backup beside it")
+    return Coverage(file, meta, log, extent)
+
+
+def furthest(coverages: list[Coverage]) -> Coverage:
+    """Return the backup that reaches the highest index, and among equals the one with the least to replay."""
+    return max(
+        reversed(coverages),
+        key=lambda coverage: (coverage.last_index, not coverage.extent.error, coverage.meta.index),
+    )
+
+
+def latest_of(
+    backups: list[Path], warn: Callable[[str], None], group: str = "", group_id: str = ""
+) -> tuple[Coverage, int]:
+    """Return the backup that reaches furthest for the root cluster or a group, and the time until
+    which its log is complete. Raises: InvalidError if a file that is not older than that backup is
+    damaged; NotFoundError; OSError."""
+    metas = {file: group_in(file, group) for file in backups}
+    coverages = [
+        coverage_of(file, meta, group)
+        for file, meta in metas.items()
+        if meta is not None and (not group or meta.cluster_id == group_id)
+    ]
+    if not coverages:
+        if group:
+            raise NotFoundError(f"there is no backup of the group {group}")
+        raise InvalidError(f"{backups[-1]} is damaged or unreadable, and there is no intact backup")
+    best = furthest(coverages)
+    errors = {file: f"{file} is damaged or unreadable" for file, meta in metas.items() if meta is None and not group}
+    errors |= {coverage.file: coverage.extent.error for coverage in coverages if coverage.extent.error}
+    for file, error in errors.items():
+        if backups.index(file) >= backups.index(best.file):
+            earlier = f"restore less with --at {best.last_index}" if metas[file] and not group else "move it away"
+            raise InvalidError(f"{error}, and may hold the latest writes: fetch it again, or {earlier}")
+        warn(f"{error}; the newer {best.file.name} is used")
+    if warning := _missing_writes(best, coverages, group):
+        warn(warning)
+    marks = [coverage.extent.mark for coverage in coverages]
+    times = [time for index, time in marks if index <= best.last_index]
+    return best, max(best.last_time, *times, *(saved_after(coverage.file) for coverage in coverages))
+
+
+def saved_after(file: Path) -> int:
+    """Return the time of the last write in any archive of a backup."""
+    root = group_in(file, "") or Meta()
+    return max([root.time, *(meta.time for group in root.groups if (meta := group_in(file, group.name)))])
+
+
+def _missing_writes(best: Coverage, coverages: list[Coverage], group: str) -> str:
+    """Return a warning if the files suggest that the original log continued after `best`."""
+    ends = f"writes after index {best.last_index}"
+    for coverage in coverages:
+        if (index := coverage.extent.mark[0]) > best.last_index:
+            return f"{coverage.log} is an incomplete copy of a log that reached index {index}: {ends} are missing"
+    known = {coverage.log for coverage in coverages}
+    for log in sorted({log for parent in {log.parent for log in known} for log in parent.glob("state-*.log")} - known):
+        if log.stem.partition("@")[2] == group:
+            extent = extent_of(log)
+            if extent.start and extent.start.cluster == best.meta.cluster_id and extent.last_index > best.last_index:
+                return f"{log} reaches index {extent.last_index}, but lacks its backup: {ends} are missing"
+    newest = coverages[-1]
+    for coverage in (best, newest):
+        if coverage.extent.is_truncated:
+            return f"{coverage.log} ends within a record: {ends} may be missing"
+        if coverage.extent.start is None:
+            return f"{coverage.log} is missing or empty: any {ends} are not restored"
+    return ""
+
+
+def warn_if_log_continues(file: Path, warn: Callable[[str], None]) -> None:
+    """Warn if the logs next to a backup show writes that the backup lacks."""
+    if not os.path.isfile(file):
+        return
+    extents = map(extent_of, [log_of(file), *file.parent.glob(f"{escape(file.stem)}@*.log")])
+    if any(extent.start and (extent.last_time or extent.error) for extent in extents):
+        warn(
+            f"the archived log continues after {file}, and its writes are not restored:"
+            f" to include them, name the directory {file.parent} with --at latest"
+        )
