@@ -130,6 +130,15 @@ class LeaderQueries:
     def restore_leftovers(self) -> restore.Leftovers | None:
         return restore.leftovers(self._rows)
 
+    def offline_restore_time(self) -> int | None:
+        return restore.offline_time(self._rows)
+
+    def is_restored_without_owner(self, node: str) -> bool:
+        """Return whether the last restore has loaded this node, and no agent owns it."""
+        rows = self._rows
+        row = rows.nodes.get(catalog.spelled(rows, node))
+        return row is not None and row.create_index <= rows.restored_at and rows.node_runs.get(row.node) is None
+
     def preceding(self, command: Command, term: Term) -> list[Command]:
         """Return the commands that the leader of `term` proposes, one at a time, before this
         command.

@@ -41,6 +41,7 @@ from coordd.server.leader.expiry import (
     RestoreLeftovers,
     SessionTimers,
 )
+from coordd.server.leader.restore_grace import RestoreGrace
 from coordd.server.leader.state_time import Calendar, StateTime
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
@@ -103,6 +104,7 @@ class LeaderDuties:
         self._event_shares = EventShares(node.machine.max_events)
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
+        self._grace = RestoreGrace(0, None, 0)
         self._clock, self._node_clock = DetectorClock(), DetectorClock()
         """The time of sessions and clients, and the time of nodes, which also pauses for followers."""
         self._follower_behind_until = 0.0
@@ -169,7 +171,8 @@ class LeaderDuties:
         self._sync_slow_changes(now)
         timed = (
             self._sessions.due(own_time),
-            self._heartbeats.due(node_time),
+            self._grace.due(self.state_time(now, wall)) if self._grace.is_active else None,
+            self._heartbeats.due(node_time, lambda node: self._grace.spares(self._node.machine, node)),
             self._clients.due(own_time),
             self._levels.due(),
         )
@@ -208,6 +211,7 @@ class LeaderDuties:
         self._clients = ClientTimers(term, machine.clients_alive(), self._settings.expiry_s, self._clock.read(now))
         timeout, reap_after = self._timeout.seconds(self._settings), self._settings.reap_after_s
         self._heartbeats = HeartbeatTimers(term, {}, timeout, reap_after, now)
+        self._grace = RestoreGrace(term, machine.offline_restore_time(), machine.state_time)
         self._reread_nodes()
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
@@ -434,9 +438,12 @@ class LeaderDuties:
         """Return whether this server has a backlog of client requests."""
         return self._clock.is_behind(now)
 
-    def registered(self, node: str, now: float) -> None:
+    def registered(self, node: str, now: float, *, by_agent: bool = False) -> None:
         """Note that this node is being registered, so that it is not removed from the catalog now."""
-        self._heartbeats.registered(node, self._node_clock.read(now))
+        node_time = self._node_clock.read(now)
+        self._heartbeats.registered(node, node_time)
+        if by_agent and self._grace.claim(self._node.machine, node):
+            self._heartbeats.restart(node, node_time)  # the agent's first heartbeat follows its registration
 
     def renew(self, session: str, now: float) -> int | None:
         """Renew a session: see `SessionTimers`. Raises: BusyError, also after `begin_revocation`."""

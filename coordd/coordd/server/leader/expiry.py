@@ -12,7 +12,7 @@ is being proposed, and a session can no longer be renewed. If the Raft core reje
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from itertools import islice, takewhile
 
 from coordd.messages.archive import ClearRestore
@@ -25,7 +25,7 @@ from coordd.state.topics import fold
 from coordd.types import Index, Term
 
 _MAX_AT_ONCE = 1000
-"""Maximum sessions or clients per command."""
+"""Maximum sessions or clients per command, and maximum silent nodes examined per tick."""
 _MAX_NODES_AT_ONCE = 50
 """Maximum nodes that change per tick. Each changes all of its services, and applying a command
 blocks the loop."""
@@ -214,15 +214,23 @@ class HeartbeatTimers:
         detects whether it had no effect because the node was removed and registered again."""
         return [fold(node) for node, (_, since) in self._flipping.items() if now - since >= self.timeout]
 
-    def due(self, now: float) -> SetNodeStatus | None:
-        """Return the command that changes `serfHealth` of nodes that fell silent or came back."""
+    def restart(self, node: str, now: float) -> None:
+        """Give a passing node a full timeout."""
+        if self._passing.get(node):
+            self.heard(node, now)
+
+    def due(self, now: float, is_spared: Callable[[str], bool] = lambda _: False) -> SetNodeStatus | None:
+        """Return the command that changes `serfHealth` of nodes that fell silent or came back. A
+        spared node gets another timeout instead of failing."""
         flips: list[NodeStatus] = []
-        while self._heard and len(flips) < _MAX_NODES_AT_ONCE:
+        for _ in range(min(len(self._heard), _MAX_AT_ONCE)):
             node, heard = next(iter(self._heard.items()))
-            if now - heard < self.timeout:
+            if now - heard < self.timeout or len(flips) >= _MAX_NODES_AT_ONCE:
                 break
             del self._heard[node]
-            if self._passing.get(node):
+            if is_spared(node):
+                self.restart(node, now)
+            elif self._passing.get(node):
                 self._silent[node] = now
                 flips.append(self._flip(node, False, now))
         for node in list(islice(self._revived, _MAX_NODES_AT_ONCE - len(flips))):

@@ -280,7 +280,7 @@ class Writes:
         self._add_checked(write)
         for change in changes_of(write.command):
             if isinstance(change, Register):
-                self._duties.registered(change.node, write.now)
+                self._duties.registered(change.node, write.now, by_agent=change.run is not None)
 
     def _propose_revocation(self, write: _Checked) -> None:
         """Propose a command that takes locks from their holders before their sessions expire."""

@@ -52,6 +52,7 @@ from coordd.state.services import ownership
 from coordd.types import Term
 
 _UNDER_WAY, _FINISHED = "under way", "finished"
+_OFFLINE = "offline-"
 _INDEXES = frozenset(("create_index", "modify_index"))
 _ROWS_AT_ONCE, _BYTES_AT_ONCE = 500, 1024 * 1024
 """How much one command clears. It blocks other requests for about 20 ms."""
@@ -77,6 +78,19 @@ class Leftovers(NamedTuple):
     restore: str
     """Id of the restore that staged the rows; "" if it is no longer running."""
     portions: int
+
+
+def offline_id(time: int) -> str:
+    """Return the id of a restore that creates a cluster at this replicated time. Leaders read the time
+    from the id (`server/leader/restore_grace.py`)."""
+    return f"{_OFFLINE}{time}"
+
+
+def offline_time(rows: Rows) -> int | None:
+    """Return the replicated time of the last restore, if that restore has created the cluster."""
+    row = rows.restores.get(_FINISHED)
+    time = row.id.removeprefix(_OFFLINE) if row is not None and row.id.startswith(_OFFLINE) else ""
+    return int(time) if time.isdecimal() else None
 
 
 def begin(rows: Rows, command: BeginRestore) -> Done:
