@@ -232,6 +232,9 @@ class Persistence:
 
     def _write_or_defer(self, name: str, content: bytes) -> None:
         """Write a file, or log the error and leave the file to `retry_writes`."""
+        if name == _CONFIGURED_FILE and _SERVERS_FILE in self._unsaved:
+            self._unsaved[name] = content  # new seeds must not be saved with the former cluster's servers
+            return
         try:
             self._write(name, content, use_reserve=name != RESULTS_FILE)
             self._unsaved.pop(name, None)

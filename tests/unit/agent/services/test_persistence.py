@@ -55,6 +55,30 @@ def test_identity_is_read_as_saved_and_its_id_may_be_edited(tmp_path: Path) -> N
     assert persistence.identity(with_token=True) == replace(saved, rename=None, node_id="mine")
 
 
+async def test_new_seeds_are_saved_only_after_their_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    persistence = started(tmp_path)
+    old, new = {"a:1": "old"}, {"a:1": "new"}
+    await persistence.save_servers(old, old)
+
+    def write(path: Path, content: bytes) -> None:
+        if path.name == "servers.json":
+            raise StorageError("I/O error")
+        write_durably(path, content)
+
+    async def saved_after_retry() -> Saved:
+        retrying = asyncio.create_task(persistence.retry_writes())
+        await asyncio.sleep(0)
+        retrying.cancel()
+        await asyncio.wait([retrying])
+        return persistence.identity(with_token=False)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "write_durably", write)
+        await persistence.save_servers(new, new)
+        assert await saved_after_retry() == Saved(servers=old, seeds=old)
+    assert await saved_after_retry() == Saved(servers=new, seeds=new)
+
+
 async def test_only_urgent_and_first_results_are_saved_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A service whose check has no result after a crash would be missing from DNS."""
     monkeypatch.setattr(module, "RESULTS_INTERVAL_S", 3600.0)
