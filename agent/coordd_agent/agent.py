@@ -61,7 +61,7 @@ from coordd_agent.requests.datacenters import Datacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
-from coordd_agent.services.identity import Configured, Identity, Saved, decide, is_prepared_rename
+from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
@@ -161,8 +161,6 @@ class Agent:
         self._saved_members = self._persistence.members()
         saved = replace(saved, raft_addresses=tuple(member.raft_address for member in self._saved_members))
         identity = decide(configured, saved, fresh_values())
-        if identity.saved.rename is None and is_prepared_rename(saved):
-            saved = replace(saved, rename=None)  # without a difference, the file stays as it is
         self._is_renamed = saved.name not in ("", identity.saved.name)
         if identity.servers.join_ports:
             log.info(

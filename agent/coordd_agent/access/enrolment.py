@@ -44,7 +44,7 @@ from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exposure
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.cluster_client import ClusterClient, send_with_downgrade
-from coordd_agent.services.identity import Configured, FormerNode, Identity, Observed, Rename, decide, reverse_rename
+from coordd_agent.services.identity import Configured, FormerNode, Identity, Observed, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 
 log = logging.getLogger(__name__)
@@ -105,8 +105,6 @@ class Enrolment:
         self._logged = ""
         self._polls = 0
         """How often the former node was seen alive."""
-        self._reverse: Rename | None = None
-        """Replaces the saved rename once that has finished."""
 
     async def run(self) -> bool:
         """Act until the agent has a valid token. Return True if it must restart, with another name or id."""
@@ -116,9 +114,7 @@ class Enrolment:
                 observed = await self._observe()
                 identity = decide(self._configured, self._saved, fresh_values(), observed)
                 if identity.saved != self._saved:
-                    files = replace(identity.saved, rename=identity.saved.rename or self._reverse)
-                    await asyncio.to_thread(self._persistence.save_identity, self._saved, files)
-                    self._reverse = None
+                    await asyncio.to_thread(self._persistence.save_identity, self._saved, identity.saved)
                 self._saved = identity.saved
                 if (identity.name, self._saved.node_id) != (self._name, node_id):
                     log.info("restarting as node %s, with the id %s", identity.name, self._saved.node_id)
@@ -127,7 +123,7 @@ class Enrolment:
                     self._finish()
                     return False
                 if identity.action == "deregister" and observed.former and self._saved.rename:
-                    await self._deregister(observed.former.name, self._saved.rename)
+                    await self._deregister(observed.former.name, self._saved.rename.former_token)
                 elif identity.action == "enrol" and time.monotonic() >= retry_at:
                     retry_at = time.monotonic() + backoff.next_with_jitter()
                     await self._enrol()
@@ -235,14 +231,13 @@ class Enrolment:
         await send_with_downgrade(lambda attempt: self._write(attempt, join), command)
         log.info("the cluster has given this agent a token")
 
-    async def _deregister(self, node: str, rename: Rename) -> None:
+    async def _deregister(self, node: str, token: str) -> None:
         """Deregister the node as one of this directory's runs. The servers refuse that if another agent
         has owned the node since, even one that started after the node was seen dead."""
         for run in reversed(self._runs):
             with contextlib.suppress(ConflictError):
-                await self._write(Deregister(node, run=run), rename.former_token)
-                self._reverse = reverse_rename(rename, node, fresh_values())
-                command = shell_command("coordctl acl token delete {}", _accessor_of(rename.former_token))
+                await self._write(Deregister(node, run=run), token)
+                command = shell_command("coordctl acl token delete {}", _accessor_of(token))
                 log.info("deregistered the former node %s; its token still reserves that name: `%s`", node, command)
                 return
         self._polls = _MAX_POLLS + 1

@@ -16,9 +16,6 @@ cluster's facts until no action is left. The first matching row applies:
 
 A clone holds its original's token, so a changed name proves nothing. The former node is this
 host's only if it has the saved id and one of the host's marks, and dies soon after the rename.
-
-The former token still reserves the name of a deregistered node. The agent saves it as a prepared
-rename (`reverse_rename`), which begins if the host gets that name again.
 """
 
 from collections.abc import Mapping
@@ -148,19 +145,6 @@ def decide(configured: Configured, saved: Saved, fresh: Fresh, observed: Observe
         saved, action = _next_step(saved, fresh, observed, _own_node(observed.former, configured.marks))
     kept_name = saved.rename.kept_name if saved.rename else ""
     return Identity(kept_name or name, saved, _known_servers(configured, saved), action)
-
-
-def reverse_rename(finished: Rename, former_name: str, fresh: Fresh) -> Rename:
-    """Return the rename that would undo a finished one."""
-    return Rename(former_name, finished.former_token, fresh.node_id, finished.secret, finished.node_id)
-
-
-def is_prepared_rename(saved: Saved) -> bool:
-    """Return whether the saved rename would begin at the current token and id, so that a later run can use it."""
-    rename = saved.rename
-    return bool(
-        rename and (rename.former_token, rename.former_id, rename.kept_name) == (saved.token, saved.node_id, "")
-    )
 
 
 def _own_node(node: FormerNode | None, marks: frozenset[str]) -> FormerNode | None:

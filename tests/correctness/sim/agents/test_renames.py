@@ -9,6 +9,8 @@ import pytest
 from coordd.access.builtin import JOIN
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclSetToken
+from coordd.messages.command import AclDeleteToken
+from coordd_agent.services.persistence import kept_token
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 
@@ -67,10 +69,12 @@ async def test_renamed_host_registers_despite_a_missing_file(
         assert "has the address" not in caplog.text
 
 
-@pytest.mark.parametrize("names", [("h2", "h1", "h2"), ("h2", "h2", "h1"), ("h2", "h3", "h2")], ids="-".join)
-async def test_host_returns_to_its_previous_name(cluster: SimulatedCluster, names: tuple[str, ...]) -> None:
+async def test_renaming_back_does_not_revive_a_deleted_token(cluster: SimulatedCluster) -> None:
     host = await start_original(cluster)
-    for name in names:
+    secret = kept_token(host.settings.data_dir)
+    accessor = (await host.http("GET", "/v1/acl/token/self", token=secret)).json["AccessorID"]
+
+    async def rename(name: str) -> None:
         await host.stop()
         host.settings = replace(host.settings, node=name)
         await host.start()
@@ -78,3 +82,10 @@ async def test_host_returns_to_its_previous_name(cluster: SimulatedCluster, name
         checks = (await host.http("GET", "/v1/health/state/any", token=cluster.token)).json
         assert [(check["Node"], check["Status"]) for check in checks if check["Node"] != "s1"] == [(name, "passing")]
         assert (await host.client().info()).figures["problem"] == ""
+
+    await rename("h2")
+    saved = (host.settings.data_dir / "rename.json").read_text()
+    await cluster.client().write(AclDeleteToken(accessor))
+    await rename("h1")
+    assert (await host.http("GET", "/v1/acl/token/self", token=secret)).status == 403
+    assert secret not in saved  # a clone or an earlier release would enrol it
