@@ -31,6 +31,8 @@ from coordd.storage.wal import WalHeader, read_header
 DATABASE = "raft.db"
 WAL = "raft.db-wal"
 HIGH_WATER = "high_water"
+STAGING = "restoring"
+"""The subdirectory in which an offline restore builds the files (`staging.py`)."""
 _ROLLBACK = "raft.db-journal"
 
 _HEADER_BYTES = 100
@@ -57,6 +59,9 @@ def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict
     with storing(database):
         size = database.stat().st_size if exists(database) else -1
         stray = exists(directory / _ROLLBACK)
+        is_restoring = (size == 0 or (size > 0 and not used)) and exists(directory / STAGING)
+    if is_restoring:
+        raise DamagedError(f"the restore into {directory} was interrupted: repeat its command")
     if size <= 0:
         if used or mark is not None or size == 0:
             promise = f", but high_water promises {mark.last} entries" if mark else ""

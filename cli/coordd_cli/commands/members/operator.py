@@ -293,17 +293,45 @@ def recover(
         Path, typer.Option("--config", metavar="FILE", help="The stopped server's configuration file.")
     ] = _CONFIG,
     write: Annotated[
-        bool, typer.Option("--write", help="Apply the recovery to this server, after confirmation.")
+        bool, typer.Option("--write", help="Apply the recovery to this server; without --from, after confirmation.")
     ] = False,
+    source: Annotated[
+        Path | None,
+        typer.Option(
+            "--from", metavar="SOURCE", help="Begin a new cluster from a backup file, or a directory of backups."
+        ),
+    ] = None,
+    at: Annotated[
+        str | None,
+        typer.Option("--at", metavar="TIME|INDEX", help="With --from: the point to restore; by default the latest."),
+    ] = None,
+    cluster_id: Annotated[
+        str,
+        typer.Option(
+            "--cluster", metavar="ID", help="With --from: whose backups to use, if there are several clusters'."
+        ),
+    ] = "",
 ) -> None:
     """Recover a cluster that has permanently lost its quorum. Run it on each server's host, with the servers
     stopped.
 
     Without arguments, the command shows this server's state. Given that output from every surviving host, it shows
     which server is most up to date, what may be lost, and what to run on each host. Only --write changes anything.
+
+    If no server survived, --from builds the first server's data directory from a backup. That requires a management
+    token of the lost cluster.
     """
     from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan
 
+    if source is not None:
+        from coordd_cli.backups.new_cluster import restore_first_server
+
+        if survivors:
+            raise UsageError("--from restores a backup, and takes no surviving servers: give one or the other")
+        restore_first_server(call, config, source, "latest" if at is None else at, cluster_id, write=write)
+        return
+    if at is not None or cluster_id:
+        raise UsageError("--at and --cluster need --from")
     if write and not survivors:
         raise UsageError("--write needs all surviving servers: run it without arguments on each host first")
     content = inspect_server(config)

@@ -12,14 +12,17 @@ from coordd.messages.refusals import Invalid, Refused
 from coordd.state.backups import export as archived
 from coordd.state.file.connections import FAILURES, connect, storage_error
 from coordd.state.limits import Limits
-from coordd.state.machine import PAGE_CACHE_MIB, Machine
+from coordd.state.machine import Machine
 from coordd.state.rows import Rows
+
+_CACHE_MIB = 8
+"""Far less than a server's page cache, so that memory does not grow with the state."""
 
 
 def load(path: Path, chunks: Iterable[bytes]) -> Machine:
     """Create the file `path`, which must not exist yet. Raises: InvalidError, StorageError."""
     Machine.open(str(path)).close()
-    connection = connect(str(path), PAGE_CACHE_MIB)
+    connection = connect(str(path), _CACHE_MIB)
     try:
         connection.execute("BEGIN IMMEDIATE")
         rows = Rows(connection, Limits())
@@ -41,7 +44,7 @@ def load(path: Path, chunks: Iterable[bytes]) -> Machine:
         raise storage_error(error) from error
     finally:
         connection.close()
-    return Machine.open(str(path))
+    return Machine.open(str(path), cache_mib=_CACHE_MIB)
 
 
 def _decode(chunk: bytes) -> Iterable[tuple[str, Iterable[tuple[Any, ...]]]]:

@@ -1,0 +1,106 @@
+"""Tests `coordctl operator recover --from` with real servers."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from coordd.client import Client
+from coordd.errors import DeniedError
+from coordd.messages.keyspace import GetHistory
+from package_version import HISTORY
+from tests.support.agents import coordctl_output, run_coordctl
+from tests.support.cluster import ServerCluster, get_value, put, retry
+from tests.support.group_cluster import GroupCluster
+from tests.support.released import is_in_history, unpack
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+
+def recover(cluster: ServerCluster, source: Path, *options: str | Path, status: int = 0) -> str:
+    config = cluster.servers[0].config
+    return coordctl_output(
+        cluster, "operator", "recover", "--config", config, "--from", source, *options, status=status
+    )
+
+
+def token_and_revision(client: Client) -> tuple[int, int]:
+    put(client, "later", b"1")
+    with client.lock("job", wait=TIMEOUT_S) as lock:
+        return lock.token, client.read(GetHistory()).value.revision
+
+
+@pytest.mark.gate
+def test_tokens_and_revisions_grow_when_one_backup_is_restored_twice(tmp_path: Path) -> None:
+    backups, root = tmp_path / "backups", tmp_path / "root.token"
+    backups.mkdir()
+    with ServerCluster(tmp_path / "lost", count=1) as lost:
+        lost.bootstrap()
+        run_coordctl(lost, "operator", "history", "on")
+        run_coordctl(lost, "kv", "put", "a", "1")
+        run_coordctl(lost, "acl", "bootstrap", "--out", root)
+        run_coordctl(lost, "backup", "save", backups, "--keep", "2", "--token-file", root)
+        token = root.read_text().strip()
+        with lost.client(token=token) as client:
+            before = token_and_revision(client)
+    for name in ("first", "second"):
+        with ServerCluster(tmp_path / name, count=1) as new:
+            assert "management token" in recover(new, backups, "--write", status=4)
+            assert "Would restore the writes up to 20" in recover(new, backups, "--token-file", root)
+            assert not new.servers[0].data.exists()
+            assert "warning" not in recover(new, backups, "--token-file", root, "--write")
+            new.start()
+            new.leader(token)
+            assert "already has" in recover(new, backups, "--token-file", root, "--write", status=1)
+            with new.client() as anonymous, pytest.raises(DeniedError):
+                put(anonymous, "a", b"2")
+            with new.client(token=token) as client:
+                assert (get_value(client, "a"), get_value(client, "later")) == (b"1", None)
+                after = token_and_revision(client)
+            assert min(after) > max(before)
+            before = after
+
+
+@pytest.mark.parametrize("commit", [pytest.param(row.commit, id=row.release) for row in HISTORY if row.release])
+def test_release_runs_the_data_restored_from_its_backup(tmp_path: Path, commit: str) -> None:
+    if not is_in_history(commit):
+        pytest.skip("needs earlier releases in the git history")
+    file, release = tmp_path / "a.snap", {"PYTHONPATH": unpack(tmp_path, commit)}
+    with ServerCluster(tmp_path / "lost", count=1) as lost:
+        lost.servers[0].environment = release
+        lost.bootstrap(wait_for_level=False)
+        level = next(row.level for row in HISTORY if row.commit == commit)
+        wait_for(lambda: lost.metrics(lost.servers[0])["feature_level"] == level, "the release's level")
+        run_coordctl(lost, "kv", "put", "a", "1")
+        save = [sys.executable, "-P", "-c", "from coordd_cli.main import main; main()", "backup", "save", str(file)]
+        subprocess.run(save, env=lost.environment | release, check=True, timeout=TIMEOUT_S)
+    with ServerCluster(tmp_path / "new", count=1) as new:
+        recover(new, file, "--write")
+        new.servers[0].environment = release
+        new.start()
+        with new.client() as client:
+            put(client, "b", b"2")
+            second = new.join("s2")
+            retry(lambda: client.request(second.add_request()))
+            new.converged()
+            assert get_value(client, "a") == b"1"
+        assert new.metrics(second)["feature_level"] == level
+
+
+def test_keys_of_groups_return_to_the_root_cluster(tmp_path: Path) -> None:
+    file = tmp_path / "a.snap"
+    with GroupCluster(tmp_path / "lost", 1) as lost:
+        lost.bootstrap()
+        run_coordctl(lost, "group", "add", "metrics", "--prefix", "metrics/")
+        for key in ("app/a", "metrics/a"):
+            run_coordctl(lost, "kv", "put", key, "1")
+        run_coordctl(lost, "backup", "save", file)
+    with GroupCluster(tmp_path / "new", 1) as new:
+        assert "group metrics return to the root cluster" in recover(new, file, "--write")
+        new.start()
+        new.leader()
+        assert json.loads(run_coordctl(new, "group", "list", "-o", "json")) == []
+        run_coordctl(new, "group", "add", "metrics", "--prefix", "metrics/")
+        with new.client() as client:
+            assert [pair.key for pair in client.kv_list()] == ["app/a", "metrics/a"]
