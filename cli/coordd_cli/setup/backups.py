@@ -81,17 +81,17 @@ def set_up_backups(run: "Run", copy_to: str = "") -> None:
 def ensure_backups(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str = "") -> None:
     """Start and verify the backups, as the last step of `setup cluster`. The ticket has the management token.
     An operator may have changed backups that were set up before, so their problems are only warnings."""
-    if copy_to or not exists(plan.BACKUP_ENV) or not exists(plan.BACKUP_TOKEN):
-        _start(run, ticket, cluster_id, copy_to)
-    elif _needs_token(ticket):
+    is_repeated = exists(plan.BACKUP_ENV) and exists(plan.BACKUP_TOKEN) and not copy_to
+    if is_repeated and backups_of(plan.BACKUPS, cluster_id) and _needs_token(ticket):
         run.warn(f"the cluster rejects {plan.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`")
-    elif host.has_systemd() and host.is_enabled(_SAVE_TIMER) and host.is_enabled(_FOLLOW):
-        try:
-            _await_log(run, cluster_id, _REQUEST_S)
-        except CoorddError as error:
-            run.warn(str(error))
-    else:
-        _start(run, ticket, cluster_id, "")
+        return
+    only_warns = is_repeated and not run.result["changed"] and host.has_systemd() and host.is_enabled(_SAVE_TIMER)
+    try:
+        _start(run, ticket, cluster_id, copy_to)
+    except CoorddError as error:
+        if not only_warns:
+            raise
+        run.warn(f"the backups could not be verified: {error}")
 
 
 def _start(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str, *, saves: bool = False) -> None:
@@ -102,14 +102,14 @@ def _start(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str, *, s
         run.create(file)
     if copy_to and host.share_with_daemons(RCLONE_CONFIG):
         run.changed(f"made {RCLONE_CONFIG} readable only for its owner and the group {plan.USER}")
-    if saves or has_new_token or not _verified_backup(cluster_id):
+    if saves or has_new_token or not _has_valid_backup(cluster_id):
         _save(run, ticket, cluster_id)
     if host.has_systemd():
         run.enable(_SAVE_TIMER)
         if (files or has_new_token) and host.is_enabled(_FOLLOW):
             host.restart(_FOLLOW)
         run.enable(_FOLLOW)
-        _await_log(run, cluster_id, _LOG_S)
+        _await_log(run, cluster_id)
         run.say(f"{plan.BACKUPS} has a verified backup, and its log advances.")
         if copy_to:
             run.enable(_COPY_TIMER)
@@ -170,7 +170,7 @@ def _create_token(run: "Run", ticket: ServerTicket) -> None:
     run.changed(f"created the token in {plan.BACKUP_TOKEN}")
 
 
-def _verified_backup(cluster_id: str) -> bool:
+def _has_valid_backup(cluster_id: str) -> bool:
     for newest in backups_of(plan.BACKUPS, cluster_id)[-1:]:
         with suppress(InvalidError), opened(newest) as backup:
             return not backup.missing()
@@ -192,7 +192,7 @@ def _save(run: "Run", ticket: ServerTicket, cluster_id: str) -> None:
     run.changed(f"saved and verified a backup: {saved[-1]}")
 
 
-def _await_log(run: "Run", cluster_id: str, seconds: float) -> None:
+def _await_log(run: "Run", cluster_id: str) -> None:
     """Wait until a log grows, or a leader confirms again that it is complete. Raises: TimedOutError."""
     first_seen: dict[Path, tuple[int, int]] = {}
 
@@ -204,4 +204,4 @@ def _await_log(run: "Run", cluster_id: str, seconds: float) -> None:
                     return
         raise BusyError(f"the archived log has not advanced yet (`{shell_command('journalctl --unit {}', _FOLLOW)}`)")
 
-    run.wait(seconds, require_progress)
+    run.wait(_LOG_S, require_progress)
