@@ -228,6 +228,19 @@ def follow(
         raise CoorddError(f"the log can't be written to {folder}: {error.strerror or error}") from error
 
 
+@backup.command("copy")
+@command
+def copy(
+    call: Call,
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="The directory that `backup save --keep` writes to.")],
+    remote: Annotated[str, typer.Argument(help="A remote of rclone with a path, such as offsite:prod.")],
+) -> None:
+    """Copy this cluster's backups and logs to REMOTE/CLUSTER_ID with rclone. Old copies are never deleted."""
+    from coordd_cli.backups.copies import copy_backups
+
+    copy_backups(call, folder, remote)
+
+
 @backup.command("show")
 @command
 def show(

@@ -320,7 +320,7 @@ def test_consul_snapshot_is_decoded_across_pieces(tmp_path: Path) -> None:
 
 OUTPUTS = {
     *("dev data_dir", "install-units root", "debug file", "tls ca create folder", "backup follow folder"),
-    *("backup save file", "snapshot save file"),
+    *("backup save file", "snapshot save file", "backup copy folder"),
 }
 """Paths that are only written, like each `--out`."""
 READERS = {
