@@ -41,6 +41,12 @@ def cluster_of(backup: Path) -> Origin | None:
     return Origin(meta.cluster_id or cluster_in(log_of(backup)), meta.cluster)
 
 
+def _cluster_of_copy(backup: Path) -> Origin | None:
+    """Identify an unreadable backup in a fetched copy, where the directory is named after the cluster in its log."""
+    cluster_id = cluster_in(log_of(backup))
+    return Origin(cluster_id, "") if cluster_id and cluster_id == backup.parent.name else None
+
+
 def group_in(backup: Path, group: str) -> Meta | None:
     """Return the metadata of a group's archive in a backup, or None if it is missing or
     unreadable."""
@@ -64,8 +70,8 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link] | N
     the cluster that `link` connects to is chosen, if there is a link. Raises: UsageError if the choice
     is ambiguous, NotFoundError if the named cluster has no backup.
     """
-    owners = {backup: cluster_of(backup) for backup in backups}
-    origins = {owner for owner in owners.values() if owner is not None}
+    owners = {backup: cluster_of(backup) or _cluster_of_copy(backup) for backup in backups}
+    origins = {owner for owner in owners.values() if owner is not None and owner.name}
     for backup, owner in owners.items():  # an unknown id is that of the only cluster with this name
         same = [origin for origin in origins if origin.id and owner is not None and origin.may_be(owner)]
         owners[backup] = same[0] if len(same) == 1 else owner

@@ -86,7 +86,7 @@ def latest_of(
     errors |= {coverage.file: coverage.extent.error for coverage in coverages if coverage.extent.error}
     for file, error in errors.items():
         if backups.index(file) >= backups.index(best.file):
-            earlier = f"restore less with --at {best.last_index}" if metas[file] and not group else "move it away"
+            earlier = f"restore less with --at {best.last_index}" if file == best.file and not group else "move it away"
             raise InvalidError(f"{error}, and may hold the latest writes: fetch it again, or {earlier}")
         warn(f"{error}; the newer {best.file.name} is used")
     if warning := _missing_writes(best, coverages, group):
@@ -114,11 +114,12 @@ def _missing_writes(best: Coverage, coverages: list[Coverage], group: str) -> st
             extent = extent_of(log)
             if extent.start and extent.start.cluster == best.meta.cluster_id and extent.last_index > best.last_index:
                 return f"{log} reaches index {extent.last_index}, but lacks its backup: {ends} are missing"
-    newest = coverages[-1]
-    for coverage in (best, newest):
+    for coverage in coverages:
+        if coverage.last_index < best.last_index and coverage is not coverages[-1]:
+            continue
         if coverage.extent.is_truncated:
             return f"{coverage.log} ends within a record: {ends} may be missing"
-        if coverage.extent.start is None:
+        if coverage.extent.start is None and coverage in (best, coverages[-1]):
             return f"{coverage.log} is missing or empty: any {ends} are not restored"
     return ""
 

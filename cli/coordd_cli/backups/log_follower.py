@@ -20,6 +20,7 @@ from coordd.processes.file_access import exists
 from coordd.types import Index
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_in
 from coordd_cli.backups.files import kept_in, record, save_in
+from coordd_cli.backups.follower_lock import FollowerLock
 from coordd_cli.backups.groups import places
 from coordd_cli.connect import Link
 from coordd_cli.render import Renderer
@@ -60,12 +61,16 @@ class LogFollower:
         """Index of the last backup made here, and when the next may be made without log entries."""
         self._unreadable: Path | None = None
         """The last backup of another user that a new one has superseded."""
+        self._lock = FollowerLock(directory, render.note)
         self._cluster = self._await_origin()
+        self._await_lock()
         self._log = self._resumed() or self._begun()
 
     def run_once(self) -> bool:
         """Write new log entries. Returns False if there are no more. Raises: DeniedError,
-        InvalidError, OSError."""
+        InvalidError, ConflictError, OSError."""
+        if not self._try_lock():
+            raise ConflictError(f"the lock file in {self._directory} was deleted, and another `backup follow` runs")
         log, client, asked_at = self._log, self._link.client, time.time_ns()
         log.mark_complete(0)
         try:
@@ -91,6 +96,16 @@ class LogFollower:
             return self._replace(f"{newest} can't be read, so a new backup begins")
         self._switch_to_newest(newest)
         return bool(piece.entries)
+
+    def _try_lock(self) -> bool:
+        """Return whether this process may write. The root cluster's lock covers the logs of its groups."""
+        return bool(self._group) or self._lock.try_acquire(self._cluster.id)
+
+    def _await_lock(self) -> None:
+        """Stand by for as long as another process archives this cluster here."""
+        while not self._try_lock():
+            self._wait(f"another `backup follow` archives {self._cluster} in {self._directory}; waiting until it exits")
+            time.sleep(_PAUSE_S)
 
     def _await_origin(self) -> Origin:
         """Return the identity of the servers' cluster. If the directory has a log, wait for a
@@ -163,6 +178,7 @@ class LogFollower:
         """Take a new backup and start a log next to it. The cluster id is fetched first, so that
         the first entries reveal it if another cluster replaces this one in between."""
         self._cluster = fetch_origin(self._link)
+        self._await_lock()
         backup, meta = save_in(self._first, self._directory)
         if self._records:
             record(self._first, self._render, meta)
@@ -205,9 +221,9 @@ class Followers:
 
     def run_once(self) -> bool:
         """Poll each cluster once for new entries. Returns and raises like `LogFollower.run_once`."""
+        news = self._first.run_once()  # first, because it takes the lock if the cluster was replaced
         if time.monotonic() >= self._look_at:
             self._look_at = time.monotonic() + self._look()
-        news = self._first.run_once()
         for group in self._groups.values():
             if time.monotonic() >= group.again_at:
                 news = group.follower.run_once() or news

@@ -118,14 +118,19 @@ def test_point_in_time_restore_refuses_a_gap_in_the_log_of_a_group(tmp_path: Pat
                 kept = {file: file.read_bytes() for file in directory.glob("*@m.*")}
                 in_gap = put_both("3")
                 wait_for(lambda: show("m/v", in_gap).stdout == "3", "the later writes")
+                run_coordctl(cluster, "kv", "put", "m/last", "1")
+                wait_for(lambda: show("m/last", "latest").stdout == "1", "a write after the root's last one")
             finally:
                 follower.kill()
         for file, content in kept.items():  # as if only the group's log had been compacted meanwhile
             file.write_bytes(content)
+        limited = show("r", "latest")
+        assert (limited.stdout, "the log of the group m is complete only until" in limited.stderr) == ("2", True)
         put_both("4")
         run_coordctl(cluster, "backup", "save", "--keep", "5", str(directory))
         after = put_both("5")
 
+        assert [show(key, "latest").stdout for key in ("r", "m/v")] == ["4", "4"]
         refused = show("r", in_gap)
         assert (refused.returncode, "the group m does not reach that moment" in refused.stderr) == (3, True)
         before_gap, after_gap = re.findall(r"\d{4}-\S+\+00:00", refused.stderr)

@@ -32,6 +32,15 @@ def test_backup_of_follow_is_recorded(server: SmallCluster, environment: dict[st
         wait_for(lambda: writes(server) == [RecordBackup()], "the record")
 
 
+def test_no_record_sends_no_write(cli: Cli, server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
+    cli("backup", "save", str(tmp_path / "a.snap"), "--no-record")
+    with running(
+        environment | {"COORD_BACKUP_NO_RECORD": "1"}, tmp_path, *server.option, "backup", "follow", str(tmp_path)
+    ):
+        wait_for(lambda: list(tmp_path.glob("state-*.log")), "a backup with a log")
+    assert writes(server) == []
+
+
 @pytest.mark.parametrize(("device", "status"), [("/dev/full", 1), (os.devnull, 0)])
 def test_backup_that_is_not_stored_is_not_recorded(
     cli: Cli, server: SmallCluster, environment: dict[str, str], device: str, status: int

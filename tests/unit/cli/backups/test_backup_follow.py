@@ -2,6 +2,7 @@
 
 import json
 import os
+import select
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -16,7 +17,7 @@ from coordd.messages.client import Error
 from coordd.messages.command import KvPut
 from coordd_cli.backups.files import kept_in
 from tests.support.moments import time_between_writes
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import COORDCTL, Cli
 
@@ -85,6 +86,27 @@ def test_log_continues_after_a_kill_and_with_each_new_backup(
     assert cli("kv", "get", "a") == "2"
     cli("backup", "save", "--keep", "1", str(tmp_path))
     assert list(tmp_path.glob("*.log")) == []
+
+
+def test_second_follower_waits_and_takes_over(
+    cli: Cli, server: SmallCluster, environment: Environment, tmp_path: Path
+) -> None:
+    cli("kv", "put", "a", "1")
+    with following(server, environment, tmp_path) as first:
+        wait_for(lambda: list(tmp_path.glob("state-*.log")), "a backup with a log")
+        with following(server, environment, tmp_path) as second:
+            assert second.stderr is not None
+            assert select.select([second.stderr], [], [], TIMEOUT_S)[0]
+            assert "waiting" in second.stderr.readline()
+            for value in (b"2", b"3"):
+                server.seed(KvPut("a", value))
+                wait_for(lambda: logged(tmp_path) == server.state.last_index, "the entry")
+                first.kill()
+    (file,) = kept_in(tmp_path)
+    assert "--at latest" in cli.run("backup", "restore", str(file)).stderr
+    assert cli("kv", "get", "a") == "1"
+    cli("backup", "restore", str(tmp_path), "--at", "latest")
+    assert cli("kv", "get", "a") == "3"
 
 
 def test_gap_in_the_log_starts_a_new_backup(
