@@ -553,6 +553,8 @@ class ClusterHealth(Wire, frozen=True, tag="hl"):
     """Messages about the membership changes that the leader plans or is waiting for, and about
     leader moves."""
     groups: tuple[GroupHealth, ...] = ()
+    backup_warning: str = ""
+    """Set if backups are missing or overdue, which does not affect `healthy`."""
 
 
 class LogRecord(Row, frozen=True):

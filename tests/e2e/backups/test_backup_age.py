@@ -45,6 +45,10 @@ def test_age_survives_restarts_and_restores_and_only_a_backup_resets_it(tmp_path
                 return {(round(info.get("backup_age_seconds", -DAY) / DAY), info.get("has_backup")) for info in infos}
 
             wait_for(lambda: reported() == {(days, has_backup)}, f"an age of {days} days")
+            autopilot = coordctl("root", "operator", "autopilot")
+            assert autopilot.returncode == 0, autopilot.stderr
+            assert (b"no backup" in autopilot.stderr) == (not has_backup)
+            assert (b"hours old" in autopilot.stderr) == (has_backup and days > 1)
 
         def restart_on_day(day: int) -> None:
             for server in cluster.servers:

@@ -30,12 +30,15 @@ from coordd.server.members import address_change
 from coordd.server.members.bootstrap_advice import bootstraps_alone
 from coordd.server.members.feature_levels import Levels
 from coordd.server.peers import key_rotation
+from coordd.server.runtime.metrics import backup_metrics
 from coordd.settings.formats import split_address
 from coordd.types import Member, server_name
 
 STEADY_S, STEADY_INTERVAL_S = 15.0, 1.0
 """Once all members have been healthy for `STEADY_S`, no decision is urgent, and the leader looks for
 one only at this interval. It still observes their health in every tick."""
+_BACKUP_OVERDUE_S = 26 * 3600
+"""The threshold of the alert CoorddBackupOverdue."""
 
 
 class AutopilotRunner:
@@ -104,7 +107,21 @@ class AutopilotRunner:
             root.servers,
             (*root.advice, *warnings, *self.admissions.reasons, *self.placer.advice(now)),
             groups,
+            self._backup_warning(),
         )
+
+    def _backup_warning(self) -> str:
+        metrics = backup_metrics(self._node.machine, self._deps.wall())
+        if not metrics:
+            return ""
+        if not metrics["has_backup"]:
+            return "no backup of this cluster has been recorded: run `coordctl setup backups` on one server"
+        if (age := metrics["backup_age_seconds"]) > _BACKUP_OVERDUE_S:
+            return (
+                f"the last recorded backup is {age // 3600} hours old: check the jobs that save and copy backups,"
+                " or run `coordctl setup backups` on one server"
+            )
+        return ""
 
     def _address_advice(self, now: float) -> list[Advice]:
         """Return advice on members that have the same address."""
