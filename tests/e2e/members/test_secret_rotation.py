@@ -49,7 +49,9 @@ def move_cluster(manual: ManualCluster) -> None:
 
     wait_for(lambda: count_healthy() == len(manual.servers), "healthy standbys")
     command, *expected = snippet("cluster.md", "Move a cluster to new hosts").removeprefix("$ ").splitlines()
-    assert {*expected} <= {*steps.change_members(manual, command).splitlines()}
+    printed = [sorted(line.replace(",", "").split()) for line in steps.change_members(manual, command).splitlines()]
+    for line in expected:  # the order of the standbys depends on how long each has been healthy
+        assert sorted(line.replace(",", "").split()) in printed
     for server in old:
         wait_for_log(server, "event=removed")
         server.stop()
