@@ -3,6 +3,7 @@
 They use the servers of a ticket or of this host's files, whatever the shell's variables name.
 """
 
+import errno
 import hmac
 import secrets
 import socket
@@ -19,24 +20,26 @@ from coordd.access.consul_rules import read_rules
 from coordd.access.sealing import hash_of
 from coordd.errors import ConfigError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
-from coordd.messages.client import BootstrapRequest, Info, InfoRequest, Ok, Servers, ServersRequest
+from coordd.messages.client import AddServerRequest, BootstrapRequest, Info, InfoRequest, Ok, Servers, ServersRequest
 from coordd.messages.command import Done
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenInfo, TokenRules, Tokens
+from coordd.messages.timeline import ListTimeline, Timeline
 from coordd.processes.advice import shell_command
 from coordd.resolver.host_address import advertise_address, source_towards
 from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
+from coordd.state.limits import Limits
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
 from coordd_cli.connect import Link
 from coordd_cli.settings import CliSettings, Resolved
+from coordd_cli.setup import plan
 from coordd_cli.setup.plan import ETC, SERVER, Facts
-from coordd_cli.setup.tickets import AgentTicket, ServerTicket, join_ports
+from coordd_cli.setup.tickets import AgentTicket, LocalTicket, ServerTicket, join_ports
 
 TICKET_HOURS = 24.0
 _PROBE_S = 3.0
 _BACKUP_POLICY, _BACKUP_RULES = "backup", 'acl = "write"'
-_LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
 _NANOSECONDS = 10**9
 
 
@@ -65,12 +68,14 @@ def answers(address: str) -> bool:
     return False
 
 
-def unreachable(join: Sequence[str], cluster: Servers | None = None, *, with_raft: bool = True) -> str:
-    """Return a sentence on the ports that don't answer, or "": those of the members, or else the join ports."""
+def unreachable(join: Sequence[str], cluster: Servers | None = None, *, with_raft: bool = True, own: str = "") -> str:
+    """Return a sentence on the ports that don't answer, or "": those of the members, or else the join ports.
+    The member named `own` is not probed."""
     targets = list(map(split_seed, join))
     if cluster is not None:
         targets = [(server_name(server.id), server.client_address) for server in cluster.servers]
         targets += [(server_name(server.id), server.raft_address) for server in cluster.servers if with_raft]
+        targets = [(name, address) for name, address in targets if name != own]
     with ThreadPoolExecutor(len(targets) or 1) as threads:
         results = list(threads.map(answers, (address for _, address in targets)))
     silent = [
@@ -85,10 +90,34 @@ def _own_key(facts: Facts) -> str:
     return load_key_file(ETC / facts.settings.get("key_file", default)).public
 
 
+def _own_client_port(facts: Facts) -> str:
+    return f"{plan.local_address(facts.settings, 'client_address', f'0.0.0.0:{SERVER.ports[1]}')}@{_own_key(facts)}"
+
+
+def is_foreign(address: str) -> bool:
+    """Return whether this host lacks an address, as it does behind NAT. An unknown name is not foreign."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
+
+
+def via_loopback(ticket: ServerTicket, facts: Facts) -> LocalTicket:
+    """Return the ticket for this host's own connections. A join port only names the advertised addresses,
+    so behind NAT the ticket also has the server's client port."""
+    client_port = ""
+    if is_foreign(facts.settings.get("client_advertise") or plan.listed_address(ticket, facts) or ""):
+        with suppress(ConfigError):  # the server has no key before its first start
+            client_port = _own_client_port(facts)
+    return plan.via_loopback(ticket, facts.name, facts.settings, client_port)
+
+
 def bootstrap(facts: Facts, token: str) -> None:
     """Send a bootstrap request to this host's server."""
-    host, _, port = facts.settings.get("client_address", f"127.0.0.1:{SERVER.ports[1]}").rpartition(":")
-    with _link(CliSettings(servers=(f"{_LOOPBACK.get(host, host)}:{port}@{_own_key(facts)}",), token=token)) as link:
+    with _link(CliSettings(servers=(_own_client_port(facts),), token=token)) as link:
         link.request(BootstrapRequest(force=False), Ok)
 
 
@@ -97,8 +126,8 @@ def source_address(cluster: Servers) -> str:
     return next(filter(None, (source_towards(server.raft_address) for server in cluster.servers)), "")
 
 
-def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:
-    """Return the command that adds this host's server, and the member that it would replace or ""."""
+def add_request(facts: Facts, cluster: Servers) -> AddServerRequest:
+    """Return the request that adds this host's server, in place of a member with its name or address."""
     name, settings = server_name(ServerId(facts.server_id)), facts.settings
     raft, client = (
         settings.get(f"{kind}_advertise") or advertise_address(settings.get(f"{kind}_address", f"0.0.0.0:{port}"))
@@ -106,13 +135,35 @@ def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:
     )
     names = {server.raft_address: server_name(server.id) for server in cluster.servers}
     replaced = name if name in names.values() else names.get(raft, "")
+    return AddServerRequest(name, raft, client, _own_key(facts), replaces=replaced)
+
+
+def may_have_been_member(link: Link, name: str, cluster_id: str) -> bool:
+    """Return False if the timeline shows that no server of this name has joined since the cluster began.
+    The id ends with that time. Earlier events belong to the lost cluster."""
+    began, cursor, count = int(cluster_id[-10:], 16) * _NANOSECONDS, "", 0
+    while count < Limits().timeline:  # a full timeline has lost its oldest events
+        page = link.read(ListTimeline(after=cursor, limit=500), Timeline)
+        recent = [event for event in page.rows if event.index and event.time >= began]
+        if any((event.kind, event.name) == ("server", name) and event.what != "left" for event in recent):
+            return True
+        count, cursor = count + len(recent), page.next
+        if len(recent) < len(page.rows) or not cursor:
+            break
+    return count >= Limits().timeline
+
+
+def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:
+    """Return the command that adds this host's server, and the member that it would replace or ""."""
+    request = add_request(facts, cluster)
     line = shell_command(
         "coordctl operator raft add-peer {} --raft {} --client {} --public-key '{}'",
-        name,
-        raft,
-        client,
-        _own_key(facts),
+        request.name,
+        request.raft_address,
+        request.client_address,
+        request.public_key,
     )
+    replaced = request.replaces
     return f"{line} {shell_command('--replaces {}', replaced)}" if replaced else line, replaced
 
 

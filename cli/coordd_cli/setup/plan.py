@@ -1,7 +1,7 @@
 """Decides which files a host lacks, from a ticket and the host's facts. Every refusal is a ConfigError."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -9,7 +9,7 @@ from coordd.errors import ConfigError
 from coordd.processes.children import toml_lines
 from coordd.settings.formats import JOIN_PORT, is_ip, split_seed, with_port
 from coordd.transport.security import ClusterSecret
-from coordd_cli.setup.tickets import AgentTicket, ServerTicket, join_ports
+from coordd_cli.setup.tickets import AgentTicket, LocalTicket, ServerTicket, encode, join_ports
 
 USER = "coordd"
 ETC = Path("/etc/coordd")
@@ -17,8 +17,15 @@ SECRET, MANAGEMENT_TOKEN, CLUSTER_ID = ETC / "cluster.secret", ETC / "management
 BACKUP_TOKEN, BACKUP_ENV, BACKUPS = ETC / "backup.token", ETC / "backup.env", Path("/var/lib/coordd-backups")
 PENDING_TOKEN = ETC / "backup.token.pending"
 """Becomes `backup.token` once the cluster knows it. Tokens are created only while it exists."""
+RESTORED = ETC / "restored-from"
+"""The options of this host's restore. A second line has the new cluster's id once its data is built."""
+RESTORE_TICKET = ETC / "restore.ticket"
+"""Exists until this server has added itself to the restored cluster."""
 JOIN_TOKEN, SERVICES = ETC / "join.token", ETC / "services.d"
 DNS_PORT = 8600
+_CACHE_IDLE_S = 26 * 3600
+"""An agent keeps the names that a daily job resolves, so that the job works during an outage."""
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
 _HEADER = "# Written by `coordctl setup`, which never changes this file again."
 
 
@@ -37,7 +44,7 @@ SERVER = Daemon(
     config=ETC / "server.toml",
     data_dir=Path("/var/lib/coordd"),
     ports=(8310, 8311),
-    files=(SECRET, MANAGEMENT_TOKEN, CLUSTER_ID, PENDING_TOKEN, BACKUP_TOKEN, BACKUP_ENV),
+    files=(SECRET, MANAGEMENT_TOKEN, CLUSTER_ID, PENDING_TOKEN, BACKUP_TOKEN, BACKUP_ENV, RESTORED, RESTORE_TICKET),
 )
 AGENT = Daemon(
     name="coordd-agent",
@@ -91,6 +98,15 @@ class Facts:
     """The id of the cluster to which the data directory belongs, or ""."""
 
     @property
+    def name(self) -> str:
+        return str(self.settings.get("name") or self.host_name)
+
+    @property
+    def recorded_id(self) -> str:
+        """Return the id of the cluster for which a setup has finished here, or ""."""
+        return self.files.get(CLUSTER_ID, "").strip()
+
+    @property
     def is_from_setup(self) -> bool:
         return _HEADER in self.files.get(self.daemon.config, "")
 
@@ -125,9 +141,32 @@ def stored_ticket(facts: Facts) -> ServerTicket:
     return ServerTicket(facts.settings["cluster_name"], tuple(facts.settings["join"]), facts.secret)
 
 
+def local_address(settings: Mapping[str, Any], key: str, default: str) -> str:
+    """Return the address at which a host reaches its own listener with this setting."""
+    host, _, port = (settings.get(key) or default).rpartition(":")
+    return f"{_LOOPBACK.get(host, host)}:{port}"
+
+
+def via_loopback(ticket: ServerTicket, name: str, settings: Mapping[str, Any], client_port: str = "") -> LocalTicket:
+    """List this host's server by loopback. That works behind NAT, and after all listed servers were replaced."""
+    host = local_address(settings, "raft_address", "0.0.0.0:0").rpartition(":")[0]
+    own = f"{name}={local_address(settings, 'join_listen_address', f'{host}:{JOIN_PORT}')}"
+    join = (own, *other_servers(ticket, name))
+    return LocalTicket(ticket.cluster, join, ticket.secret, ticket.token, ticket.restored, client_port)
+
+
+def other_servers(ticket: ServerTicket, name: str) -> list[str]:
+    return [seed for seed in ticket.join if split_seed(seed)[0] != name]
+
+
 def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> None:
     """Refuse `setup cluster`, unless the host is new or that command has begun there with these arguments."""
     if not facts.settings:
+        if facts.files.keys() >= {SECRET, facts.root_token} and not facts.has_data:
+            raise ConfigError(
+                "this host has the secrets of an earlier cluster: add --restore with its backups, or move away"
+                f" {SECRET}, {facts.root_token}"
+            )
         return
     if not facts.is_from_setup:
         raise ConfigError(f"{SERVER.config} was written by hand, so this host may belong to a cluster already")
@@ -138,8 +177,46 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
             f"this server is set up already, and has no {facts.root_token}: `coordctl setup cluster` is only for the"
             " first host of a new cluster; run `coordctl setup server` here"
         )
+    is_restoring = RESTORED in facts.files and facts.joined != facts.recorded_id and facts.joined
+    if is_restoring or (facts.is_unfinished and facts.settings.get("expect") == 0 and not facts.joined):
+        raise ConfigError("a restore has begun on this host: repeat its command, with --restore")
     if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
         raise lost_data(facts)
+
+
+def require_restorable(cluster: str, servers: Sequence[str], options: str, facts: Facts) -> None:
+    """Refuse a restore, unless the host has the stored secrets, and no data but that of the same restore."""
+    if facts.joined and facts.files.get(RESTORED, "").splitlines() not in ([options], [options, facts.joined]):
+        earlier, _, built = facts.files.get(RESTORED, "").strip().partition("\n")
+        raise _has_other_data(facts, f" from {earlier}" if built == facts.joined else "")
+    missing = [path for path in ([] if facts.secret else [SECRET]) + [facts.root_token] if path not in facts.files]
+    if missing:
+        raise ConfigError(f"a restore needs the lost cluster's secrets: put back {' and '.join(map(str, missing))}")
+    if len(names := {split_seed(seed)[0] for seed in servers}) < len(servers) or "" in names:
+        raise ConfigError("list each server once, by its host name or as NAME=ADDRESS")
+    if facts.name not in names:
+        raise _not_listed(servers, facts)
+    if facts.settings and not facts.is_from_setup:
+        raise ConfigError(
+            f"{SERVER.config} was written by hand: move it away, or use `coordctl operator recover --from`"
+        )
+    if facts.settings and (facts.settings["cluster_name"], {*facts.settings["join"]}) != (cluster, {*servers}):
+        raise ConfigError(f"{SERVER.config} has another cluster_name or join than this command: correct one of them")
+
+
+def _has_other_data(facts: Facts, origin: str = "") -> ConfigError:
+    return ConfigError(
+        f"this server has data of the cluster {facts.joined}{origin}, which a restore never replaces: to keep that data,"
+        " see `Recover from quorum loss` in troubleshooting.md; otherwise stop coordd, and empty"
+        f" {facts.settings.get('data_dir', SERVER.data_dir)}"
+    )
+
+
+def _not_listed(servers: Sequence[str], facts: Facts) -> ConfigError:
+    return ConfigError(
+        f"this host, {facts.name}, is not among the initial servers {' '.join(servers)}: each is listed by"
+        " its host name, and other hosts join after the bootstrap"
+    )
 
 
 def lost_data(facts: Facts) -> ConfigError:
@@ -148,6 +225,36 @@ def lost_data(facts: Facts) -> ConfigError:
         " if other servers have theirs, run `coordctl setup server`; otherwise see `Restore after a total loss` in"
         " troubleshooting.md"
     )
+
+
+def plan_restore(ticket: ServerTicket, facts: Facts, *, backup_token: str = "") -> Plan:
+    """Plan a listed server of a restored cluster. Only the host that restores has a `backup_token`.
+    A host may have the stored secrets, or all files of the lost cluster."""
+    if facts.joined not in ("", ticket.restored):
+        raise _has_other_data(facts)
+    if facts.settings:
+        _require_same_cluster(ticket, facts)
+    if (own := listed_address(ticket, facts)) is None:
+        raise _not_listed(ticket.join, facts)
+    settings = _server_settings(ticket, facts, own, expect=0)
+    files = [_server_file(settings)]
+    if not backup_token:
+        files.append(ticket_file(ticket))
+    elif not facts.joined:
+        files.append(secret_file(PENDING_TOKEN, backup_token))
+    if not facts.settings and facts.files.get(SECRET, "").strip() == ticket.secret:  # it is no leftover
+        facts = replace(facts, files={path: text for path, text in facts.files.items() if path != SECRET})
+    elif not facts.secret:
+        files.append(secret_file(SECRET, ticket.secret))
+    return _with_root_settings(files, ticket, facts, settings, is_first=bool(backup_token))
+
+
+def ticket_file(ticket: ServerTicket) -> File:
+    return File(RESTORE_TICKET, f"{encode(ticket)}\n", 0o600)
+
+
+def listed_address(ticket: ServerTicket, facts: Facts) -> str | None:
+    return dict(map(split_seed, ticket.join)).get(facts.name)
 
 
 def plan_server(
@@ -160,23 +267,13 @@ def plan_server(
         if not facts.is_from_setup:
             return Plan([])
     is_initial = bool(ticket.token) and not cluster_id
-    own = dict(map(split_seed, ticket.join)).get(facts.host_name)
+    own = listed_address(ticket, facts)
     if is_initial and own is None and not facts.settings:
-        raise ConfigError(
-            f"this host, {facts.host_name}, is not among the initial servers {' '.join(ticket.join)}: each is listed by"
-            " its host name, and other hosts join after the bootstrap"
-        )
+        raise _not_listed(ticket.join, facts)
     host, _, port = (own or split_seed(ticket.join[0])[1]).rpartition(":")
-    port = port if port.isdigit() else str(JOIN_PORT)  # an SRV name has none
-    settings: dict[str, Any] = {"cluster_name": ticket.cluster, "expect": len(ticket.join) if is_initial else 0}
-    settings |= {"join": ticket.join, "secret_file": SECRET.name, "auto_bootstrap": False, "upgrade_hold": True}
-    settings |= _addresses(host.strip("[]") if is_initial else source, int(port), facts.address)
-    # A dotted key opens no table, so settings can be appended. A later server has it too, and so fails closed.
-    initial_acl = f'initial_acl.management_token_file = "{MANAGEMENT_TOKEN.name}"\n'
-    files = [File(SERVER.config, _toml(settings) + initial_acl)]
-    cli: dict[str, Any] = {"servers": join_ports(ticket)}
-    if backup_token:
-        cli["token_file"] = facts.root_token
+    address = f"{host if is_initial else source}:{port}"
+    settings = _server_settings(ticket, facts, address, expect=len(ticket.join) if is_initial else 0)
+    files = [_server_file(settings)]
     if backup_token and not facts.secret:
         files += [File(facts.root_token, f"{ticket.token}\n", 0o600), secret_file(PENDING_TOKEN, backup_token)]
     if is_initial and not facts.has_data and CLUSTER_ID not in facts.files:
@@ -185,9 +282,37 @@ def plan_server(
         files.append(secret_file(SECRET, ticket.secret))
     if cluster_id:
         files.append(File(CLUSTER_ID, f"{cluster_id}\n"))
-    warning = ""
+    return _with_root_settings(files, ticket, facts, settings, is_first=bool(backup_token))
+
+
+def _server_settings(ticket: ServerTicket, facts: Facts, join_address: str, *, expect: int) -> dict[str, Any]:
+    host, _, port = join_address.rpartition(":")
+    settings: dict[str, Any] = {"name": facts.name, "cluster_name": ticket.cluster, "expect": expect}
+    settings |= {"join": ticket.join, "secret_file": SECRET.name, "auto_bootstrap": False, "upgrade_hold": True}
+    # An SRV name has no port.
+    return settings | _addresses(host.strip("[]"), int(port) if port.isdigit() else JOIN_PORT, facts.address)
+
+
+def _server_file(settings: Mapping[str, Any]) -> File:
+    # A dotted key opens no table, so settings can be appended. A later server has it too, and so fails closed.
+    return File(SERVER.config, f'{_toml(settings)}initial_acl.management_token_file = "{MANAGEMENT_TOKEN.name}"\n')
+
+
+def _root_values(ticket: ServerTicket, facts: Facts, *, is_first: bool) -> dict[str, Any]:
+    return {"servers": join_ports(ticket), **({"token_file": facts.root_token} if is_first else {})}
+
+
+def root_settings(ticket: ServerTicket, facts: Facts, *, is_first: bool) -> File:
+    return File(facts.root_settings, _toml(_root_values(ticket, facts, is_first=is_first)))
+
+
+def _with_root_settings(
+    files: Sequence[File], ticket: ServerTicket, facts: Facts, settings: Mapping[str, Any], *, is_first: bool
+) -> Plan:
+    ticket, warning = via_loopback(ticket, facts.name, facts.settings or settings), ""
+    cli, port = _root_values(ticket, facts, is_first=is_first), ticket.join[0].rpartition(":")[2]
     if _HEADER in facts.files.get(facts.root_settings, _HEADER):
-        files.append(File(facts.root_settings, _toml(cli)))
+        files = [*files, root_settings(ticket, facts, is_first=is_first)]
     elif not facts.settings:
         warning = f"{facts.root_settings} stays as it is; for this cluster it needs: {'; '.join(toml_lines(cli))}"
     return _missing(files, (*SERVER.ports, int(port)), facts)._replace(warning=warning)
@@ -235,7 +360,11 @@ def plan_agent(ticket: AgentTicket, facts: Facts) -> Plan:
         return Plan([], warning=f"{AGENT.config} names no join_token_file: see install.md" if lacks_token else "")
     settings: dict[str, Any] = {"join": ticket.join, "cluster_key": ticket.key, "services_dir": SERVICES.name}
     settings |= {"join_token_file": JOIN_TOKEN.name} if ticket.token else {}
-    files = [File(AGENT.config, _toml(settings | {"http": {"address": "127.0.0.1:8500"}}))]
+    files = [
+        File(
+            AGENT.config, _toml(settings | {"cache": {"idle_s": _CACHE_IDLE_S}, "http": {"address": "127.0.0.1:8500"}})
+        )
+    ]
     return _missing([*files, secret_file(JOIN_TOKEN, ticket.token)] if ticket.token else files, AGENT.ports, facts)
 
 

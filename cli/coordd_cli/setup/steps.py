@@ -3,11 +3,16 @@
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from coordd import limits
 from coordd.access.token_file import secret_of
+from coordd.backups import offline_restore
 from coordd.errors import ConfigError, ConflictError, CoorddError, NoLeaderError, OutcomeUnknownError, TimedOutError
 from coordd.messages.client import Servers
 from coordd.processes.file_access import exists
@@ -15,10 +20,10 @@ from coordd.settings.config import read_text
 from coordd.settings.formats import split_seed
 from coordd.transport.security import ClusterSecret
 from coordd.types import server_name
-from coordd_cli.backups.clusters import cluster_of
-from coordd_cli.backups.files import kept_in, record, save_in
+from coordd_cli import progress
+from coordd_cli.backups import moments, new_cluster
 from coordd_cli.call import Call
-from coordd_cli.setup import cluster, host, plan, tickets
+from coordd_cli.setup import backups, cluster, host, plan, restore, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Daemon, Facts, File, Plan
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket
 
@@ -29,6 +34,8 @@ _DENIED = "denied"
 _UNKNOWN_ID = File(plan.CLUSTER_ID, "(the cluster's id)\n")
 _BOOTSTRAP_S = 15.0
 """How long `setup server` waits once all servers run. `setup cluster --no-wait` may have exited by then."""
+_RESTORED_START_S = 30.0
+"""The same for a restore, whose first server has yet to start."""
 
 
 class Run:
@@ -47,6 +54,10 @@ class Run:
 
     def prepare(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
         """Check the host, write the files and start the daemon. Return whether the setup can continue."""
+        return self.write(daemon, host_plan, later) and self.start(daemon)
+
+    def write(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
+        """Check the host and write the files. Return False in a dry run."""
         host.check(daemon, host_plan)
         self.warn(host_plan.warning)
         if self.dry_run:
@@ -58,6 +69,10 @@ class Run:
             self.create(file)
         if daemon is AGENT:
             host.make_directory(plan.SERVICES, 0o750, group=plan.USER)
+        return True
+
+    def start(self, daemon: Daemon) -> bool:
+        """Start the daemon, or say how to. Return whether it runs."""
         if host.has_systemd():
             self.enable(daemon.name)
         elif not host.busy_ports(daemon.ports):
@@ -81,6 +96,18 @@ class Run:
         if host.create(file):
             self.result["files"].append({"path": file.path, "mode": f"{file.mode:o}", "owner": file.owner})
             self.changed(f"wrote {file.path}")
+
+    def update(self, file: File) -> None:
+        """Write a file in which a setup records its progress. Operators don't edit these."""
+        if restore.overwrite(file):
+            self.changed(f"wrote {file.path}")
+
+    def adopt(self, facts: Facts) -> None:
+        """Give the secrets that an operator has put back their owners and modes."""
+        owners = {plan.SECRET: plan.USER, facts.root_token: "root"}
+        for path, owner in owners.items():
+            if path in facts.files and restore.adopt(path, owner):
+                self.changed(f"made {path} private to {owner}")
 
     def enable(self, unit: str) -> None:
         if not host.is_enabled(unit):
@@ -115,20 +142,21 @@ class Run:
         self.say(problem and f"warning: {problem}")
 
 
-def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool) -> None:
+def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool, copy_to: str = "") -> None:
     facts = host.read_facts(SERVER)
     plan.require_first_host(name, servers, facts)
+    if copy_to:
+        backups.check_copies(copy_to)
     token = secret_of(facts.files.get(facts.root_token) or str(uuid.uuid4()), str(facts.root_token))
     ticket = ServerTicket(name, tuple(servers), facts.secret or ClusterSecret.generate(), token)
     host_plan = plan.plan_server(ticket, facts, backup_token=cluster.new_secret())
     if not facts.secret and not host.busy_ports(host_plan.ports):  # a busy port has its own message
         _require_no_servers(servers)
-    later = [file for file in (_UNKNOWN_ID, plan.backup_variables(ticket)) if file.path not in facts.files]
-    is_running = run.prepare(SERVER, host_plan, later)
+    is_running = run.prepare(SERVER, _for_address(host_plan, ticket, facts), _last_files(ticket, facts))
     if run.dry_run:
         return
     facts = host.read_facts(SERVER)
-    others = [seed for seed in servers if split_seed(seed)[0] != facts.host_name]
+    others = plan.other_servers(ticket, facts.name)
     if facts.is_unfinished and not facts.joined and (missing := cluster.unreachable(others)):
         _print_server_ticket(run, ticket, others, waits=waits)
         if not waits:
@@ -140,7 +168,120 @@ def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool) 
     members = run.wait(seconds, lambda: _bootstrapped(ticket, facts, bootstraps=True))
     if not _finish_server(run, ticket, facts, members):
         raise plan.lost_data(host.read_facts(SERVER))
-    for_agents = _finish_first_host(run, ticket, members, facts)
+    _print_next_step(run, _finish_first_host(run, ticket, members, facts, copy_to), waits=waits)
+
+
+def restore_cluster(
+    run: Run, name: str, servers: Sequence[str], source: restore.Source, *, waits: bool, copy_to: str = ""
+) -> None:
+    facts = host.read_facts(SERVER)
+    plan.require_restorable(name, servers, source.options, facts)
+    _require_distinct(servers)
+    ticket = ServerTicket(name, tuple(servers), *restore.stored_secrets(facts), facts.joined)
+    host_plan = _for_address(plan.plan_restore(ticket, facts, backup_token=cluster.new_secret()), ticket, facts)
+    if copy_to:
+        backups.check_copies(copy_to)
+    if facts.joined:
+        run.say("This server has the restored data already, so the backups are not read again.")
+        run.write(SERVER, host_plan, _last_files(ticket, facts))
+    else:
+        _build(run, ticket, facts, host_plan, source)
+    if run.dry_run:
+        return
+    facts = host.read_facts(SERVER)
+    run.update(File(plan.RESTORED, f"{source.options}\n{facts.joined}\n"))
+    ticket = replace(ticket, restored=facts.joined)
+    if facts.recorded_id != facts.joined:
+        if not _start_restored(run, ticket, facts, waits=waits):
+            return
+        run.update(File(plan.CLUSTER_ID, f"{facts.joined}\n"))
+    elif not run.start(SERVER):
+        return
+    members = run.wait(_FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
+    _finish_server(run, ticket, facts, members)
+    _print_next_step(run, _finish_first_host(run, ticket, members, facts, copy_to), waits=waits)
+
+
+def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source: restore.Source) -> None:
+    """Check everything, and only then write the files and build the data directory."""
+    restore.require_no_old_servers(plan.via_loopback(ticket, facts.name, facts.settings) if facts.settings else ticket)
+    host.check(SERVER, host_plan)
+    offline_restore.require_empty(plan.ETC / facts.settings.get("data_dir", SERVER.data_dir))
+    with moments.opened_offline(run.call, source.path, source.at, source.cluster) as backup:
+        offline_restore.check(backup, ticket.token)
+        run.say(
+            "Old servers at other addresses can't be detected: disable them before the new ones start, and let the"
+            " longest TTL of a lock pass after the loss."
+        )
+        run.say(f"A backup can't verify the secret. Its public key must be the agents' cluster_key: {ticket.key}")
+        if not run.write(SERVER, host_plan, _last_files(ticket, facts)):
+            run.changed("The data directory would be built from the backup.")
+            return
+        run.adopt(facts)
+        run.update(File(plan.RESTORED, f"{source.options}\n"))
+        if host.delete(plan.BACKUP_TOKEN):
+            run.changed(f"deleted {plan.BACKUP_TOKEN}, since the restored cluster gets a new one")
+        if not backup.first.meta.access_control:  # for `initial_acl`
+            run.create(plan.secret_file(plan.MANAGEMENT_TOKEN, ticket.token))
+        settings = offline_restore.read_settings(SERVER.config)
+        with progress.phase("building the data directory"):
+            restored = offline_restore.restore(settings, backup, ticket.token, new_cluster.show_progress)
+    for warning in restored.warnings:
+        run.warn(warning)
+    run.result["restored_until"] = until = datetime.fromtimestamp(restored.time // 10**9, UTC).isoformat()
+    run.changed(f"restored the writes up to {until}, as the cluster {restored.cluster_id}")
+
+
+def _start_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool) -> bool:
+    """Start the server once the others run, so that one disk is not the only copy of new writes for long.
+    Return whether all listed servers vote."""
+    others, local = plan.other_servers(ticket, facts.name), cluster.via_loopback(ticket, facts)
+    seconds = _FOR_PEOPLE_S if waits else _FOR_DAEMONS_S
+
+    def require_others() -> None:
+        if missing := cluster.unreachable(others):
+            raise NoLeaderError(missing)
+
+    if others:  # a server that answers may still lack the ticket
+        _print_server_ticket(run, ticket, others, waits=waits)
+    if not waits and (missing := cluster.unreachable(others)):
+        run.say(f"For now this host {missing}. Repeat this command once those servers run.")
+        return False
+    run.wait(seconds, require_others)
+    restore.require_no_old_servers(ticket)
+    if not run.start(SERVER):
+        return False
+    try:
+        run.wait(seconds, lambda: restore.with_voters(local, [split_seed(seed)[0] for seed in ticket.join]))
+    except TimedOutError as error:
+        if waits:
+            raise
+        run.say(str(error))  # an error would withhold the ticket from the JSON
+        return False
+    return True
+
+
+def _last_files(ticket: ServerTicket, facts: Facts) -> list[File]:
+    variables = plan.backup_variables(cluster.via_loopback(ticket, facts))
+    return [file for file in (_UNKNOWN_ID, variables) if file.path not in facts.files]
+
+
+def _for_address(host_plan: Plan, ticket: ServerTicket, facts: Facts) -> Plan:
+    """Adapt the plan of an initial server whose host lacks its listed address. Root's settings then need the
+    server's key, so `_finish_server` writes them."""
+    if not cluster.is_foreign(address := plan.listed_address(ticket, facts) or ""):
+        return host_plan
+    warning = (
+        f"{facts.name} is listed at {address.rpartition(':')[0]}, which is not an address of this host: unless NAT"
+        " forwards it here, the others can't reach this server"
+    )
+    return host_plan._replace(
+        files=[file for file in host_plan.files if file.path != facts.root_settings],
+        warning="; ".join(filter(None, ("" if facts.joined else warning, host_plan.warning))),
+    )
+
+
+def _print_next_step(run: Run, for_agents: AgentTicket | None, *, waits: bool) -> None:
     if for_agents and (waits or run.call.render.json):  # a script may take any ticket of --no-wait for the servers'
         _print_agent_ticket(run, for_agents)
     else:
@@ -156,11 +297,14 @@ def _print_server_ticket(run: Run, ticket: ServerTicket, others: Sequence[str], 
     run.output("server_ticket", tickets.encode(ticket))
 
 
-def _require_no_servers(servers: Sequence[str]) -> None:
-    seeds = list(map(split_seed, servers))
-    if len({address for _, address in seeds}) < len(seeds):
+def _require_distinct(servers: Sequence[str]) -> None:
+    if len({split_seed(seed)[1] for seed in servers}) < len(servers):
         raise ConfigError("two servers have the same address")
-    for name, address in seeds:
+
+
+def _require_no_servers(servers: Sequence[str]) -> None:
+    _require_distinct(servers)
+    for name, address in map(split_seed, servers):
         if cluster.answers(address):
             raise ConfigError(
                 f"{name} answers at {address}, so a cluster exists or its setup has begun: run"
@@ -170,6 +314,7 @@ def _require_no_servers(servers: Sequence[str]) -> None:
 
 def _bootstrapped(ticket: ServerTicket, facts: Facts, *, bootstraps: bool = False) -> Servers:
     """Return the members once there is a leader, or a cluster without this server. Raises: NoLeaderError."""
+    ticket = cluster.via_loopback(ticket, facts)
     if (members := cluster.find(ticket)) is None:
         if host.with_identity(facts).joined or not facts.is_unfinished:
             raise NoLeaderError(cluster.why_not_found(ticket))
@@ -180,7 +325,7 @@ def _bootstrapped(ticket: ServerTicket, facts: Facts, *, bootstraps: bool = Fals
         _request_bootstrap(ticket, facts)
         members = cluster.find(ticket)
     if members is None or (_is_member(facts, members) and not any(server.leader for server in members.servers)):
-        cause = cluster.unreachable(ticket.join, members) or "an election is running"
+        cause = cluster.unreachable(ticket.join, members, own=facts.name) or "an election is running"
         raise NoLeaderError(f"there is no leader: {cause}")
     return members
 
@@ -212,64 +357,67 @@ def _finish_server(run: Run, ticket: ServerTicket, facts: Facts, members: Server
         run.create(File(plan.CLUSTER_ID, f"{members.cluster_id}\n"))
     if facts.is_from_setup and host.delete(plan.MANAGEMENT_TOKEN):
         run.changed(f"deleted {plan.MANAGEMENT_TOKEN}, which only the bootstrap needed")
+    if facts.is_from_setup and not exists(facts.root_settings):
+        is_first = facts.root_token in facts.files
+        run.create(plan.root_settings(cluster.via_loopback(ticket, facts), facts, is_first=is_first))
+    if host.delete(plan.RESTORE_TICKET):
+        run.changed(f"deleted {plan.RESTORE_TICKET}, which only the restore needed")
     voters = [server_name(server.id) for server in members.servers if server.voter]
     run.result |= {"cluster_id": members.cluster_id, "voters": voters, "finished": is_member}
     run.say(f"The cluster {members.cluster_name} has the voters {', '.join(voters)}.")
-    run.warn(cluster.unreachable(ticket.join, members))
+    run.warn(cluster.unreachable(ticket.join, members, own=facts.name if is_member else ""))
     return is_member
 
 
-def _finish_first_host(run: Run, ticket: ServerTicket, members: Servers, facts: Facts) -> AgentTicket | None:
+def _finish_first_host(
+    run: Run, ticket: ServerTicket, members: Servers, facts: Facts, copy_to: str = ""
+) -> AgentTicket | None:
     """Create the tokens and start the backups. Return the first agents' ticket while it is valid."""
+    local = cluster.via_loopback(ticket, facts)
     if not (secret := facts.files.get(plan.BACKUP_TOKEN, facts.files.get(plan.PENDING_TOKEN, "")).strip()):
-        run.warn(f"{plan.BACKUP_TOKEN} was removed, so the backups are left as they are")
+        if copy_to:
+            backups.ensure_backups(run, local, members.cluster_id, copy_to)
+        else:
+            run.warn(
+                f"{plan.BACKUP_TOKEN} is missing, so the backups are left as they are: see `coordctl setup backups`"
+            )
         return None
-    with cluster.connect(ticket, ticket.token, _FOR_DAEMONS_S) as link:
+    with cluster.connect(local, ticket.token, _FOR_DAEMONS_S) as link:
         if plan.BACKUP_TOKEN not in facts.files:
             cluster.create_backup_token(link, secret)
             cluster.create_join_token(link, cluster.first_join_secret(secret), cluster.TICKET_HOURS)
             host.rename(plan.PENDING_TOKEN, plan.BACKUP_TOKEN)
             run.changed(f"created the token in {plan.BACKUP_TOKEN}")
         for_agents = cluster.agent_ticket(link, ticket, cluster.first_join_secret(secret))
-    if plan.BACKUP_ENV not in facts.files:
-        run.create(plan.backup_variables(ticket))
-    _start_backups(run, ticket, secret, members.cluster_id)
-    run.say(f"Store copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
-    run.say(f"production.md still asks for a copy of {plan.BACKUPS} on another site, a firewall, HTTPS and alerts.")
-    return for_agents
-
-
-def _start_backups(run: Run, ticket: ServerTicket, secret: str, cluster_id: str) -> None:
-    """Save the first backup, which is verified before it gets its name, and enable the units."""
-
-    def saved() -> list[Path]:
-        kept = kept_in(plan.BACKUPS) if exists(plan.BACKUPS) else []
-        return [path for path in kept if (origin := cluster_of(path)) and origin.id == cluster_id]
-
-    if not saved():
-        if host.has_systemd():
-            host.start("coordd-backup.service")
-        else:
-            host.make_directory(plan.BACKUPS, 0o700, plan.USER, plan.USER)
-            with cluster.connect(ticket, secret, _FOR_DAEMONS_S) as link:
-                record(link, run.call.render, save_in(link, plan.BACKUPS)[1])
-        run.changed(f"saved and verified the first backup: {' '.join(map(str, saved()[:1]))}")
-    if host.has_systemd():
-        run.enable("coordd-backup.timer")
-        run.enable("coordd-backup-log.service")
+    if ticket.restored:
+        backups._start(run, local, members.cluster_id, copy_to)
     else:
-        run.warn("without systemd, schedule `coordctl backup save` and run `coordctl backup follow`: see backup.md")
+        backups.ensure_backups(run, local, members.cluster_id, copy_to)
+    run.say(f"Store copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
+    has_copies = exists(backups.COPY_ENV)
+    if ticket.restored and not has_copies:
+        run.warn("off-site copies are off: `coordctl setup backups --copy-to REMOTE` turns them on")
+    copies = "" if has_copies else f"a copy of {plan.BACKUPS} on another site, "
+    run.say(f"production.md still asks for {copies}a firewall, HTTPS and alerts.")
+    return for_agents
 
 
 def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool) -> None:
     facts, given = _read_input(SERVER, ticket_file, ServerTicket)
+    if given is None and plan.RESTORE_TICKET in facts.files:
+        given = tickets.decode(facts.files[plan.RESTORE_TICKET], ServerTicket)
     ticket = given or plan.stored_ticket(facts)
+    if ticket.restored and _takes_part_in_restore(ticket, facts):
+        _join_restored(run, ticket, facts, waits=waits)
+        return
+    ticket = replace(ticket, token="") if ticket.restored else ticket  # it must never prepare a bootstrap
     members = None if facts.settings and facts.has_data else cluster.find(ticket)
     cluster_id, source = (members.cluster_id, cluster.source_address(members)) if members else ("", "")
     host_plan = plan.plan_server(ticket, facts, cluster_id=cluster_id, source=source)
     is_pending = not members and (facts.is_unfinished or not facts.settings)
     if members is None and not (ticket.token or facts.settings):
         raise NoLeaderError(cluster.why_not_found(ticket))
+    host_plan = _for_address(host_plan, ticket, facts) if is_pending else host_plan
     if not run.prepare(SERVER, host_plan, [_UNKNOWN_ID] if is_pending else []):
         return
     facts = host.read_facts(SERVER)
@@ -278,6 +426,61 @@ def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool) -> None:
             return
     else:
         members = run.wait(_FOR_PEOPLE_S if waits else _FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
+    _finish_later_host(run, ticket, facts, members)
+
+
+def _takes_part_in_restore(ticket: ServerTicket, facts: Facts) -> bool:
+    """Return False if the ticket of a restore only serves as that of a later server."""
+    if plan.RESTORE_TICKET in facts.files:
+        return True
+    if facts.joined:
+        return facts.joined != ticket.restored  # the plan refuses an old server
+    return (members := restore.find(ticket)) is None or restore.is_awaited(ticket, facts, members)
+
+
+def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool) -> None:
+    """Start a listed server, and add it once the restored cluster runs."""
+    later = [] if facts.recorded_id else [File(plan.CLUSTER_ID, f"{ticket.restored}\n")]
+    if not run.write(SERVER, _for_address(plan.plan_restore(ticket, facts), ticket, facts), later):
+        return
+    run.adopt(facts)
+    if plan.RESTORE_TICKET in facts.files:  # it may be that of an abandoned restore
+        run.update(plan.ticket_file(ticket))
+    if not run.start(SERVER):
+        return
+    facts = host.read_facts(SERVER)
+    others = replace(ticket, join=tuple(plan.other_servers(ticket, facts.name)) or ticket.join)
+    is_last = sum(not cluster.answers(split_seed(seed)[1]) for seed in others.join) <= 1
+    try:
+        seconds = _FOR_PEOPLE_S if waits else _RESTORED_START_S if is_last else 0
+        members = run.wait(seconds, lambda: _added(run, others, ticket, facts))
+    except TimedOutError:
+        if waits:
+            raise
+        if not host.has_systemd():
+            run.say("Repeat this command once the first server runs: it then adds this server.")
+        elif host.finish_in_background():
+            run.changed("started coordd-setup, which adds this server once the first one runs")
+        run.say("Next: `coordctl setup server` on the remaining servers. `coordctl setup cluster` then continues.")
+        return
+    if _is_member(facts, members):
+        with suppress(TimedOutError):  # the first host waits for a large state
+            members = run.wait(_BOOTSTRAP_S, lambda: restore.with_voters(others, [facts.name]))
+    run.update(File(plan.CLUSTER_ID, f"{ticket.restored}\n"))
+    _finish_later_host(run, ticket, facts, members)
+
+
+def _added(run: Run, others: ServerTicket, ticket: ServerTicket, facts: Facts) -> Servers:
+    """Add this server if it may add itself, and return the members."""
+    try:
+        if restore.add_self(ticket, host.with_identity(facts), restore.running(others)):
+            run.changed(f"added {facts.name} to the restored cluster")
+    except (ConflictError, OutcomeUnknownError) as error:  # the next attempt sees whether it is a member
+        raise NoLeaderError(str(error)) from error
+    return restore.running(others)
+
+
+def _finish_later_host(run: Run, ticket: ServerTicket, facts: Facts, members: Servers) -> None:
     if _finish_server(run, ticket, facts, members):
         run.say("This server is a member. Next: `coordctl setup agent` on each host that runs services.")
         return
@@ -289,8 +492,9 @@ def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool) -> None:
 
 def _await_bootstrap(run: Run, ticket: ServerTicket, facts: Facts) -> Servers | None:
     """Wait briefly for the bootstrap, so that one person or script can set up one server after another."""
+    missing = cluster.unreachable(plan.other_servers(ticket, facts.name))
     try:
-        return run.wait(0 if cluster.unreachable(ticket.join) else _BOOTSTRAP_S, lambda: _bootstrapped(ticket, facts))
+        return run.wait(0 if missing else _BOOTSTRAP_S, lambda: _bootstrapped(ticket, facts))
     except TimedOutError as error:
         run.say(f"waiting: {error.__cause__}")
     if not host.has_systemd():
@@ -333,8 +537,9 @@ def set_up_agent(run: Run, ticket_file: Path | None) -> None:
 def print_ticket(run: Run, kind: str, hours: float) -> None:
     facts = host.read_facts(SERVER)
     stored = plan.stored_ticket(facts)
-    if (members := cluster.find(stored)) is None:
-        raise NoLeaderError(cluster.why_not_found(stored) + plan.abandon_advice(facts))
+    local = cluster.via_loopback(stored, facts)
+    if (members := cluster.find(local)) is None:
+        raise NoLeaderError(cluster.why_not_found(local) + plan.abandon_advice(facts))
     ticket = ServerTicket(stored.cluster, cluster.current_join(stored, members, facts.settings), stored.secret)
     run.result = {}
     if kind == "server":
@@ -342,7 +547,7 @@ def print_ticket(run: Run, kind: str, hours: float) -> None:
         run.output("server_ticket", tickets.encode(ticket))
         return
     for_agents: AgentTicket | None = AgentTicket(ticket.cluster, ticket.join, ticket.key)
-    with cluster.connect(stored, run.call.resolved.read_token(), run.call.settings.timeout_s) as link:
+    with cluster.connect(local, run.call.resolved.read_token(), run.call.settings.timeout_s) as link:
         if cluster.has_access_control(link):
             cluster.create_join_token(link, secret := cluster.new_secret(), hours)
             for_agents = cluster.agent_ticket(link, ticket, secret)

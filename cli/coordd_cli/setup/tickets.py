@@ -41,10 +41,19 @@ class ServerTicket(_Ticket, frozen=True):
     secret: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
     token: _Token = ""
     """The management token, on which the initial servers must agree. A later server gets none."""
+    restored: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
+    """The id of a restored cluster, to which the listed servers add themselves with the token."""
 
     @property
     def key(self) -> str:
         return ClusterSecret(self.secret).pair.public
+
+
+class LocalTicket(ServerTicket, frozen=True):
+    """A ticket for a server's own connections, which lists that server by loopback. It is never printed."""
+
+    client_port: str = ""
+    """ADDRESS@KEY of the server's client port, if the host lacks the address that it advertises."""
 
 
 class AgentTicket(_Ticket, frozen=True):
@@ -61,11 +70,15 @@ T = TypeVar("T", ServerTicket, AgentTicket)
 
 def join_ports(ticket: ServerTicket | AgentTicket) -> list[str]:
     """Return the servers as `COORD_SERVERS` lists them."""
-    return [f"{split_seed(seed)[1]}@{ticket.key}" for seed in ticket.join]
+    direct = [ticket.client_port] if isinstance(ticket, LocalTicket) and ticket.client_port else []
+    return [*(f"{split_seed(seed)[1]}@{ticket.key}" for seed in ticket.join), *direct]
 
 
 def encode(ticket: ServerTicket | AgentTicket) -> str:
-    prefix, fields = f"coordd-{ticket.kind}-v{_VERSION}-", msgspec.msgpack.encode(ticket)
+    values = msgspec.structs.astuple(ticket)
+    if isinstance(ticket, ServerTicket) and not ticket.restored:
+        values = values[:4]  # a repeated setup prints the same line as in earlier versions
+    prefix, fields = f"coordd-{ticket.kind}-v{_VERSION}-", msgspec.msgpack.encode(values)
     return prefix + base64.urlsafe_b64encode(fields + _checksum(prefix, fields)).decode().rstrip("=")
 
 
