@@ -4,8 +4,10 @@
 """
 
 import os
+import pwd
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -28,9 +30,10 @@ from coordd.messages.command import Command
 from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
 from coordd.messages.query import Catalog, Keys, KvList, Query, Registered, RegisteredService
+from coordd.processes.file_access import exists
 from coordd.resolver.hosts import look_up
 from coordd_cli.released_advice import safe_errors, with_safe_advice
-from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket
+from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket, user_file
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -253,9 +256,21 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
     )
     if is_denied:
         advice = f"only root and the agent's user may use it; without {source} the agent is asked over HTTP"
+    elif resolved.settings.agent is None and (home := _ignored_home()):
+        advice = f"{user_file({'HOME': home})} was not read: set HOME={home}, without XDG_CONFIG_HOME; or {advice}"
     raise TransportError(
         f"no agent can be reached at {path} ({source}): {error.strerror or error}; {advice}"
     ) from error
+
+
+def _ignored_home() -> str:
+    """Return the user's home directory if its settings are not in use, as in a unit or under `sudo -E`.
+    They are no fallback, since root's may have the management token."""
+    with suppress(KeyError, OSError):
+        home = pwd.getpwuid(os.geteuid()).pw_dir
+        if (file := user_file({"HOME": home})) != user_file(os.environ) and exists(file):
+            return home
+    return ""
 
 
 def _require_resolved(resolved: Resolved) -> None:

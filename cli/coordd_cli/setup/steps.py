@@ -389,10 +389,7 @@ def _finish_first_host(
             host.rename(plan.PENDING_TOKEN, plan.BACKUP_TOKEN)
             run.changed(f"created the token in {plan.BACKUP_TOKEN}")
         for_agents = cluster.agent_ticket(link, ticket, cluster.first_join_secret(secret))
-    if ticket.restored:
-        backups._start(run, local, members.cluster_id, copy_to)
-    else:
-        backups.ensure_backups(run, local, members.cluster_id, copy_to)
+    backups.ensure_backups(run, local, members.cluster_id, copy_to)
     run.say(f"Store copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
     has_copies = exists(backups.COPY_ENV)
     if ticket.restored and not has_copies:

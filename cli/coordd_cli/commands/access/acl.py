@@ -19,7 +19,7 @@ from coordd.messages.command import (
     AclPutPolicy,
     Done,
 )
-from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
+from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, ResolveToken, TokenRules, Tokens
 from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, command
 from coordd_cli.exits import ExitCode
@@ -69,17 +69,28 @@ def bootstrap(call: Call, out: Out = None) -> None:
     from coordd.access.sealing import first_token
 
     accessor, secret = _generate_token()
+    is_reset = _has_access_control(call)
     try:
         _start(call, first_token(accessor, secret, "Bootstrap Token"))
     except (ConflictError, BusyError):  # some servers still run the first version
         call.link.write(AclBootstrap(accessor, _hash(secret)), Done)
     _hand_over(call, accessor, secret, out)
+    if is_reset:
+        call.render.note("the lost token stays valid until you run `coordctl acl token delete` with its accessor")
+        return
     call.render.note(
         "anything that no rule matches stays allowed, even without a token, until `coordctl acl default deny`"
         if _allows_by_default(call, secret)
         else "from now on nothing is allowed without a token, and applications can't discover services. "
         "If they have no tokens yet, run `coordctl acl default allow` with this token"
     )
+
+
+def _has_access_control(call: Call) -> bool:
+    try:
+        return call.link.read(ResolveToken(), TokenRules).enabled
+    except DeniedError:
+        return True
 
 
 def _allows_by_default(call: Call, secret: str) -> bool:
