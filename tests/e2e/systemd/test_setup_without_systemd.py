@@ -1,6 +1,7 @@
 """`coordctl setup` on hosts that are only namespaces: restores, their refusals and interruptions, and NAT."""
 
 import os
+import re
 import subprocess
 import sys
 import uuid
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.manual.pages import snippet
 from tests.e2e.systemd import hosts as containers
 from tests.e2e.systemd.setup_guide import FILES, Hosts, result, run, wait_for_voters
 from tests.support.mounts import OWN_MOUNTS
@@ -101,12 +103,7 @@ def restore(site: Hosts) -> str:
     assert (sorted(outcome["voters"]), "agent_ticket" in outcome) == (list(site), True)
     for host, command in zip(site.values(), (RESTORE, SERVER, SERVER), strict=True):
         assert host.shell("cat /etc/coordd/cluster-id").strip() == outcome["cluster_id"]
-        host.shell(
-            "grep -rqF -e coordd-server-v1 -f ~/root.token /etc/coordd"
-            if host is alpha
-            else "test -e /etc/coordd/restore.ticket",
-            1,
-        )
+        assert not {"restore.ticket", "management.token"} & {*host.shell("ls /etc/coordd").split()}
         assert not result(host, command, ticket)["changed"]
     assert alpha.shell("coordctl kv get color").strip() == "red"
     return str(ticket)
@@ -171,3 +168,11 @@ def test_new_server_works_after_all_listed_ones_have_left(site: Hosts) -> None:
     lose(alpha)
     beta.shell("coordctl members; coordctl setup ticket server; coordctl setup server < /dev/null")
     assert "HOME=/run/home" in beta.shell("env -u HOME coordctl members", 5)
+
+
+def test_first_host_replaces_its_lost_management_token(site: Hosts) -> None:
+    alpha, section = site["alpha"], ("access.md", "If the management token is lost")
+    back_up(alpha)
+    (index,) = re.findall(r"reset index: (\d+)", alpha.shell(f"rm ~/root.token; ({snippet(*section)}\n) || true"))
+    assert "default allow" not in alpha.shell(snippet(*section, "RESET_INDEX").replace("RESET_INDEX", index))
+    alpha.shell("mv ~/new-root.token ~/root.token; coordctl acl token list")

@@ -91,6 +91,7 @@ def test_released_ticket_stays_readable() -> None:
         "yM8zUbyc"
     )
     assert decode(released, ServerTicket) == SERVERS
+    assert encode(SERVERS) == released
     with pytest.raises(ConfigError, match="later version"):
         decode(encode(SERVERS).replace("-v1-", "-v2-"), ServerTicket)
 
@@ -112,6 +113,25 @@ def test_initial_server_is_closed_and_waits_for_the_command() -> None:
     settings = settings_of(plan.plan_server(SERVERS, NEW))
     assert (settings.expect, settings.bootstraps_by_itself, settings.upgrade_hold) == (3, False, True)
     assert settings.initial_acl.default_policy == "deny"
+    assert replace(after(plan.plan_server(SERVERS, NEW)), host_name="localhost").name == "alpha"
+
+
+@pytest.mark.parametrize("backup_token", ["backup", ""])
+def test_interrupted_restore_continues_and_cannot_bootstrap(backup_token: str) -> None:
+    ticket = msgspec.structs.replace(SERVERS, restored="c" * 32)
+    stored = replace(NEW, files={plan.SECRET: SERVERS.secret, NEW.root_token: SERVERS.token} if backup_token else {})
+    whole = plan.plan_restore(decode(encode(ticket), ServerTicket), stored, backup_token=backup_token)
+    assert (settings_of(whole).expect, settings_of(whole).upgrade_hold) == (0, True)
+    for count in range(1, len(whole.files) + 1):
+        facts = after(whole, stored, count)
+        assert plan.plan_restore(ticket, facts, backup_token=backup_token) == Plan(whole.files[count:])
+        with pytest.raises(ConfigError, match=r"a restore has begun|only for the first host"):
+            plan.require_first_host("prod", JOIN, facts)
+
+
+def test_new_agent_caches_the_names_of_a_daily_job() -> None:
+    facts = replace(NEW, daemon=AGENT)
+    assert after(plan.plan_agent(AGENTS, facts), facts).settings["cache"]["idle_s"] > 25 * 3600
 
 
 def test_server_listens_where_the_ticket_says() -> None:
