@@ -13,7 +13,15 @@ from msgspec.structs import replace
 from coordd import limits
 from coordd.access.token_file import secret_of
 from coordd.backups import offline_restore
-from coordd.errors import ConfigError, ConflictError, CoorddError, NoLeaderError, OutcomeUnknownError, TimedOutError
+from coordd.errors import (
+    ConfigError,
+    ConflictError,
+    CoorddError,
+    DeniedError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    TimedOutError,
+)
 from coordd.messages.client import Servers
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_text
@@ -208,7 +216,10 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
     host.check(SERVER, host_plan)
     offline_restore.require_empty(plan.ETC / facts.settings.get("data_dir", SERVER.data_dir))
     with moments.opened_offline(run.call, source.path, source.at, source.cluster) as backup:
-        offline_restore.check(backup, ticket.token)
+        try:
+            offline_restore.check(backup, ticket.token)
+        except DeniedError as error:
+            raise ConfigError(f"{facts.root_token} has the wrong token: {error}") from error
         run.say(
             "Old servers at other addresses can't be detected: disable them before the new ones start, and let the"
             " longest TTL of a lock pass after the loss."

@@ -116,7 +116,7 @@ def test_cluster_is_restored_on_new_hosts_and_again_on_the_same(site: Hosts) -> 
     lose(alpha, "/etc/coordd ~/.config /var/lib/coordd-backups")
     assert_refused(alpha, RESTORE, "put back /etc/coordd/cluster.secret and")
     alpha.shell("install -D -m 666 -o 1000 ~/cluster.secret /etc/coordd/cluster.secret; echo wrong > ~/root.token")
-    assert_refused(alpha, RESTORE, "management token", 4)
+    assert_refused(alpha, RESTORE, "has the wrong token")
     alpha.shell("install -m 644 -o 1000 ~/stored ~/root.token; head -c 300 ~/copy/*.snap > ~/damaged")
     assert_refused(alpha, SOLO, "add --restore")
     assert_refused(alpha, RESTORE.replace("~/copy", "~/damaged"), "damaged", 1)
