@@ -58,10 +58,11 @@ def set_up_backups(run: "Run", copy_to: str = "") -> None:
     facts = host.read_facts(plan.SERVER)
     stored = plan.stored_ticket(facts)
     check_copies(copy_to := copy_to or _copy_target())
-    if (members := cluster.find(stored)) is None:
+    if (members := cluster.find(cluster.via_loopback(stored, facts))) is None:
         raise NoLeaderError(cluster.why_not_found(stored))
     token = run.call.resolved.read_token() or _secret_in(facts.root_token)
     ticket = ServerTicket(stored.cluster, cluster.current_join(stored, members, facts.settings), stored.secret, token)
+    ticket = cluster.via_loopback(ticket, facts)
     if (needs_token := _needs_token(ticket)) and not _may_read_acl(ticket, token):
         raise DeniedError("creating the backup token requires the management token: pass it with --token-file")
     if run.dry_run:
