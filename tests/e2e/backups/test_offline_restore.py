@@ -11,7 +11,7 @@ from coordd.client import Client
 from coordd.errors import DeniedError
 from coordd.messages.keyspace import GetHistory
 from package_version import HISTORY
-from tests.support.agents import coordctl_output, run_coordctl
+from tests.support.agents import coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster, get_value, put, retry
 from tests.support.group_cluster import GroupCluster
 from tests.support.released import is_in_history, unpack
@@ -104,3 +104,20 @@ def test_keys_of_groups_return_to_the_root_cluster(tmp_path: Path) -> None:
         run_coordctl(new, "group", "add", "metrics", "--prefix", "metrics/")
         with new.client() as client:
             assert [pair.key for pair in client.kv_list()] == ["app/a", "metrics/a"]
+
+
+def test_at_and_cluster_select_the_backup(tmp_path: Path) -> None:
+    (backups := tmp_path / "backups").mkdir()
+    with ServerCluster(tmp_path / "lost", count=1) as lost:
+        lost.bootstrap()
+        for value in "12":
+            run_coordctl(lost, "kv", "put", "a", value)
+            run_coordctl(lost, "backup", "save", backups, "--keep", "2")
+    first = min(int(file.stem.rpartition("-")[2]) for file in backups.glob("*.snap"))
+    with ServerCluster(tmp_path / "new", count=1) as new:
+        command = ["operator", "recover", "--config", str(new.servers[0].config), "--from", str(backups), "--write"]
+        assert "unknown-id" in coordctl(new, *command, "--cluster", "unknown-id").stderr
+        assert json.loads(run_coordctl(new, *command, "--at", str(first), "-o", "json"))["backup_index"] == first
+        new.start()
+        with new.client() as client:
+            assert retry(lambda: get_value(client, "a")) == b"1"
