@@ -323,17 +323,21 @@ def recover(
     If no server survived, --from builds the first server's data directory from a backup. That requires a management
     token of the lost cluster.
     """
-    from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan
-
     if source is not None:
         from coordd_cli.backups.new_cluster import restore_first_server
 
         if survivors:
             raise UsageError("--from restores a backup, and takes no surviving servers: give one or the other")
         restore_first_server(call, config, source, "latest" if at is None else at, cluster_id, write=write)
-        return
-    if at is not None or cluster_id:
+    elif at is not None or cluster_id:
         raise UsageError("--at and --cluster need --from")
+    else:
+        _recover_quorum(call, config, survivors or [], write=write)
+
+
+def _recover_quorum(call: Call, config: Path, survivors: list[str], *, write: bool) -> None:
+    from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan
+
     if write and not survivors:
         raise UsageError("--write needs all surviving servers: run it without arguments on each host first")
     content = inspect_server(config)
