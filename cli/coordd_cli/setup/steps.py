@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from coordd import limits
 from coordd.access.token_file import secret_of
-from coordd.backups import offline_restore
 from coordd.errors import (
     ConfigError,
     ConflictError,
@@ -29,7 +28,6 @@ from coordd.settings.formats import split_seed
 from coordd.transport.security import ClusterSecret
 from coordd.types import server_name
 from coordd_cli import progress
-from coordd_cli.backups import moments, new_cluster
 from coordd_cli.call import Call
 from coordd_cli.setup import backups, cluster, host, plan, restore, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Daemon, Facts, File, Plan
@@ -212,6 +210,9 @@ def restore_cluster(
 
 def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source: restore.Source) -> None:
     """Check everything, and only then write the files and build the data directory."""
+    from coordd.backups import offline_restore  # it loads the server, which no other setup needs
+    from coordd_cli.backups import moments, new_cluster
+
     restore.require_no_old_servers(plan.via_loopback(ticket, facts.name, facts.settings) if facts.settings else ticket)
     host.check(SERVER, host_plan)
     offline_restore.require_empty(plan.ETC / facts.settings.get("data_dir", SERVER.data_dir))

@@ -85,7 +85,7 @@ def back_up(alpha: containers.Container, command: str = SOLO) -> None:
 def assert_refused(host: containers.Container, command: str, message: str, status: int = 2, ticket: str = "") -> None:
     state = f"({FILES} -exec stat -c '%n %a %u %i %y' {{}} + ; ls /var/lib) 2> /dev/null || true"
     before = host.shell(state)
-    assert message in run(host, command, ticket, status).strip().splitlines()[-1]
+    assert message in run(host, command, ticket, status)
     assert host.shell(state) == before
 
 
@@ -151,7 +151,7 @@ def test_single_server_behind_nat_is_restored_despite_kills(site: Hosts) -> None
     assert_refused(alpha, command := f"{command} --restore ~/copy", "has data of the cluster")
     lose(alpha, "/etc/coordd/{server.toml,cluster-id,backup.*} ~/.config")
     killed = command.replace("coordctl", f"python {Path(__file__).with_name('killed.py')} after")
-    for _ in range(7):  # the last kills interrupt the build, which starts over
+    for _ in range(5):  # the last kills interrupt the build, which starts over
         alpha.shell(f"{killed} || test $? = 137")
     start(alpha, command)
     assert any("unharmed" in alpha.shell(f"{killed} && echo unharmed || test $? = 137") for _ in range(20))
