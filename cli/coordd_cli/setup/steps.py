@@ -205,6 +205,8 @@ def restore_cluster(
         return
     members = run.wait(_FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
     _finish_server(run, ticket, facts, members)
+    if "token" not in facts.files.get(facts.root_settings, "token"):  # another host was the lost cluster's first
+        run.warn(f'{facts.root_settings} stays as it is; it needs: token_file = "{facts.root_token}"')
     _print_next_step(run, _finish_first_host(run, ticket, members, facts, copy_to), waits=waits)
 
 
@@ -481,9 +483,16 @@ def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool)
 
 def _added(run: Run, others: ServerTicket, ticket: ServerTicket, facts: Facts) -> Servers:
     """Add this server if it may add itself, and return the members."""
+
+    def with_self() -> Servers:
+        if not _is_member(facts, members := restore.running(others)):  # a follower's list may lag
+            raise NoLeaderError(f"the servers don't list {facts.name} yet")
+        return members
+
     try:
         if restore.add_self(ticket, host.with_identity(facts), restore.running(others)):
             run.changed(f"added {facts.name} to the restored cluster")
+            return run.wait(_FOR_DAEMONS_S, with_self)
     except (ConflictError, OutcomeUnknownError) as error:  # the next attempt sees whether it is a member
         raise NoLeaderError(str(error)) from error
     return restore.running(others)

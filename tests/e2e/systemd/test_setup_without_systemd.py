@@ -164,7 +164,8 @@ def test_new_server_works_after_all_listed_ones_have_left(site: Hosts) -> None:
     back_up(alpha)
     start(beta, SERVER, result(alpha, "coordctl setup ticket server")["server_ticket"])
     alpha.shell(f"{result(beta, SERVER)['add_peer']} --replaces alpha")
-    wait_for_voters(beta, ["beta"])
+    peers = "coordctl operator raft list-peers || true"
+    wait_for(lambda: re.findall(r"(\w+) +\S+:8310", beta.shell(peers)) == ["beta"], "alpha to leave")
     lose(alpha)
     beta.shell("coordctl members; coordctl setup ticket server; coordctl setup server < /dev/null")
     assert "HOME=/run/home" in beta.shell("env -u HOME coordctl members", 5)
