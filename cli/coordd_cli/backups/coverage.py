@@ -13,8 +13,9 @@ from typing import NamedTuple
 from coordd.backups.archive_file import Meta
 from coordd.backups.log_file import Extent, extent_of, log_of
 from coordd.errors import InvalidError, NotFoundError
+from coordd.processes.file_access import is_directory
 from coordd_cli.backups.clusters import cluster_of, group_in
-from coordd_cli.backups.files import kept_in
+from coordd_cli.backups.files import kept_in, wrap_os_errors
 
 
 class Coverage(NamedTuple):
@@ -47,6 +48,18 @@ def backups_in(directory: Path, warn: Callable[[str], None]) -> list[Path]:
         if not backups and any(child.glob("state-*.log")):
             warn(f"{child} has logs but no backup, so it can't be restored")
     return sorted(own + copied, key=lambda backup: backup.stem.split("-")[1])
+
+
+def highest_index(source: Path) -> int:
+    """Return the highest index of any cluster's backup in a directory, including that backup's log, or 0
+    for a file. Clients may remember that index even if an earlier state is restored. Raises: CoorddError."""
+    with wrap_os_errors(f"the backups in {source} can't be read"):
+        backups = backups_in(source, lambda _: None) if is_directory(source) else []
+    metas = {file: meta for file in backups if (meta := group_in(file, ""))}
+    if not metas:
+        return 0
+    file = max(reversed(metas), key=lambda file: metas[file].index)
+    return coverage_of(file, metas[file]).last_index
 
 
 def coverage_of(file: Path, meta: Meta, group: str = "") -> Coverage:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from coordd.backups import offline_restore
 from coordd_cli import progress
+from coordd_cli.backups.coverage import highest_index
 from coordd_cli.backups.moments import opened_offline
 from coordd_cli.call import Call
 
@@ -20,10 +21,10 @@ def restore_first_server(call: Call, config: Path, source: Path, at: str, cluste
     with opened_offline(call, source, at, cluster) as backup, progress.phase("checking the backup"):
         fields = {"written": write, "backup_index": backup.first.meta.index, "public_key": public_key}
         if write:
-            result = offline_restore.restore(settings, backup, token, show_progress)
+            result = offline_restore.restore(settings, backup, token, show_progress, highest_index(source))
             fields |= {"cluster_id": result.cluster_id, "index": result.index}
         else:
-            result = offline_restore.plan(settings, backup, token)
+            result = offline_restore.plan(settings, backup, token, highest_index(source))
     for warning in result.warnings:
         call.render.note(f"warning: {warning}")
     time = datetime.fromtimestamp(result.time // 10**9, UTC).isoformat()

@@ -138,15 +138,16 @@ def _is_management_token(archive: Archive, token: str) -> bool:
 def first_index(known: Index, written: int, now: int) -> tuple[Index, str]:
     """Return the index at which a restored cluster starts, and a warning about the clock or "".
 
-    `known` is the backup's highest index, and `written` the time of its last write. The index follows the
-    clock, because a fixed jump would repeat fencing tokens if one backup is restored twice. Raises:
-    ConflictError if the index would come close to the offset of Raft groups.
+    `known` is the highest index in any backup, and `written` the time of the last restored write. The index
+    follows the clock, because a fixed jump would repeat fencing tokens if one backup is restored twice. The
+    margin applies only if the clock is behind, because it moves indexes ahead of the clock, where the next
+    restore may not reach them. Raises: ConflictError if the index would come close to the offset of Raft groups.
     """
     index, warning = (now - _EPOCH) * _INDEXES_PER_S // _SECOND, ""
     if now < written or index < known + _INDEXES_PER_S:
         index = max(index, known + _MARGIN + max(0, now - written) * _INDEXES_PER_S // _SECOND)
         warning = (
-            "this host's clock is behind the backup's time or indexes, so fencing tokens of another restore may be"
+            "this host's clock is behind a backup's time or indexes, so fencing tokens of another restore may be"
             " issued again: check the clock"
         )
     elif now - written > _DOUBTFUL_AGE:
@@ -158,8 +159,9 @@ def first_index(known: Index, written: int, now: int) -> tuple[Index, str]:
     return index, warning
 
 
-def plan(settings: ServerSettings, backup: Backup, token: str) -> Plan:
-    """Validate a restore without changing anything. Raises: as `check`, ConfigError, InUseError."""
+def plan(settings: ServerSettings, backup: Backup, token: str, known: Index = 0) -> Plan:
+    """Validate a restore without changing anything. `known` is the highest index in other backups and logs.
+    Raises: as `check`, ConfigError, InUseError."""
     require_empty(settings.data_dir)
     require_own_name(settings)
     if not settings.has_secret or is_there(settings.key_file):
@@ -168,7 +170,7 @@ def plan(settings: ServerSettings, backup: Backup, token: str) -> Plan:
     acl = None if backup.first.meta.access_control else read_initial_acl(settings.initial_acl)
     metas = [archive.meta for archive in (backup.first, *backup.groups.values())]
     written = max(meta.time for meta in metas)
-    index, doubt = first_index(max(meta.index for meta in metas), written, time.time_ns())
+    index, doubt = first_index(max(known, *(meta.index for meta in metas)), written, time.time_ns())
     return Plan(index, written, acl, tuple(filter(None, (doubt, *_warnings(settings, backup, acl)))))
 
 
@@ -194,11 +196,15 @@ def _warnings(settings: ServerSettings, backup: Backup, acl: InitialAcl | None) 
 
 
 def restore(
-    settings: ServerSettings, backup: Backup, token: str, progress: Progress = lambda done, total: None
+    settings: ServerSettings,
+    backup: Backup,
+    token: str,
+    progress: Progress = lambda done, total: None,
+    known: Index = 0,
 ) -> Restored:
     """Make this stopped, empty server the only voter of a new cluster with the backup's data. If the
     process is killed, the server refuses to start until this is repeated. Raises: as `plan`."""
-    planned, directory = plan(settings, backup, token), settings.data_dir
+    planned, directory = plan(settings, backup, token, known), settings.data_dir
     addresses = advertise_address(settings.raft_advertised), advertise_address(settings.client_advertised)
     prepare_directory(directory)
     with as_owner(directory):

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from coordd.backups import offline_restore
 from coordd.client import Client
 from coordd.errors import DeniedError
 from coordd.messages.keyspace import GetHistory
+from coordd_cli.backups.files import opened
 from package_version import HISTORY
 from tests.support.agents import coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster, get_value, put, retry
@@ -121,3 +123,24 @@ def test_at_and_cluster_select_the_backup(tmp_path: Path) -> None:
         new.start()
         with new.client() as client:
             assert retry(lambda: get_value(client, "a")) == b"1"
+
+
+def test_indexes_exceed_those_of_a_newer_cluster_in_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (backups := tmp_path / "backups").mkdir()
+    with ServerCluster(tmp_path / "older", count=1) as older:
+        older.bootstrap()
+        run_coordctl(older, "operator", "history", "on")
+        run_coordctl(older, "backup", "save", backups, "--keep", "2")
+    with ServerCluster(tmp_path / "newer", count=1) as newer, opened(next(backups.glob("*.snap"))) as backup:
+        monkeypatch.setattr(offline_restore, "_EPOCH", offline_restore._EPOCH - 86_400 * 10**9)  # a clock that is ahead
+        offline_restore.restore(offline_restore.read_settings(newer.servers[0].config), backup, "")
+        newer.start()
+        with newer.client() as client:
+            before = token_and_revision(client)
+        run_coordctl(newer, "backup", "save", backups, "--keep", "2")
+    with ServerCluster(tmp_path / "new", count=1) as new:
+        output = recover(new, backups, "--cluster", backup.first.meta.cluster_id, "--write")
+        new.start()
+        with new.client() as client:
+            assert min(token_and_revision(client)) > max(before)
+        assert "clock is behind" in output
