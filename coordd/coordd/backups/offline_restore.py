@@ -186,7 +186,7 @@ def _warnings(settings: ServerSettings, backup: Backup, acl: InitialAcl | None) 
     if backup.groups:
         yield (
             f"the keys of group {', '.join(backup.groups)} return to the root cluster: the indexes of queries for them"
-            " decrease, and their locks are not delayed"
+            " decrease, so restart their watchers"
         )
     if not meta.others:
         yield "this kind of backup lacks locks and the settings of the key history: check `coordctl operator history`"
