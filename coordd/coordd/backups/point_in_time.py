@@ -36,7 +36,7 @@ from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
 from coordd.state.keys.schema import CommitRow
-from coordd.state.machine import Applier, StateView
+from coordd.state.machine import Machine, StateView
 from coordd.types import Index, Term
 
 _SECOND = 1_000_000_000
@@ -131,6 +131,7 @@ class ClockSteps:
         return next((step for _, step in self._steps if step.begin <= time < step.end), None)
 
 
+_BATCHES_PER_CHECKPOINT = 16
 _ENTRIES_AT_ONCE = 500
 
 
@@ -213,7 +214,7 @@ class RootCommits:
     backup_index: Index = 0
     """The last entry in the root's backup."""
 
-    def replay_root(self, machine: Applier, entries: Iterator[LoggedEntry]) -> None:
+    def replay_root(self, machine: Machine, entries: Iterator[LoggedEntry]) -> None:
         """Apply the root's entries. Raises: NotFoundError if they end during a handover of keys, in
         which the group may have accepted writes before the root learned that it had taken over."""
         self.backup_index = machine.applied
@@ -262,7 +263,7 @@ class RootCommits:
                 self.moves[prefix] = entry.index
         return entry
 
-    def replay_group(self, group: str, machine: Applier, entries: Iterator[LoggedEntry], log: Path) -> None:
+    def replay_group(self, group: str, machine: Machine, entries: Iterator[LoggedEntry], log: Path) -> None:
         """Apply `entries`, but go on to the last decided intent, and stop before any later commit.
         An intent precedes its decision in real time, so these two never contradict each other.
         The same holds for the arrival and the deletion of moved keys. Raises: InvalidError if the
@@ -292,7 +293,7 @@ class RootCommits:
         return not isinstance(command, ResolveIntent) or command.decided <= self.index
 
 
-def _stored_commits(machine: Applier) -> list[CommitRow]:
+def _stored_commits(machine: Machine) -> list[CommitRow]:
     state = machine.two_phase
     return [row for group, ids in state.commit_ids().items() for id in ids if (row := state.commit_of(group, id))]
 
@@ -310,12 +311,16 @@ def _command_in(entry: LoggedEntry) -> Command | None:
     return None
 
 
-def _apply(machine: Applier, entries: Iterator[LoggedEntry]) -> None:
+def _apply(machine: Machine, entries: Iterator[LoggedEntry]) -> None:
+    batches = 0
     while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
         machine.apply(batch[0].index, [(entry.term, entry.entry) for entry in batch])
+        batches += 1
+        if batches % _BATCHES_PER_CHECKPOINT == 0:  # or SQLite's WAL grows by up to a few pages per entry
+            machine.checkpoint()
 
 
-def _apply_while_owner(machine: Applier, entries: Iterator[LoggedEntry], epochs: dict[str, int]) -> None:
+def _apply_while_owner(machine: Machine, entries: Iterator[LoggedEntry], epochs: dict[str, int]) -> None:
     """Apply a group's entries, but stop before it deletes one of these prefixes after a later handover."""
 
     def yielded_prefix(entry: LoggedEntry) -> str:
@@ -330,7 +335,7 @@ def _apply_while_owner(machine: Applier, entries: Iterator[LoggedEntry], epochs:
         _apply(machine, run)
 
 
-def _apply_until_owner(machine: Applier, log: Path, epochs: dict[str, int], group: str) -> None:
+def _apply_until_owner(machine: Machine, log: Path, epochs: dict[str, int], group: str) -> None:
     """Apply further entries until these prefixes have arrived. Raises: NotFoundError if the log
     ends first, or if the group's backup was saved after one of them had left."""
     later = (entry for entry in _entries(log) if entry.index > machine.applied)

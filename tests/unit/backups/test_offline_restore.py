@@ -15,17 +15,20 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.access.sealing import first_token
-from coordd.backups import offline_restore
+from coordd.backups import offline_restore, point_in_time
 from coordd.backups.archive_file import Archive, ArchiveWriter, GroupArchive
+from coordd.backups.log_file import LoggedEntry
 from coordd.backups.offline_restore import check, first_index, read_settings, restore
 from coordd.backups.with_groups import Backup
 from coordd.errors import ConflictError, CoorddError, DamagedError, DeniedError, DiskFullError, InUseError
 from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.acl import AclSetToken
+from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvGet
 from coordd.server.settings import ServerSettings
+from coordd.state.backups import loading
 from coordd.state.machine import Machine
 from coordd.storage.log_store import LogStore
 from tests.support.small_disk import small_disk
@@ -208,3 +211,14 @@ def test_first_index_grows_with_the_clock_and_exceeds_the_backup() -> None:
     assert "365 days old" in first_index(100, NOW, NOW + YEAR)[1]
     with pytest.raises(ConflictError, match="set the clock"):
         first_index(100, NOW, NOW + 100 * YEAR)
+
+
+def test_disk_space_of_a_replay_does_not_grow_with_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(point_in_time, "_ENTRIES_AT_ONCE", 1)
+    sizes = []
+    for count in (50, 500):
+        puts = (encode_command(CommandHeader(1), c.encode(c.KvPut("a", b"%d" % number))) for number in range(count))
+        with closing(loading.load(tmp_path / f"{count}.db", [])) as machine:
+            point_in_time._apply(machine, (LoggedEntry(index, 1, put, 1) for index, put in enumerate(puts, 1)))
+            sizes.append((tmp_path / f"{count}.db-wal").stat().st_size)
+    assert sizes[1] < 2 * sizes[0]
