@@ -27,7 +27,7 @@ from coordd.limits.reader import has_content
 from coordd.processes.file_access import exists
 from coordd_cli.backups.clusters import cluster_of, fetch_origin, group_in
 from coordd_cli.backups.files import kept_in, require_directory, save_in, wrap_os_errors
-from coordd_cli.backups.rclone import Remote
+from coordd_cli.backups.rclone import UPLOAD, Remote
 from coordd_cli.call import Call
 
 _WRITER, _RECORDED = ".copy-writer", ".copy-recorded"
@@ -45,7 +45,9 @@ def copy_backups(call: Call, directory: Path, remote: str) -> None:
         target = Remote(root.join(cluster_id))
         uploader = _Uploader(target, writer)
         if not uploader.copy(backups[-1], is_recent=True):
-            call.render.note(f"another host copies {backups[-1].name}, so a new backup begins")
+            call.render.note(
+                f"the copy of {backups[-1].name} has another writer or a longer log, so a new backup begins"
+            )
             backups.append(save_in(call.link, directory)[0])
             if not uploader.copy(backups[-1], is_recent=True):
                 raise ConflictError(f"another host also copies {backups[-1].name}: repeat this command")
@@ -140,8 +142,8 @@ class _Uploader:
         self.copied: list[str] = []
 
     def copy(self, backup: Path, *, is_recent: bool) -> bool:
-        """Upload a backup with its logs. Return False if it has another writer. The `.complete` files of a
-        recent backup change even if its logs don't."""
+        """Upload a backup with its logs. Return False if it has another writer, or a remote log is longer.
+        The `.complete` files of a recent backup change even if its logs don't."""
         marker = f"{backup.stem}.{self._writer}.owner"
         if self._markers(backup) - {marker}:
             return False
@@ -155,6 +157,10 @@ class _Uploader:
                     raise CoorddError(f"{self._remote.path} does not list {marker}, which was just uploaded")
                 if self._markers(backup) != {marker}:
                     return False
+            for name in (log.name for log in logs):
+                if name not in self._sizes and name + UPLOAD in self._sizes:  # the next upload would overwrite it
+                    self._remote.finish_upload(name)
+                    self._sizes[name] = self._sizes.pop(name + UPLOAD)
             sources = {mark: Path(shutil.copy(mark, work)) for mark in map(mark_of, logs) if exists(mark)}
             sources |= {file: file for file in (backup, *logs)}
             local = {file: source.stat().st_size for file, source in sources.items()}
@@ -164,7 +170,7 @@ class _Uploader:
                     raise ConflictError(f"{file} was truncated during the copy: repeat this command")
                 self._remote.upload(source, file.name)
                 self.copied.append(file.name)
-        return True
+        return all(local[log] >= self._sizes.get(log.name, 0) for log in logs)
 
     def _markers(self, backup: Path) -> set[str]:
         prefix = f"{backup.stem}."

@@ -8,6 +8,8 @@ from pathlib import Path
 
 from coordd.errors import ConfigError, CoorddError, TimedOutError
 
+UPLOAD = ".upload"
+"""The suffix of a remote file until its upload is complete."""
 _REMOTE = re.compile(r"\w[\w.+@ -]*:[^'\x00-\x1f]*")
 _OPTIONS = ("--ask-password=false", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--log-format=")
 _QUERY_S, _UPLOAD_S = 120.0, 3600.0
@@ -32,6 +34,10 @@ class Remote:
             where = self._config or "the configuration of rclone"
             raise ConfigError(f"{where} has no remote {name!r}: see `Off-site copies` in backup.md")
 
+    def is_crypt(self) -> bool:
+        remotes = (line.partition(":") for line in self._run("listremotes", "--long").splitlines())
+        return any(self.path.startswith(f"{name}:") and kind.split()[:1] == ["crypt"] for name, _, kind in remotes)
+
     def sizes(self) -> dict[str, int]:
         """Return the size of each file. A directory that does not exist is empty."""
         listed = self._run("lsjson", "--files-only", "--no-modtime", "--no-mimetype", self.path, if_missing="[]")
@@ -39,11 +45,14 @@ class Remote:
 
     def upload(self, file: Path, name: str) -> None:
         """Create or replace a file. `file` must not change, or rclone deletes the upload as corrupt."""
-        target = self.join(name)
-        first = f"{target}.upload" if self._can_rename else target
-        self._run("copyto", "--ignore-times", "--copy-links", str(file.absolute()), first, timeout=_UPLOAD_S)
-        if first != target:
-            self._run("moveto", "--ignore-times", first, target)
+        first = name + UPLOAD if self._can_rename else name
+        self._run("copyto", "--ignore-times", "--copy-links", str(file.absolute()), self.join(first), timeout=_UPLOAD_S)
+        if first != name:
+            self.finish_upload(name)
+
+    def finish_upload(self, name: str) -> None:
+        """Give an upload its name. This is not atomic: rclone first deletes the previous version."""
+        self._run("moveto", "--ignore-times", self.join(name + UPLOAD), self.join(name))
 
     @cached_property
     def _can_rename(self) -> bool:

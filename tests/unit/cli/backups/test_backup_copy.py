@@ -1,6 +1,7 @@
 """`coordctl backup copy` with the real rclone, and encrypted or plain remotes in a local directory."""
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -41,8 +42,8 @@ def backup(cli: Cli, tmp_path: Path) -> Path:
     return saved
 
 
-def save(cli: Cli, directory: Path) -> Path:
-    cli("backup", "save", str(directory), "--keep", "1", "--no-record")
+def save(cli: Cli, directory: Path, keep: int = 1) -> Path:
+    cli("backup", "save", str(directory), "--keep", str(keep), "--no-record")
     return kept_in(directory)[-1]
 
 
@@ -50,6 +51,7 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in directory.glob("state-*") if file.suffix != ".owner"}
 
 
+@pytest.mark.extended
 def test_encrypted_copy_follows_the_logs_and_outlives_local_files(cli: Cli, backup: Path, tmp_path: Path) -> None:
     for text in ("second", "the third"):
         log_of(backup).write_text(text)
@@ -64,6 +66,7 @@ def test_encrypted_copy_follows_the_logs_and_outlives_local_files(cli: Cli, back
 
 
 @pytest.mark.parametrize(("host", "log"), [("alpha", "old"), ("beta", "old"), ("beta", "longer, but diverged")])
+@pytest.mark.extended
 def test_older_or_foreign_files_replace_nothing(cli: Cli, backup: Path, remote: Path, host: str, log: str) -> None:
     mark_of(log_of(backup)).write_text("new")
     cli("backup", "copy", str(backup.parent), "plain:")
@@ -74,23 +77,30 @@ def test_older_or_foreign_files_replace_nothing(cli: Cli, backup: Path, remote: 
         shutil.copytree(backup.parent, directory)
     cli("backup", "copy", str(directory), "plain:")
     assert before.items() <= contents(remote).items()
-    assert len(kept_in(remote)) == (2 if host == "beta" else 1), "the other host continues with its own backup"
+    assert len(kept_in(remote)) == 2, "the copies continue with a new backup"
 
 
+@pytest.mark.extended
 def test_concurrent_hosts_never_both_write_a_backup(backup: Path) -> None:
     uploaders = [copies._Uploader(Remote("plain:c1"), writer) for writer in "ab"]  # both see an empty remote
     assert [uploader.copy(backup, is_recent=True) for uploader in uploaders] == [True, False]
 
 
-def test_interrupted_upload_keeps_the_copy(backup: Path, remote: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    Remote("plain:c1").upload(log := log_of(backup), log.name)
+@pytest.mark.parametrize("suffix", ["", ".upload"])
+@pytest.mark.extended
+def test_interrupted_upload_keeps_the_copy(
+    backup: Path, remote: Path, monkeypatch: pytest.MonkeyPatch, suffix: str
+) -> None:
+    remote.mkdir(parents=True)
+    shutil.copy(log := log_of(backup), remote / f"{log.name}{suffix}")
     log.write_bytes(bytes(4 << 20))
     monkeypatch.setenv("RCLONE_MAX_TRANSFER", "100k")
     with pytest.raises(CoorddError, match="rclone copyto failed"):
-        Remote("plain:c1").upload(log, log.name)
+        copies._Uploader(Remote("plain:c1"), "a").copy(backup, is_recent=True)
     assert (remote / log.name).read_text() == "first"
 
 
+@pytest.mark.extended
 def test_backup_is_recorded_once_after_its_copy(cli: Cli, server: SmallCluster, backup: Path, remote: Path) -> None:
     def writes() -> list[object]:
         return [command_decoder.decode(body.command) for body in server.seen if isinstance(body, Write)]
@@ -104,12 +114,43 @@ def test_backup_is_recorded_once_after_its_copy(cli: Cli, server: SmallCluster, 
         assert writes() == [RecordBackup()]
 
 
+@pytest.mark.extended
+def test_no_backup_is_recorded_while_a_log_fails(cli: Cli, server: SmallCluster, backup: Path, remote: Path) -> None:
+    (obstacle := remote / f"{log_of(backup).name}.upload").mkdir(parents=True)
+    (obstacle / "file").touch()
+    newest = save(cli, backup.parent, keep=2)
+    cli("backup", "copy", str(backup.parent), "plain:", status=1)
+    assert newest.name in {file.name for file in kept_in(remote)}
+    assert not any(isinstance(body, Write) for body in server.seen)
+    shutil.rmtree(obstacle)
+    cli("backup", "copy", str(backup.parent), "plain:")
+    assert any(isinstance(body, Write) for body in server.seen)
+
+
+@pytest.mark.extended
+def test_manual_expires_only_old_copies(cli: Cli, backup: Path, tmp_path: Path) -> None:
+    def run_from_manual(verb: str) -> None:
+        manual = (Path(__file__).parents[4] / "docs/backup.md").read_text()
+        (line,) = re.findall(rf"^.*rclone --config \S+ {verb} .*$", manual, re.MULTILINE)
+        subprocess.run(["sh", "-c", re.sub("/etc/coordd|~", str(tmp_path), line)], check=True)
+
+    for days in (2, 29):  # the first backup is then 31 days old
+        save(cli, backup.parent)
+        cli("backup", "copy", str(backup.parent), "offsite:prod")
+        for file in (tmp_path / "encrypted").rglob("*"):
+            os.utime(file, (0, file.stat().st_mtime - days * 86400))
+    run_from_manual("delete")
+    run_from_manual("copy")
+    assert contents(tmp_path / "copies/c1") == contents(backup.parent)
+
+
 def test_log_is_copied_during_an_outage(cli: Cli, server: SmallCluster, backup: Path, remote: Path) -> None:
     server.errors[ServersRequest] = Error("internal", "the server is down")
     assert "which has the newest backup" in cli("backup", "copy", str(backup.parent), "plain:")
     assert contents(remote) == contents(backup.parent)
 
 
+@pytest.mark.extended
 def test_bad_input_is_refused(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "expected NAME:PATH" in cli("backup", "copy", str(tmp_path), "offsite", status=2)
     assert "has no remote 'typo'" in cli("backup", "copy", str(tmp_path), "typo:prod", status=2)
