@@ -81,7 +81,10 @@ def set_up_backups(run: "Run", copy_to: str = "") -> None:
 
 def ensure_backups(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str = "") -> None:
     """Start and verify the backups, as the last step of `setup cluster`. The ticket has the management token.
-    An operator may have changed backups that were set up before, so their problems are only warnings."""
+    An operator may have changed backups that were set up before, so their problems are only warnings.
+    After a restore, a failed verification is an error: the host may have the lost cluster's files and units."""
+    if not copy_to and exists(COPY_ENV) and host.has_systemd() and not host.is_enabled(_COPY_TIMER):
+        run.warn(f"off-site copies are off: `coordctl setup backups` turns them on, with the remote in {COPY_ENV}")
     is_repeated = exists(plan.BACKUP_ENV) and exists(plan.BACKUP_TOKEN) and not copy_to
     if is_repeated and backups_of(plan.BACKUPS, cluster_id) and _needs_token(ticket):
         run.warn(f"the cluster rejects {plan.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`")
@@ -90,13 +93,15 @@ def ensure_backups(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: s
     try:
         _start(run, ticket, cluster_id, copy_to)
     except CoorddError as error:
-        if not only_warns:
+        if ticket.restored or not only_warns:
             raise
         run.warn(f"the backups could not be verified: {error}")
 
 
 def _start(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str, *, saves: bool = False) -> None:
     """Do the steps that are missing. With `saves`, save a backup even if the host has one."""
+    if copy_to and not Remote(copy_to, RCLONE_CONFIG).is_crypt():
+        run.warn(f"{copy_to} is not a `crypt` remote, so the secrets in the copies may be unencrypted: see backup.md")
     if has_new_token := _needs_token(ticket):
         _create_token(run, ticket)
     for file in (files := _missing_files(ticket, copy_to)):

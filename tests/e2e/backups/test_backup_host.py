@@ -103,6 +103,14 @@ def test_backup_host_gets_copies_and_is_repaired(units: Units, tmp_path: Path, m
     with pytest.raises(ConfigError, match="edit or delete"):
         set_up("offsite:other")
 
+    run = Run(Mock(resolved=Mock(read_token=str)))
+    backups.set_up_backups(run)
+    assert "may be unencrypted" in str(run.say.mock_calls)
+    restored = ServerTicket("test", (), ClusterSecret.generate(), restored=run.result["cluster_id"])
+    units.enabled.remove("coordd-backup-copy.timer")  # as on a new host, after /etc/coordd was put back
+    backups.ensure_backups(run, restored, restored.restored)
+    assert "copies are off" in str(run.say.mock_calls)
+
     revoked = plan.BACKUP_TOKEN.read_text().strip()
     as_root("acl", "token", "delete", cluster._accessor(revoked))
     assert set_up()
@@ -113,3 +121,5 @@ def test_backup_host_gets_copies_and_is_repaired(units: Units, tmp_path: Path, m
     monkeypatch.setattr(backups, "_LOG_S", 1.0)
     with pytest.raises(TimedOutError, match="has not advanced"):
         set_up()
+    with pytest.raises(TimedOutError, match="has not advanced"):
+        backups.ensure_backups(Run(Mock()), restored, restored.restored)
