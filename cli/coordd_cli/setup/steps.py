@@ -1,12 +1,11 @@
 """The steps of each setup, in order. Tickets and commands go to standard output, and prose to standard error."""
 
-import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -15,7 +14,6 @@ from coordd.access.token_file import secret_of
 from coordd.errors import (
     ConfigError,
     ConflictError,
-    CoorddError,
     DeniedError,
     NoLeaderError,
     OutcomeUnknownError,
@@ -28,124 +26,19 @@ from coordd.settings.formats import split_seed
 from coordd.transport.security import ClusterSecret
 from coordd.types import server_name
 from coordd_cli import progress
-from coordd_cli.call import Call
 from coordd_cli.setup import backups, cluster, host, plan, restore, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Daemon, Facts, File, Plan
+from coordd_cli.setup.run import Run as Run
+from coordd_cli.setup.run import T as T
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket
 
-T = TypeVar("T")
-
-_FOR_PEOPLE_S, _FOR_DAEMONS_S, _POLL_S = 1800.0, 60.0, 0.5
+_FOR_PEOPLE_S, _FOR_DAEMONS_S = 1800.0, 60.0
 _DENIED = "denied"
 _UNKNOWN_ID = File(plan.CLUSTER_ID, "(the cluster's id)\n")
 _BOOTSTRAP_S = 15.0
 """How long `setup server` waits once all servers run. `setup cluster --no-wait` may have exited by then."""
 _RESTORED_START_S = 30.0
 """The same for a restore, whose first server has yet to start."""
-
-
-class Run:
-    """One run of a setup command, which collects its result."""
-
-    def __init__(self, call: Call, *, dry_run: bool = False) -> None:
-        self.call, self.dry_run, self.say = call, dry_run, call.render.note
-        self.result: dict[str, Any] = {"changed": False, "finished": False, "files": []}
-
-    def __enter__(self) -> "Run":
-        return self
-
-    def __exit__(self, kind: object, *_: object) -> None:
-        if kind is None and self.call.render.json:
-            self.call.render.record(self.result)
-
-    def prepare(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
-        """Check the host, write the files and start the daemon. Return whether the setup can continue."""
-        return self.write(daemon, host_plan, later) and self.start(daemon)
-
-    def write(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
-        """Check the host and write the files. Return False in a dry run."""
-        host.check(daemon, host_plan)
-        self.warn(host_plan.warning)
-        if self.dry_run:
-            self._show([*host_plan.files, *later])
-            if host.has_systemd() and not host.is_enabled(daemon.name):
-                self.changed(f"{daemon.name} would be started.")
-            return False
-        for file in host_plan.files:
-            self.create(file)
-        if daemon is AGENT:
-            host.make_directory(plan.SERVICES, 0o750, group=plan.USER)
-        return True
-
-    def start(self, daemon: Daemon) -> bool:
-        """Start the daemon, or say how to. Return whether it runs."""
-        if host.has_systemd():
-            self.enable(daemon.name)
-        elif not host.busy_ports(daemon.ports):
-            self.result["start_command"] = line = host.start_command(daemon)
-            self.say(f"This host has no systemd. Start {daemon.name} under a supervisor, and repeat this setup:", line)
-            return False
-        return True
-
-    def _show(self, files: Sequence[File]) -> None:
-        self.result["changed"] = bool(files)
-        for file in files:
-            text = "(a secret)\n" if file.is_secret else file.text
-            self.result["files"].append(
-                {"path": file.path, "mode": f"{file.mode:o}", "owner": file.owner, "text": text}
-            )
-            if not self.call.render.json:
-                print(f"==> {file.path} ({file.owner}, mode {file.mode:o})\n{text}")
-        self.say(f"Dry run: {len(files)} files would be written, and nothing was changed.")
-
-    def create(self, file: File) -> None:
-        if host.create(file):
-            self.result["files"].append({"path": file.path, "mode": f"{file.mode:o}", "owner": file.owner})
-            self.changed(f"wrote {file.path}")
-
-    def update(self, file: File) -> None:
-        """Write a file in which a setup records its progress. Operators don't edit these."""
-        if restore.overwrite(file):
-            self.changed(f"wrote {file.path}")
-
-    def adopt(self, facts: Facts) -> None:
-        """Give the secrets that an operator has put back their owners and modes."""
-        owners = {plan.SECRET: plan.USER, facts.root_token: "root"}
-        for path, owner in owners.items():
-            if path in facts.files and restore.adopt(path, owner):
-                self.changed(f"made {path} private to {owner}")
-
-    def enable(self, unit: str) -> None:
-        if not host.is_enabled(unit):
-            host.enable(unit)
-            self.changed(f"started {unit}")
-
-    def changed(self, what: str) -> None:
-        self.result["changed"] = True
-        self.say(what)
-
-    def output(self, key: str, line: str) -> None:
-        self.result[key] = line
-        if not self.call.render.json:
-            print(line, flush=True)
-
-    def wait(self, seconds: float, attempt: Callable[[], T]) -> T:
-        """Repeat `attempt` while it raises an error that may pass, and show each new one. Raises: TimedOutError."""
-        deadline, shown = time.monotonic() + seconds, ""
-        while True:
-            try:
-                return attempt()
-            except CoorddError as error:
-                if not error.retryable:
-                    raise
-                if time.monotonic() >= deadline:
-                    raise TimedOutError(f"{error}; repeat this command to continue") from error
-                if str(error) != shown:
-                    self.say(f"waiting: {(shown := str(error))}")
-            time.sleep(_POLL_S)
-
-    def warn(self, problem: str) -> None:
-        self.say(problem and f"warning: {problem}")
 
 
 def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool, copy_to: str = "") -> None:

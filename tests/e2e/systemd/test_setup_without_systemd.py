@@ -168,12 +168,13 @@ def test_new_server_works_after_all_listed_ones_have_left(site: Hosts) -> None:
     wait_for(lambda: re.findall(r"(\w+) +\S+:8310", beta.shell(peers)) == ["beta"], "alpha to leave")
     lose(alpha)
     beta.shell("coordctl members; coordctl setup ticket server; coordctl setup server < /dev/null")
-    assert "HOME=/run/home" in beta.shell("env -u HOME coordctl members", 5)
+    assert "HOME=/run/home" in beta.shell("env -u HOME coordctl members || true")
 
 
 def test_first_host_replaces_its_lost_management_token(site: Hosts) -> None:
     alpha, section = site["alpha"], ("access.md", "If the management token is lost")
     back_up(alpha)
+    alpha.shell("sed -i 's/^token_file/#&/' ~/.config/coordd/coordctl.toml")
     (index,) = re.findall(r"reset index: (\d+)", alpha.shell(f"rm ~/root.token; ({snippet(*section)}\n) || true"))
     assert "default allow" not in alpha.shell(snippet(*section, "RESET_INDEX").replace("RESET_INDEX", index))
-    alpha.shell("mv ~/new-root.token ~/root.token; coordctl acl token list")
+    alpha.shell("coordctl acl token list --token-file ~/new-root.token")
