@@ -106,7 +106,7 @@ def restore_cluster(
 def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source: restore.Source) -> None:
     """Check everything, and only then write the files and build the data directory."""
     from coordd.backups import offline_restore  # it loads the server, which no other setup needs
-    from coordd_cli.backups import moments, new_cluster
+    from coordd_cli.backups import coverage, moments, new_cluster
 
     restore.require_no_old_servers(plan.via_loopback(ticket, facts.name, facts.settings) if facts.settings else ticket)
     host.check(SERVER, host_plan)
@@ -132,7 +132,8 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
             run.create(plan.secret_file(plan.MANAGEMENT_TOKEN, ticket.token))
         settings = offline_restore.read_settings(SERVER.config)
         with progress.phase("building the data directory"):
-            restored = offline_restore.restore(settings, backup, ticket.token, new_cluster.show_progress)
+            known = coverage.highest_index(source.path)
+            restored = offline_restore.restore(settings, backup, ticket.token, new_cluster.show_progress, known)
     for warning in restored.warnings:
         run.warn(warning)
     run.result["restored_until"] = until = datetime.fromtimestamp(restored.time // 10**9, UTC).isoformat()
