@@ -16,6 +16,7 @@ from coordd.errors import InvalidError, NotFoundError
 from coordd.processes.file_access import is_directory
 from coordd_cli.backups.clusters import cluster_of, group_in
 from coordd_cli.backups.files import kept_in, wrap_os_errors
+from coordd_cli.backups.rclone import UPLOAD
 
 
 class Coverage(NamedTuple):
@@ -39,15 +40,31 @@ def backups_in(directory: Path, warn: Callable[[str], None]) -> list[Path]:
     """Return the backups in a directory and its subdirectories, oldest first. If the directory has
     backups of its own, only subdirectories that are named after their cluster's id count. Raises: OSError."""
     own, copied = kept_in(directory), list[Path]()
+    _warn_of_uploads(directory, warn)
     for child in filter(os.path.isdir, directory.iterdir()):
         if child.name == "lost+found" or (own and not os.access(child, os.R_OK | os.X_OK)):
             continue
         backups = kept_in(child)
+        _warn_of_uploads(child, warn)
         if not own or any(origin and origin.id == child.name for origin in map(cluster_of, backups)):
             copied += backups
         if not backups and any(child.glob("state-*.log")):
             warn(f"{child} has logs but no backup, so it can't be restored")
     return sorted(own + copied, key=lambda backup: backup.stem.split("-")[1])
+
+
+def _warn_of_uploads(directory: Path, warn: Callable[[str], None]) -> None:
+    for upload in sorted(directory.glob(f"state-*{UPLOAD}")):
+        if not os.path.isfile(upload.with_suffix("")):
+            warn(f"the interrupted upload {upload} is not used: if it is complete, rename it to {upload.stem}")
+
+
+def _require_no_later_upload(best: Coverage, coverages: list[Coverage]) -> None:
+    for log in (coverage.log for coverage in coverages):
+        if (index := extent_of(upload := Path(f"{log}{UPLOAD}")).last_index) > best.last_index:
+            raise InvalidError(
+                f"the interrupted upload {upload} has the latest writes, up to index {index}: rename it to {log.name}"
+            )
 
 
 def highest_index(source: Path) -> int:
@@ -83,7 +100,7 @@ def latest_of(
 ) -> tuple[Coverage, int]:
     """Return the backup that reaches furthest for the root cluster or a group, and the time until
     which its log is complete. Raises: InvalidError if a file that is not older than that backup is
-    damaged; NotFoundError; OSError."""
+    damaged, or an interrupted upload reaches further; NotFoundError; OSError."""
     metas = {file: group_in(file, group) for file in backups}
     coverages = [
         coverage_of(file, meta, group)
@@ -95,6 +112,7 @@ def latest_of(
             raise NotFoundError(f"there is no backup of the group {group}")
         raise InvalidError(f"{backups[-1]} is damaged or unreadable, and there is no intact backup")
     best = furthest(coverages)
+    _require_no_later_upload(best, coverages)
     errors = {file: f"{file} is damaged or unreadable" for file, meta in metas.items() if meta is None and not group}
     errors |= {coverage.file: coverage.extent.error for coverage in coverages if coverage.extent.error}
     for file, error in errors.items():

@@ -96,6 +96,17 @@ def test_truncated_log_is_reported_without_its_mark(tmp_path: Path, spans: list[
     assert (value, "ends within a record" in warnings) == (2, True)
 
 
+def test_upload_that_was_not_renamed_is_not_missed(tmp_path: Path) -> None:
+    first, second = archive(tmp_path, (0, 3), (5, 5))
+    second.rename(f"{second}.upload")
+    upload = log_of(first).rename(f"{log_of(first)}.upload")
+    with pytest.raises(InvalidError, match=f"rename it to {log_of(first).name}"):
+        restored(tmp_path)
+    log_of(first).hardlink_to(upload)
+    value, warnings = restored(tmp_path)
+    assert (value, f"rename it to {second.name}" in warnings) == (3, True)
+
+
 def test_damaged_log_is_refused_with_an_index_that_works(tmp_path: Path) -> None:
     log = log_of(archive(tmp_path, (0, 3))[0])
     log.write_bytes(log.read_bytes()[:-2] + b"??")
