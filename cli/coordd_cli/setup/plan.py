@@ -26,6 +26,7 @@ DNS_PORT = 8600
 _CACHE_IDLE_S = 26 * 3600
 """An agent keeps the names that a daily job resolves, so that the job works during an outage."""
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
+_RESTORING = "a restore has begun on this host: repeat `coordctl setup cluster` with --restore"
 _HEADER = "# Written by `coordctl setup`, which never changes this file again."
 
 
@@ -178,8 +179,9 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
             " first host of a new cluster; run `coordctl setup server` here"
         )
     is_restoring = RESTORED in facts.files and facts.joined != facts.recorded_id and facts.joined
-    if is_restoring or (facts.is_unfinished and facts.settings.get("expect") == 0 and not facts.joined):
-        raise ConfigError("a restore has begun on this host: repeat its command, with --restore")
+    awaits_data = not facts.joined and (RESTORED in facts.files or facts.settings.get("expect") == 0)
+    if is_restoring or (facts.is_unfinished and awaits_data):
+        raise ConfigError(_RESTORING)
     if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
         raise lost_data(facts)
 
@@ -262,6 +264,8 @@ def plan_server(
 ) -> Plan:
     """Plan a server. Only the first host has a `backup_token`. If the ticket's cluster runs, `cluster_id`
     is set, and `source` is this host's address towards it."""
+    if facts.files.get(RESTORED, "").splitlines()[1:] == [facts.joined] and facts.recorded_id != facts.joined:
+        raise ConfigError(_RESTORING)  # once the id is recorded, the restore no longer waits for its voters
     if facts.settings:
         _require_same_cluster(ticket, facts)
         if not facts.is_from_setup:

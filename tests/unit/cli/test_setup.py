@@ -129,6 +129,20 @@ def test_interrupted_restore_continues_and_cannot_bootstrap(backup_token: str) -
             plan.require_first_host("prod", JOIN, facts)
 
 
+def test_restore_over_earlier_settings_cannot_bootstrap() -> None:
+    facts = after(plan.plan_server(SERVERS, NEW, backup_token="backup"))  # with expect = 3
+    with pytest.raises(ConfigError, match="a restore has begun"):
+        plan.require_first_host("prod", JOIN, replace(facts, files={**facts.files, plan.RESTORED: "/copy\n"}))
+
+
+def test_setup_server_cannot_finish_the_first_host_of_a_restore() -> None:
+    facts = after(plan.plan_restore(SERVERS, NEW, backup_token="backup"))
+    facts = replace(facts, joined="c1", files={**facts.files, plan.RESTORED: "/copy\nc1\n"})
+    with pytest.raises(ConfigError, match="a restore has begun"):
+        plan.plan_server(SERVERS, facts)
+    assert not plan.plan_server(SERVERS, replace(facts, files={**facts.files, plan.CLUSTER_ID: "c1\n"})).files
+
+
 def test_new_agent_caches_the_names_of_a_daily_job() -> None:
     facts = replace(NEW, daemon=AGENT)
     assert after(plan.plan_agent(AGENTS, facts), facts).settings["cache"]["idle_s"] > 25 * 3600
