@@ -102,7 +102,7 @@ COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/l
 OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS
 
 SUBJECTS = (
-    subject("backups", "saving, archiving and restoring", 2, BACKUPS),
+    subject("backups", "saving, archiving and restoring", 4, BACKUPS + cli("setup/backups.py")),
     subject("datacenters", "joined datacenters and mirrors", 3, core("gateway server/gateway.py state/datacenters")),
     subject(
         "disks",
@@ -237,11 +237,13 @@ JOBS = (
         "the long tests of keys, locks, services and the demo, and the clients' contract under further faults",
         pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + tests("e2e/large e2e/neighbours")),
         minutes=5,
-        paths=tests("e2e/clients e2e/keys e2e/locks e2e/services unit/cli/dev unit/cli/locks unit/testing")
+        paths=tests(
+            "e2e/clients e2e/keys e2e/locks e2e/services unit/cli/backups unit/cli/dev unit/cli/locks unit/testing"
+        )
         + core("client processes testing")
         + below("docs", "agents.md dns.md examples from-etcd.md watches.md")
         + agent("catalog cluster dns httpserver keys requests services")
-        + cli("commands/keys commands/locks demo dev locks sync versions watching"),
+        + cli("backups commands/keys commands/locks demo dev locks sync versions watching"),
     ),
     extended(
         "coverage",
