@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 import typer
 
 from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, NotFoundError, RequestError
+from coordd.messages import reasons
 from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, AclStart, Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, TokenDetails
 from coordd.messages.command import (
@@ -105,11 +106,16 @@ def _allows_by_default(call: Call, secret: str) -> bool:
 
 
 def _start(call: Call, command: AclStart) -> None:
+    from coordd.client import request_types
+
     try:
         call.link.write(command, Done)
-    except DeniedError:
+    except DeniedError as error:
         # A deduplicated write needs a registered client, and registering needs a valid token.
-        call.link.write(command, Done, numbered=False)
+        if error.reason == reasons.UNKNOWN_TOKEN:  # the bootstrap itself needs no token
+            call.link.client.ask(replace(request_types.write(command, numbered=False), token=""))
+        else:
+            call.link.write(command, Done, numbered=False)
 
 
 @app.command("why")
