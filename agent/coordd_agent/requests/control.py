@@ -5,8 +5,11 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from coordd.access.builtin import AGENT
 from coordd.errors import ConfigError, CoorddError, InvalidError, StorageError
+from coordd.messages import acl_query, query
 from coordd.messages.command import Deregister
+from coordd.processes.advice import shell_command
 from coordd_agent.access.tokens import OwnToken, Tokens, Use
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
@@ -20,6 +23,7 @@ from coordd_agent.settings_file import SettingsFile
 log = logging.getLogger(__name__)
 
 _LEAVE_S = 5.0
+_TOKEN_LOOKUP_S = 2.0
 _EXIT_DELAY_S = 0.2
 """Time to send the last response before the agent exits."""
 
@@ -94,14 +98,32 @@ class Control:
         self.anti_entropy.request_full_sync()
         return True
 
-    async def leave(self) -> None:
+    async def leave(self) -> str:
         """Deregister this node, then shut down the agent. If no server is reachable, the node stays
-        in the catalog and shows as failed."""
+        in the catalog and shows as failed. Return a sentence about what remains in the cluster, or ""."""
         self.anti_entropy.stop()
         self.heartbeats.stop()
         try:
             await self.client.write(Deregister(self.node, run=self.run), numbered=False, timeout=_LEAVE_S)
             log.info("left the cluster")
+            remains = await self._remaining_token()
         except CoorddError as error:
-            log.warning("the node stays in the catalog: %s", error)
+            remains = f"the node stays in the catalog: {error}"
+            log.warning("%s", remains)
         asyncio.get_running_loop().call_later(_EXIT_DELAY_S, self.close)
+        return remains
+
+    async def _remaining_token(self) -> str:
+        """Return a sentence that names the agent's enrolled token, or "" if none is known."""
+        try:
+            async with asyncio.timeout(_TOKEN_LOOKUP_S):
+                own = (await self.client.read(acl_query.OwnToken())).value
+        except (CoorddError, TimeoutError):
+            return ""
+        if not isinstance(own, query.Tokens) or not own.tokens or own.tokens[0].details.method != AGENT:
+            return ""
+        retire = shell_command("coordctl nodes deregister {} --delete-token", self.node)
+        return (
+            f"token {own.tokens[0].accessor} remains, so the name {self.node} stays reserved, and the host rejoins "
+            f"if its agent starts: to retire the host, run `{retire}` on another host"
+        )

@@ -173,8 +173,8 @@ class LocalRequests:
                 )
                 return Ok(pushed.index, pushed.problem, warnings=warnings)
             case Leave():
-                await self.control.leave()
-                return Ok()
+                remains = await self.control.leave()
+                return Ok(warnings=(remains,) if remains else ())
             case RegisterService(service=service):
                 target_id = service.id
                 token, warnings = await self.token_to_save(token, service, {check.id for check in body.checks})

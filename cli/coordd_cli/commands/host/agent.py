@@ -70,8 +70,10 @@ def reload(call: Call) -> None:
 
 @command
 def leave(call: Call) -> None:
-    call.link.local(Leave(), Ok)
+    reply = call.link.local(Leave(), Ok)
     call.render.done("this host has left the cluster, and its agent is stopping", left=True)
+    for warning in reply.warnings:
+        call.render.note(warning)
 
 
 @command

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from coordd.errors import NotFoundError, RequestError
+from coordd.errors import CoorddError, NotFoundError, RequestError
 from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Deregister, Done
 from coordd.messages.diagnosis import problems_of
@@ -43,17 +43,43 @@ def list_nodes(
 @nodes.command("deregister")
 @command
 def deregister(
-    call: Call, name: Annotated[str, typer.Argument(help="The node's name.", autocompletion=completion.nodes)]
+    call: Call,
+    name: Annotated[str, typer.Argument(help="The node's name.", autocompletion=completion.nodes)],
+    delete_token: Annotated[
+        bool,
+        typer.Option(
+            "--delete-token",
+            help="Retire the host: also delete the token that its agent got for a join token, even if the node is gone.",
+        ),
+    ] = False,
 ) -> None:
     """Remove a node with its services, checks and sessions. If its agent is running, the node returns with the next
-    heartbeat."""
-    if not call.link.read(NodeCatalog(name), Catalog).entries:
-        raise NotFoundError(f"there is no node {name}")
-    alive = _node_statuses(call.link.read(ListChecks(node=name), Checks)).get(name) == "passing"
-    done = call.link.write(Deregister(name), Done)
-    call.render.done(f"node {name} is deregistered", node=name, index=done.index)
-    if alive:
+    heartbeat. After --delete-token, it returns only if the host has a valid join token or another token."""
+    from coordd_cli.commands.members import node_tokens
+
+    exists = bool(call.link.read(NodeCatalog(name), Catalog).entries)
+    alive = exists and _node_statuses(call.link.read(ListChecks(node=name), Checks)).get(name) == "passing"
+    # The token goes first, or a running agent could register the node again in between.
+    deleted = node_tokens.delete_enrolled(call, name) if delete_token else []
+    if not exists and not deleted:
+        raise NotFoundError("; ".join([f"there is no node {name}", *node_tokens.remaining(call, name)]))
+    outcome = f"its token {', '.join(deleted)} is deleted" if deleted else "no token was deleted"
+    try:
+        done = call.link.write(Deregister(name), Done)
+    except CoorddError:
+        if deleted:
+            call.render.note(f"node {name} may still be registered, but {outcome}")
+        raise
+    if delete_token:
+        call.render.done(f"node {name} is deregistered; {outcome}", node=name, index=done.index, deleted_tokens=deleted)
+    else:
+        call.render.done(f"node {name} is deregistered", node=name, index=done.index)
+    if deleted:
+        call.render.note(node_tokens.MAY_ENROL_AGAIN)
+    elif alive:
         call.render.note("its agent is running and will register it again: stop the agent to remove it permanently")
+    for sentence in node_tokens.remaining(call, name):
+        call.render.note(sentence)
 
 
 @command
