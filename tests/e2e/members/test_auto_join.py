@@ -116,7 +116,7 @@ def test_rejoin_without_admit_needs_the_add_peer_command(manual: ManualCluster) 
         # The leader may change on a busy machine.
         wait_for(lambda text=text: any(text in server.log for server in others), f"the leader to log {text!r}")
         wait_for_log(lost, text)
-    steps.change_members(manual, snippet("troubleshooting.md", "Replace a server whose disk was lost"))
+    steps.change_members(manual, snippet("troubleshooting.md", "Replace a server by hand"))
     steps.wait_for_voter(manual, lost)
     manual.make_leader(lost)
     others[0].kill()

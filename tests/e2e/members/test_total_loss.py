@@ -2,8 +2,7 @@
 
 import shutil
 import time
-import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -16,12 +15,12 @@ from coordd.messages.definition import ServiceDefinition
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.hosts import AgentHost
 from tests.e2e.manual.pages import public_key_in, secret_in, snippet
-from tests.e2e.manual.steps import restart
+from tests.e2e.manual.steps import change_members, logged_add_peer, restart, wait_for_voter
 from tests.support import fork_server
 from tests.support.cluster import retry, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-SECTION = "troubleshooting.md", "Restore after a total loss"
+SECTION = "troubleshooting.md", "Restore by hand"
 SWITCHED = "the cluster was bootstrapped again"
 DATABASE = "192.0.2.7"
 TEMPLATE = '{% for instance in service("db") + service("web") %}{{ instance.address }} {% endfor %}end\n'
@@ -73,18 +72,49 @@ def assert_dns_is_complete(manual: ManualCluster) -> None:
         assert (agent.resolve("db"), agent.resolve("web")) == ({DATABASE}, {manual.agents[0].address}), agent.name
 
 
-def restore_under_temporary_secret(manual: ManualCluster) -> None:
-    """Run steps 1 to 3. The servers have the default heartbeat timeout, unless the manual sets another."""
-    printed = manual.shell(snippet(*SECTION, "keygen"))
-    manual.placeholders |= {"TEMPORARY SECRET": secret_in(printed), "TEMPORARY PUBLIC KEY": public_key_in(printed)}
+def restore_by_hand(manual: ManualCluster) -> None:
+    first, *others = manual.servers
     for server in manual.servers:
-        manual.shell(snippet(*SECTION, "TEMPORARY SECRET"), server)
-        server.edit(**{"clients": None} | tomllib.loads(snippet(*SECTION, "secret_file")))
+        server.edit(expect=0, clients=None)  # with the default heartbeat timeout
+    manual.shell(snippet(*SECTION), first)
+    watch_dns(manual)
+    for server in others:
         server.start()
-    for command in snippet(*SECTION, "raft bootstrap").splitlines():
+        change_members(manual, logged_add_peer(server))
+        wait_for_voter(manual, server)
+    wait_for_switch(manual)
+
+
+def restore_under_temporary_secret(manual: ManualCluster) -> None:
+    """Follow the manual of 0.5.0, which operators may have copied into their runbooks."""
+    printed = manual.shell("coordctl keygen cluster")
+    for server in manual.servers:
+        manual.shell(f"install -m 600 /dev/stdin /etc/coordd/temporary.secret <<< '{secret_in(printed)}'", server)
+        server.edit(secret_file="temporary.secret", clients={"heartbeat_timeout_ms": 600_000})
+        server.start()
+    manual.shell(f"export COORD_SERVERS='10.0.0.1:8312@{public_key_in(printed)}'")
+    for command in ("coordctl operator raft bootstrap", "coordctl backup restore copies/*.snap"):
         manual.shell(command)
-        if command.endswith(("bootstrap", ".snap")):
-            watch_dns(manual)
+        watch_dns(manual)
+    manual.shell("coordctl operator raft can-stop alpha --wait 5m")
+    assert not any(SWITCHED in agent.log for agent in manual.agents)
+
+    for server in manual.servers:
+        server.edit(secret_file="cluster.secret")
+        manual.shell("systemctl restart coordd", server)
+        assert_dns_is_complete(manual)
+    wait_for_switch(manual)
+
+    manual.export_servers(*manual.servers)
+    for server in manual.servers:
+        server.edit(clients=manual.settings["clients"])
+        (server.directory / "temporary.secret").unlink()
+        restart(manual, server)
+
+
+def wait_for_switch(manual: ManualCluster) -> None:
+    for agent in manual.agents:
+        wait_for(lambda agent=agent: assert_dns_is_complete(manual) or SWITCHED in agent.log, "the switch")
 
 
 def watch_dns(manual: ManualCluster) -> None:
@@ -95,31 +125,20 @@ def watch_dns(manual: ManualCluster) -> None:
         time.sleep(0.1)
 
 
-def test_no_reader_sees_the_empty_cluster_before_the_restore(manual: ManualCluster) -> None:
+@pytest.mark.parametrize("restore", [restore_by_hand, restore_under_temporary_secret])
+def test_no_reader_sees_the_empty_cluster_before_the_restore(
+    manual: ManualCluster, restore: Callable[[ManualCluster], None]
+) -> None:
     register_database(manual)
     enrolled, other = manual.agents[0], add_agent_with_initial_token(manual)
     wait_for(lambda: all(agent.resolve("db") and agent.resolve("web") for agent in manual.agents), "the services")
     manual.shell("coordctl acl token create --service-identity proxy --out proxy.token")
-    manual.shell("coordctl backup save monday.snap")
+    manual.shell("mkdir copies; coordctl backup save --keep 1 copies")
     with rendering(manual, "root") as direct, rendering(manual, "proxy", other) as over_http:
         for server in manual.servers:
             server.kill()
             shutil.rmtree(server.data)
-        restore_under_temporary_secret(manual)
-        assert not any(SWITCHED in agent.log for agent in manual.agents)
-
-        for server in manual.servers:
-            server.edit(**tomllib.loads(snippet(*SECTION, '"cluster.secret"')))
-            manual.shell(snippet(*SECTION, "systemctl restart"), server)
-            assert_dns_is_complete(manual)
-        for agent in manual.agents:
-            wait_for(lambda agent=agent: assert_dns_is_complete(manual) or SWITCHED in agent.log, "the switch")
-
-        manual.export_servers(*manual.servers)
-        for server in manual.servers:
-            server.edit(clients=manual.settings["clients"])
-            (server.directory / "temporary.secret").unlink()
-            restart(manual, server)
+        restore(manual)
         manual.assert_works()
         assert_dns_is_complete(manual)
         register_database(manual, "second", "192.0.2.8")

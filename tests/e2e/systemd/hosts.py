@@ -90,6 +90,10 @@ class Container:
             )
         self._shell: subprocess.Popen[str] | None = None
 
+    def replacement(self, root: Path) -> "Container":
+        """Start a container with this one's name and address, after `close`. Its `wait` must follow."""
+        return Container(self.name, root, self._namespace, int(self.address.rpartition(".")[2]))
+
     def wait(self) -> None:
         """Wait until systemd has started, then open the shell and configure the network."""
         deadline = time.monotonic() + BOOT_S
@@ -163,7 +167,8 @@ class Container:
         if self._shell is not None:
             self._shell.kill()
             self._shell.communicate()
-        if (init := self._init()) is not None:
+            self._shell = None
+        if self._container.poll() is None and (init := self._init()) is not None:
             os.kill(init, 9)
         self._container.kill()
         self._container.wait()

@@ -15,8 +15,15 @@ from tests.e2e.systemd.hosts import Container
 from tests.support.waiting import wait_for
 
 Hosts = dict[str, Container]
-COMMANDS = re.findall(r"^(\w+)# +(.*?)(?: +#.*)?$", snippet("install.md", "Install a cluster", "alpha#"), re.MULTILINE)
-"""The host and the line of each command."""
+
+
+def console(page: str, heading: str) -> list[tuple[str, str]]:
+    """Return the host and the line of each command in a section's block with prompts."""
+    block = re.sub(r"\\\n *", "", snippet(page, heading, "alpha#"))
+    return re.findall(r"^(\w+)# +(.*?)(?: +#.*)?$", block, re.MULTILINE)
+
+
+COMMANDS = console("install.md", "Install a cluster")
 SETUP_CLUSTER = COMMANDS[0][1]
 FILES = "find /etc/coordd ~/root.token ~/.config/coordd -type f"
 

@@ -3,16 +3,14 @@
 The tests are the steps of one history, and run in order. `.ci/run release` runs them.
 """
 
-import os
-import platform
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.systemd import setup_guide
+from tests.e2e.systemd.debian import NEW, OLD, apt, build_package, install_debian
 from tests.e2e.systemd.guide import NUMBERS, blocks, first_block, public_key_in, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container, hosts
 from tests.e2e.systemd.installed import copy_sources, installed_hosts
@@ -25,8 +23,6 @@ pytestmark = [
     pytest.mark.xdist_group("hosts"),
 ]
 
-OLD, NEW = "9", "10"
-"""The commit counts of two builds. Compared as strings, they would have the wrong order."""
 UNITS = {"alpha": "coordd", "beta": "coordd", "gamma": "coordd", "h1": "coordd-agent"}
 BUILDS = "/usr/lib/coordd/builds"
 CHECKSUMS = "find {} -type f -exec sha256sum {{}} + | sort"
@@ -38,13 +34,10 @@ Hosts = dict[str, Container]
 def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a minimal installation of this machine's distribution, with the two builds in /srv."""
     root, clone = tmp_path_factory.mktemp("debian"), tmp_path_factory.mktemp("clone")
-    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    include = "--include=ca-certificates,iproute2,procps,python3,systemd"
-    subprocess.run(["mmdebstrap", "--quiet", "--variant=minbase", include, suite, root], check=True)
+    install_debian(root)
     copy_sources(clone)
     for commits in (OLD, NEW):
-        subprocess.run(["make", "deb"], cwd=clone, env={**os.environ, "PACKAGE_COMMITS": commits}, check=True)
-        shutil.move(clone / "dist", root / "srv" / commits)
+        build_package(clone, root, commits)
     yield root
     shutil.rmtree(root)
 
@@ -53,11 +46,6 @@ def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def site(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with hosts(tmp_path_factory.mktemp("package") / "hosts", [str(debian)], NUMBERS) as containers:
         yield containers
-
-
-def apt(host: Container, command: str, build: str = NEW) -> str:
-    """Run a command in the directory of a build. apt must not read the shell's input."""
-    return host.shell(f"(cd /srv/{build} && {command.strip()}\n) </dev/null")
 
 
 def main_pid(host: Container) -> int:
