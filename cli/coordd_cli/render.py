@@ -17,7 +17,7 @@ from unicodedata import combining, east_asian_width
 
 import msgspec
 
-from coordd.processes.terminal import print_styled
+from coordd.processes.terminal import print_bytes, print_styled
 from coordd_cli import progress
 
 Row = Mapping[str, Any]
@@ -25,6 +25,8 @@ Row = Mapping[str, Any]
 _CELL_CHARACTERS = 120
 _GAP = 2
 """Blanks between two columns of a table."""
+_MIN_WRAPPED = 20
+"""Text is not wrapped into a narrower column than this, where each word would take a line."""
 _WORST_FIRST = ("critical", "warning")
 _BOLD, _GREEN, _YELLOW, _RED = "1", "32", "33", "1;31"
 _COLOURS = {
@@ -90,6 +92,11 @@ def shortened(value: Any) -> str:
     return text if len(text) <= _CELL_CHARACTERS else text[: _CELL_CHARACTERS - 1] + "…"
 
 
+def print_value(value: bytes) -> None:
+    """Print a key's value. In a terminal, end the line so that the prompt starts on a new one."""
+    print_bytes(value.removesuffix(b"\n") + b"\n" if sys.stdout.isatty() else value)
+
+
 def _severity_rank(row: Row) -> int:
     status = row.get("status")
     return _WORST_FIRST.index(status) if status in _WORST_FIRST else len(_WORST_FIRST)
@@ -142,21 +149,38 @@ class Renderer:
         print(escaped(msgspec.json.format(msgspec.json.encode(as_object(value)), indent=2).decode()))
 
     def _print_table(self, head: Sequence[str] | None, rows: Sequence[Sequence[Any]]) -> None:
-        """Print a table. Words, which may be ids, stay whole; long cells take several lines."""
+        """Print a table. Words, which may be ids, stay whole; long cells take several lines.
+        If the terminal is too narrow even for that, print each row as a block of names and values."""
         shown = [list(head)] if head else []
         shown += [[visible(cell) for cell in row] for row in rows]
         columns = list(zip(*shown, strict=True))
         widths = [max(map(_width, column)) for column in columns]
         at_terminal = sys.stdout.isatty()
-        if at_terminal:
-            longest = [max(_width(word) for cell in column for word in cell.split(" ")) for column in columns]
-            widths = _fitted(widths, longest, shutil.get_terminal_size().columns - _GAP * len(columns))
+        if at_terminal and rows and len(columns) > 1:
+            room = shutil.get_terminal_size().columns - _GAP * (len(columns) - 1)
+            widths = _fitted(widths, [*map(_min_width, columns)], room)
+            if not head:
+                widths[-1] = room - sum(widths[:-1])  # one overlong word must not widen the other lines
+            elif sum(widths) > room:
+                self._print_blocks(head, rows)
+                return
         coloured = at_terminal and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
         for number, row in enumerate(shown):
             style = _BOLD if head and number == 0 else ""
             cells = [*map(_wrapped, row[:-1], widths), _wrapped(row[-1], widths[-1], keep_commands=True)]
             for line in zip_longest(*cells, fillvalue=""):
                 print_styled(_joined(line, widths, style) if coloured else _joined(line, widths))
+
+    def _print_blocks(self, head: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+        for number, row in enumerate(rows):
+            if number:
+                print()
+            self._print_table(None, list(zip(head, row, strict=True)))
+
+
+def _min_width(column: Sequence[str]) -> int:
+    longest_word = max(_width(word) for cell in column for word in cell.split(" "))
+    return max(longest_word, min(_MIN_WRAPPED, max(map(_width, column))))
 
 
 def _width(text: str) -> int:

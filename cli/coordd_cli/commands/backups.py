@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd.errors import CoorddError, NotFoundError
-from coordd.processes.terminal import print_bytes
 from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
-from coordd_cli.render import shortened
+from coordd_cli.render import print_value, shortened
 
 if TYPE_CHECKING:
     from coordd.backups.archive_file import Meta
@@ -262,7 +261,7 @@ def show(
         value = next((pair.value for pair in archive.all_keys() if pair.key == key), None)
     if value is None:
         raise NotFoundError(f"there is no key {key!r} in {_name(file)}")
-    print_bytes(value)
+    print_value(value)
 
 
 def _opened(call: Call, file: str, at: str = "", cluster: str = "") -> "AbstractContextManager[Backup]":

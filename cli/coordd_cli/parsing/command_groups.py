@@ -16,10 +16,11 @@ import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 from typer.models import ArgumentInfo
 
-from coordd.processes.advice import shell_command
+from coordd.processes.advice import command_line, shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions, typer_compat
+from coordd_cli.parsing.repeated_options import record_options, warn_of_overridden_options
 from coordd_cli.parsing.values import in_range
 
 _MAXIMA = ("rows", "limit", "keep")
@@ -98,11 +99,25 @@ def show_help(context: typer_compat.Context, words: Sequence[str]) -> None:
     typer.echo(context.get_help())
 
 
+def _listing(ctx: typer_compat.Context) -> typer_compat.Command | None:
+    """Return the verb that a noun runs by default, or None if there is none."""
+    if not isinstance(ctx.command, TyperGroup):
+        return None
+    return next(filter(None, (ctx.command.get_command(ctx, name) for name in _LISTING)), None)
+
+
+def _as_listing_option(ctx: typer_compat.Context, typed: str) -> str:
+    """Return a suggestion for `coordctl checks --status`, or "" if the noun's listing has no such option."""
+    listing, name = _listing(ctx), f"--{typed.lstrip('-')}"
+    if listing is None or not any(name in param.opts for param in listing.params):
+        return ""
+    return f"Use: {command_line(['coordctl', *_words(ctx), listing.name or '', name])}"
+
+
 @command
 def without_verb(call: Call) -> None:
     context = typer_compat.get_current_context()
-    assert isinstance(context.command, TyperGroup)
-    listing = next(filter(None, (context.command.get_command(context, name) for name in _LISTING)), None)
+    listing = _listing(context)
     if listing is None:
         typer.echo(context.get_help())
         raise typer.Exit(2)
@@ -175,10 +190,11 @@ def _accept_all_spellings(option: TyperOption) -> None:
 
 
 def explain_options(command: typer_compat.Command) -> None:
-    """Accept long options with one dash, and suggest another one for an unknown option."""
+    """Accept long options with one dash, warn of repeated ones, and suggest another one for an unknown option."""
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
             _accept_all_spellings(parameter)
+    record_options(command)
     parse = command.parse_args
     takes_index = any(param.name == "cas" for param in command.params)
 
@@ -191,7 +207,7 @@ def explain_options(command: typer_compat.Command) -> None:
         if not isinstance(command, TyperGroup) and (hint := suggestions.about_server(typed, _words(ctx))):
             ctx.fail(hint)
         try:
-            return parse(ctx, args)
+            rest = parse(ctx, args)
         except typer_compat.UsageError as error:
             if not isinstance(command, TyperGroup) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
@@ -201,7 +217,7 @@ def explain_options(command: typer_compat.Command) -> None:
             name = error.option_name
             whole = next((word for word in typed if word.startswith(name) or _holds(word, name)), name)
             shown = whole.partition("=")[0]
-            hint = suggestions.option_for(shown, _words(ctx))
+            hint = _as_listing_option(ctx, shown) or suggestions.option_for(shown, _words(ctx))
             arguments = [(param.name or "").upper() for param in command.params if isinstance(param, TyperArgument)]
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
             if not hint and arguments and is_value and not whole.startswith("--"):
@@ -209,6 +225,9 @@ def explain_options(command: typer_compat.Command) -> None:
                 hint = f"Put -- before a value that begins with -, as in: {line}"
             text = f"No such option: {shown}. {hint}".rstrip()
             raise typer_compat.NoSuchOption(shown, text, error.possibilities, ctx) from None
+        if not isinstance(command, TyperGroup) and not ctx.resilient_parsing:
+            warn_of_overridden_options(ctx)
+        return rest
 
     command.parse_args = parse_args  # type: ignore[method-assign]
 

@@ -1,7 +1,8 @@
 """Options of `coordctl services register`, from the fields of services and of checks."""
 
+import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
@@ -9,7 +10,9 @@ import typer
 from coordd.messages.check import CheckSpec
 from coordd.services.check_kinds import KINDS, SETTINGS, find_error, kinds_of
 from coordd.services.service import SERVICE, Described, Field, describe
-from coordd_cli.call import UsageError
+from coordd_cli.call import Call, UsageError
+from coordd_cli.parsing import typer_compat
+from coordd_cli.parsing.repeated_options import Given, given_options
 from coordd_cli.parsing.values import milliseconds, pairs
 
 _ALONE = frozenset({"interval_ms", "timeout_ms"})
@@ -25,14 +28,38 @@ def flag(field: Field) -> str:
 
 def with_registration_options(function: Callable[..., None]) -> Callable[..., None]:
     """Replace the parameter `**given` of a command by options for a service and its check."""
+
+    @functools.wraps(function)
+    def advised(call: Call, *args: Any, **options: Any) -> None:
+        for sentence in _check_advice(given_options(typer_compat.get_current_context())):
+            call.render.note(sentence)
+        function(call, *args, **options)
+
     signature = inspect.signature(function)
     own = [param for param in signature.parameters.values() if param.kind is not inspect.Parameter.VAR_KEYWORD]
     of_service = [_option("service_", field) for field in _OF_SERVICE]
     of_check = [
         _option("check_", field, _BY_FIELD[field.name].metavar if field.name in _BY_FIELD else "") for field in _OFFERED
     ]
-    function.__signature__ = signature.replace(parameters=[*own, *of_service, *of_check])  # type: ignore[attr-defined]
-    return function
+    advised.__signature__ = signature.replace(parameters=[*own, *of_service, *of_check])  # type: ignore[attr-defined]
+    return advised
+
+
+def _check_advice(options: Sequence[Given]) -> Iterator[str]:
+    """Yield advice on options that look like a second check, or like the check's timeout."""
+    by_flag = {given.option.opts[0]: given for given in options}
+    kinds = [kind for kind in KINDS if flag(kind.target) in by_flag]
+    for kind in kinds:
+        if by_flag[flag(kind.target)].warning:
+            first, second = ('"FIRST"', '"SECOND"') if kind.target.kind is str else ("FIRST", "SECOND")
+            yield "to register both checks, define the service in a .toml file in the agent's services_dir:"
+            yield "  [[services]]"
+            yield '  name = "NAME"'
+            yield "  port = PORT"
+            yield f"  checks = [{{{kind.field} = {first}}}, {{{kind.field} = {second}}}]"
+            yield "then run: coordctl reload"
+    if "--timeout" in by_flag and "--check-timeout" not in by_flag and any(kind.repeated for kind in kinds):
+        yield "warning: --timeout limits this command's request; to limit the check, use --check-timeout"
 
 
 def _option(prefix: str, field: Field, metavar: str = "") -> inspect.Parameter:

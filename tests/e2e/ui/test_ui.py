@@ -299,6 +299,21 @@ def test_narrow_screen_has_name_and_status_in_one_line(page: Page) -> None:
         page.driver.set_window_size(size["width"], size["height"])
 
 
+def test_lock_table_does_not_break_buttons_or_waste_its_first_column(page: Page, cluster: DevCluster) -> None:
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client, client.lock("a", ttl=3600):
+        page.open("locks")
+        page.wait_for_text("Release…")
+        lines, share = page.driver.execute_script(
+            """const button = [...document.querySelectorAll("td button")].find((b) => b.textContent == "Release…");
+            const row = button.closest("tr"), text = document.createRange();
+            row.cells[1].append(" app-05.prod.example".repeat(8));
+            text.selectNodeContents(button);
+            return [text.getClientRects().length, row.cells[0].offsetWidth / row.offsetWidth];"""
+        )
+    assert lines == 1
+    assert share < 0.25
+
+
 def test_restricted_token_filters_views_and_a_lost_connection_is_shown(
     driver: webdriver.Chrome, tmp_path: Path
 ) -> None:

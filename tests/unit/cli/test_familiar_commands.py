@@ -56,6 +56,7 @@ explain services: help | api-resources: help | taint node x: maint --enable | sc
 port-forward web 80: resolve | compact 5: info | make-mirror x: backup follow | lease keep-alive x: lock NAME
 lease timetolive x: session list | session renew x: lock NAME | import etcd: make-mirror
 tls cert create -server -dc dc1: tls cert create HOST | members -server: ADDRESS@KEY
+checks --status critical: checks list --status | kv -keys: kv list --keys
 kv tree: kv list | checks critical: checks | members -filter=x: jq
 kv put a b --lease=1: /v1/session/create | kv put a b --ttl 5s: /v1/session/create | acl token create -ttl=1h: --expires-ttl
 get --limit 5: kv get | kv list a --limit 5: head | kv get --print-value-only a: prints the value | kv get a -raw: prints the value
@@ -230,7 +231,7 @@ def test_narrow_terminal_keeps_words_whole_and_shows_critical_rows_first(
     os.close(descriptor)
     text = shown.decode()
     assert name in text
-    assert text.splitlines()[1].startswith("db ")
+    assert text.splitlines()[0].endswith(" db")
     assert "\x1b[1;31mcritical" in text
 
 

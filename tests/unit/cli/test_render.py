@@ -1,5 +1,7 @@
 """Table output: column widths, wrapping and colours."""
 
+import sys
+
 import pytest
 
 from coordd_cli.render import Renderer, _fitted, _joined, _width, _wrapped
@@ -35,3 +37,43 @@ def test_colours_mark_words_and_no_other_text() -> None:
 def test_empty_table_has_a_header(capsys: pytest.CaptureFixture[str]) -> None:
     Renderer("table").rows([], ["key"])
     assert capsys.readouterr().out == "KEY\n"
+
+
+SESSION = "3ad6ebad-39d4-4f2e-b3c2-05d259d64bcc"
+HOLDER = {"state": "holds it", "by": "nobody on vm, process 10720", "since": "2027-01-01T11:27:11Z", "id": SESSION}
+CHECK = {"node": "日本", "check": SESSION, "output": "HTTP GET http://app-05.prod.example:8080/health: 200 OK " * 2}
+
+
+def set_terminal(monkeypatch: pytest.MonkeyPatch, columns: int) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setenv("NO_COLOR", "1")
+
+
+@pytest.mark.parametrize("row", [HOLDER, CHECK])
+def test_rows_fit_the_terminal_with_whole_words(
+    row: dict[str, str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for columns in range(50, 130):
+        set_terminal(monkeypatch, columns)
+        Renderer("table").rows([row], list(row))
+        shown = capsys.readouterr().out
+        assert max(map(_width, shown.splitlines())) <= columns
+        assert sorted(shown.split()) == sorted(" ".join([*map(str.upper, row), *row.values()]).split())
+
+
+def test_rows_become_blocks_only_in_a_narrow_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def printed(rows: list[dict[str, str]], *columns: str) -> str:
+        Renderer("table").rows(rows, columns)
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("COLUMNS", "10")
+    table = "NAME  NOTE\ndb    no answer\nweb   fine\n"
+    assert printed(ROWS, "name", "note") == table
+    set_terminal(monkeypatch, 15)
+    assert printed(ROWS, "name", "note") == table
+    assert printed([HOLDER], "id") == f"ID\n{SESSION}\n"
+    assert printed([], "name", "status", "note") == "NAME  STATUS  NOTE\n"
+    assert printed([HOLDER] * 2, "state", "id") == "\n".join([f"STATE  holds it\nID     {SESSION}\n"] * 2)

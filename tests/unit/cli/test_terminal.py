@@ -46,11 +46,13 @@ def test_line_ends_tabs_and_other_scripts_are_not_escaped() -> None:
 def test_value_is_escaped_only_on_a_terminal(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     server.seed(KvPut("k", f"{TITLE}\né".encode() + b"\x9b"))
     server.seed(KvPut("text", TITLE.encode()))
+    server.seed(KvPut("line", b"a\n"))
     (tmp_path / "in").write_text('{{key "text"}}')
     cli("backup", "save", str(tmp_path / "backup"))
     for arguments, raw, shown in (
-        (("kv", "get", "k"), f"{TITLE}\né\udc9b", f"{ESCAPED}\né\\x9b"),
-        (("backup", "show", str(tmp_path / "backup"), "text"), TITLE, ESCAPED),
+        (("kv", "get", "k"), f"{TITLE}\né\udc9b", f"{ESCAPED}\né\\x9b\n"),
+        (("kv", "get", "line"), "a\n", "a\n"),
+        (("backup", "show", str(tmp_path / "backup"), "text"), TITLE, f"{ESCAPED}\n"),
         (("template", "--once", "--consul", f"{tmp_path}/in:-"), TITLE, ESCAPED),
         (("template", "--once", "--consul", f"{tmp_path}/in:/dev/stdout"), TITLE, ESCAPED),
     ):

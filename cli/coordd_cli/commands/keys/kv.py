@@ -15,14 +15,13 @@ from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
-from coordd.processes.terminal import print_bytes
 from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import about_file, parse_fence, read_bytes, read_text
-from coordd_cli.render import escaped, shortened
+from coordd_cli.render import escaped, print_value, shortened
 
 app = noun()
 
@@ -47,7 +46,8 @@ FenceOption = Annotated[
 def get(call: Call, key: Key) -> None:
     """Print the value of a key, byte for byte. Exit code 3 if the key does not exist.
 
-    On a terminal, control characters are escaped. As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
+    On a terminal, control characters are escaped and a final newline is added if missing.
+    As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
     """
     pairs = call.link.read(KvGet(key), KvPairs).pairs
     if not pairs and key.startswith("/"):
@@ -57,7 +57,15 @@ def get(call: Call, key: Key) -> None:
     if call.render.json:
         call.render.record(key_document(pairs[0]))
     else:
-        print_bytes(pairs[0].value)
+        print_value(pairs[0].value)
+
+
+def _cas_index(call: Call, cas: int | None, modify_index: int | None) -> int | None:
+    if modify_index is None:
+        return cas
+    if cas and cas != modify_index:  # Consul's -cas without a number arrives as 0
+        call.render.note("warning: --cas and --modify-index have different values; only --modify-index is used")
+    return modify_index
 
 
 @app.command("put")
@@ -77,7 +85,7 @@ def put(
     """Set a key. As in Consul's CLI, /app/a means app/a, unless there are keys under /app/, as etcd's clients write
     them."""
     key = _own_name(call, key)
-    cas = cas if modify_index is None else modify_index
+    cas = _cas_index(call, cas, modify_index)
     content = value.encode("utf-8", "surrogateescape") if literal else _content(call, value)
     if len(content) > MAX_VALUE_BYTES:
         raise InvalidError(f"a value has at most {MAX_VALUE_BYTES} bytes, not {len(content)}")
@@ -103,7 +111,7 @@ def delete(
 
     In a terminal, deleting all keys (--recurse with an empty KEY) first waits five seconds for Ctrl-C.
     """
-    cas = cas if modify_index is None else modify_index
+    cas = _cas_index(call, cas, modify_index)
     if recurse and (cas is not None or fence is not None):
         raise UsageError("--recurse can't be combined with --cas or --fence")
     if recurse and not key and grace_period.applies(yes=yes):
