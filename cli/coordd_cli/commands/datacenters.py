@@ -172,18 +172,20 @@ def join(
 ) -> None:
     """Join the cluster that created an invitation, in both directions. It is safe to retry after a failure.
 
-    Run it again later to change what the remote servers may read here.
+    Run it again later to replace what the remote servers may read here.
     """
+    from coordd_cli.updates import losses
+
     invitation = _read(file)
     own, name = _own(call), invitation.datacenter
     remote_servers = tuple(ServerElsewhere(*server.split("@", 1)) for server in invitation.servers)
-    joining = JoinDatacenter(
-        name, invitation.cluster_id, remote_servers, own.cluster_name, offer=_offer(service, prefix, write_prefix)
-    )
+    offer = _offer(service, prefix, write_prefix)
+    joining = JoinDatacenter(name, invitation.cluster_id, remote_servers, own.cluster_name, offer=offer)
     joined = call.link.request(DatacentersRequest(), Datacenters).joined
     is_known = any((remote.name, remote.cluster_id) == (name, invitation.cluster_id) for remote in joined)
     if is_known:  # the tokens of both sides stay
-        call.link.write(joining, Done)
+        with losses.of_offer(call, name, offer.rules):
+            call.link.write(joining, Done)
     if not (is_known and _knows(call, name, own.cluster_id)):
         _join_with_new_tokens(call, invitation, joining, own, is_known=is_known)
     _prepare(call, prefix, write_prefix)

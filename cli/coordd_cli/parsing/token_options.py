@@ -23,6 +23,22 @@ PolicyNames: TypeAlias = Annotated[
         autocompletion=completion.policies,
     ),
 ]
+AddedPolicies: TypeAlias = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--add-policy",
+        help="Add this policy, and keep the others. May be repeated.",
+        autocompletion=completion.policies,
+    ),
+]
+RemovedPolicies: TypeAlias = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--remove-policy",
+        help="Remove this policy, and keep the others; global-management stands for management. May be repeated.",
+        autocompletion=completion.policies,
+    ),
+]
 RoleNames: TypeAlias = Annotated[
     list[str] | None,
     typer.Option("--role", "--role-name", help="Grant this role. May be repeated.", autocompletion=completion.roles),

@@ -19,7 +19,9 @@ def test_lost_management_token_is_replaced(manual: ManualCluster) -> None:
         if not (match := re.search(r"^(\w+) [^\n]* leader\b.*reset index: (\d+)", printed, re.MULTILINE | re.DOTALL)):
             return False
         script = snippet(*section, "RESET_INDEX").replace("RESET_INDEX", match[2])
-        return manual.run(script, manual.named(match[1])).returncode == 0
+        done = manual.run(script, manual.named(match[1]))
+        assert done.returncode or "the lost token stays valid" in done.stdout
+        return done.returncode == 0
 
     wait_for(reset, "a new management token")
     manual.shell("mv ~/new-root.token ~/root.token; export COORD_TOKEN_FILE=~/root.token")
@@ -35,6 +37,12 @@ def test_policy_is_previewed_and_explained(manual: ManualCluster) -> None:
     assert accessor in manual.shell(snippet(*section))
     assert 'key_prefix "report/"' in manual.shell(snippet(*section, "acl why").replace("ACCESSOR", accessor))
     manual.assert_works()
+
+
+def test_changed_token_keeps_its_policy(manual: ManualCluster) -> None:
+    accessor = steps.accessor_of(manual, manual.report_token)
+    manual.shell(snippet("access.md", "Change a token").replace("ACCESSOR", accessor))
+    manual.shell(f"coordctl acl why {accessor} key:report/today write")
 
 
 def test_each_kind_of_token_finds_a_service_over_http(manual: ManualCluster) -> None:

@@ -3,6 +3,9 @@
 A new token's secret is generated in this process. The cluster receives only its SHA-256.
 """
 
+import json
+import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -11,8 +14,8 @@ import typer
 
 from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, NotFoundError, RequestError
 from coordd.messages import reasons
-from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, AclStart, Grants
-from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, TokenDetails
+from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, AclStart
+from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
 from coordd.messages.command import (
     AclBootstrap,
     AclDeletePolicy,
@@ -20,17 +23,20 @@ from coordd.messages.command import (
     AclPutPolicy,
     Done,
 )
-from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, ResolveToken, TokenRules, Tokens
+from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
 from coordd.processes.terminal import print_bytes
-from coordd_cli.call import Call, command
+from coordd_cli import grace_period
+from coordd_cli.call import Call, UsageError, command
 from coordd_cli.exits import ExitCode
 from coordd_cli.files import give_to_service, require_new, write_new
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.token_options import (
+    AddedPolicies,
     ExpiresAfter,
     NodeNames,
     PolicyNames,
+    RemovedPolicies,
     RoleNames,
     ServiceNames,
     expiry_of,
@@ -53,6 +59,7 @@ Out = Annotated[
     Path | None,
     typer.Option("--out", help="Write the secret to this new file, mode 0600, instead of showing it."),
 ]
+PolicyDescription = Annotated[str | None, typer.Option(help="A human-readable description; removed if omitted.")]
 PolicyName = Annotated[str, typer.Argument(help="The policy's name.", autocompletion=completion.policies)]
 
 
@@ -70,13 +77,12 @@ def bootstrap(call: Call, out: Out = None) -> None:
     from coordd.access.sealing import first_token
 
     accessor, secret = _generate_token()
-    is_reset = _has_access_control(call)
     try:
         _start(call, first_token(accessor, secret, "Bootstrap Token"))
     except (ConflictError, BusyError):  # some servers still run the first version
         call.link.write(AclBootstrap(accessor, _hash(secret)), Done)
     _hand_over(call, accessor, secret, out)
-    if is_reset:
+    if _was_reset(call, secret):
         call.render.note("the lost token stays valid until you run `coordctl acl token delete` with its accessor")
         return
     call.render.note(
@@ -87,11 +93,16 @@ def bootstrap(call: Call, out: Out = None) -> None:
     )
 
 
-def _has_access_control(call: Call) -> bool:
+def _was_reset(call: Call, secret: str) -> bool:
+    """Return whether there is a management token besides this new one. None exists before the first bootstrap."""
+    from coordd.client import request_types
+
+    request = replace(request_types.read(ListTokens()), token=secret)
     try:
-        return call.link.read(ResolveToken(), TokenRules).enabled
-    except DeniedError:
-        return True
+        tokens = request_types.expect(call.link.client.ask(request).value, Tokens).tokens
+    except RequestError:  # the bootstrap has succeeded, and only a note depends on this
+        return False
+    return sum(info.management for info in tokens) > 1
 
 
 def _allows_by_default(call: Call, secret: str) -> bool:
@@ -229,37 +240,40 @@ def update(
     node_identity: NodeNames = None,
     description: Annotated[str | None, typer.Option(help="A human-readable description; unchanged if omitted.")] = None,
     management: Annotated[bool, typer.Option("--management", help="Grant all permissions.")] = False,
+    add_policy: AddedPolicies = None,
+    remove_policy: RemovedPolicies = None,
+    keep_policies: Annotated[
+        bool, typer.Option("--keep-policies", help="Keep the token's policies, and management if it has that.")
+    ] = False,
+    yes: grace_period.Yes = False,
 ) -> None:
-    """Replace all policies of a token. Its secret and expiry are kept.
+    """Change a token. With --add-policy, --remove-policy or --keep-policies, all that you don't name is kept.
 
-    Its roles, service identities and node identities are kept unless you give new ones; --role '' removes all of
-    them.
+    Without one of these, --policy and --management replace the token's policies and management, even if they are
+    omitted. The command names what it removes, and in a terminal first waits five seconds for Ctrl-C.
+
+    The secret and expiry are always kept. Roles, service identities and node identities are kept unless you give new
+    ones; --role '' removes all roles.
     """
-    tokens = call.link.read(ListTokens(accessor), Tokens).tokens
-    if not tokens and accessor != "anonymous":
-        raise NotFoundError(f"there is no token with the accessor {accessor!r}")
-    old = tokens[0].details if tokens else TokenDetails()
-    if description is None:
-        description = tokens[0].description if tokens else ""
-    new = identities(policy or (), _named(service_identity), _named(node_identity))
-    command = AclSetToken(
-        accessor,
-        b"",
-        description,
-        management,
-        Grants(
-            new.policies,
-            new.services if service_identity else old.grants.services,
-            new.nodes if node_identity else old.grants.nodes,
-            old.grants.templates,
-        ),
-        role_ids(call, _named(role)) if role else old.roles,
-        old.local,
-        old.expires,
-        old.method,
+    from coordd_cli.updates.tokens import TokenChange, update_token
+
+    keeps_policies = bool(keep_policies or add_policy or remove_policy)
+    if policy and keeps_policies:
+        raise UsageError("--policy replaces all policies; to keep the others, use --add-policy instead")
+    if both := {*(add_policy or ()), *(["global-management"] if management else ())} & set(remove_policy or ()):
+        raise UsageError(f"policy {min(both)} can't be both added and removed")
+    named = identities((), _named(service_identity), _named(node_identity))
+    change = TokenChange(
+        keeps_policies,
+        added=policy or add_policy or (),
+        removed=remove_policy or (),
+        management=management,
+        roles=role_ids(call, _named(role)) if role else None,
+        services=named.services if service_identity else None,
+        nodes=named.nodes if node_identity else None,
+        description=description,
     )
-    done = write_token(call, command)
-    call.render.done(f"token {accessor} is changed", accessor=accessor, index=done.index)
+    update_token(call, accessor, change, yes=yes)
 
 
 def _named(values: list[str] | None) -> list[str]:
@@ -302,19 +316,23 @@ def put_policy(
     call: Call,
     name: PolicyName,
     rules: Annotated[str, typer.Argument(help="Rules as JSON, @FILE with them, or - for standard input.")],
-    description: Annotated[str, typer.Option(help="A human-readable description.")] = "",
+    description: PolicyDescription = None,
 ) -> None:
     """Create or replace a policy, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'."""
     from coordd.access.rules import parse_rules
+    from coordd_cli.updates.losses import of_policy
 
     text = read_document(rules)
     try:
         parse_rules(text)
     except InvalidError as error:
-        hint = "" if text.lstrip().startswith("{") else about_file(rules) or " (`policy write` takes Consul's HCL)"
+        hint = "" if text.lstrip().startswith("{") else _file_hint(rules) or " (`policy write` takes Consul's HCL)"
         raise InvalidError(error.text + hint) from error
-    done = call.link.write(AclPutPolicy(name, text, description), Done)
+    _note_wildcards(call, text)
+    old = _stored_policy(call, name)
+    done = call.link.write(AclPutPolicy(name, text, description or ""), Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
+    of_policy(call, old, description, keeps_datacenters=True)
 
 
 @policy.command("write")
@@ -323,7 +341,7 @@ def write_policy(
     call: Call,
     name: PolicyName,
     rules: Annotated[str, typer.Argument(help="Rules in Consul's HCL or as JSON, @FILE with them, or -.")],
-    description: Annotated[str, typer.Option(help="A human-readable description.")] = "",
+    description: PolicyDescription = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show the permissions that each token would gain or lose.")
     ] = False,
@@ -334,23 +352,50 @@ def write_policy(
     from coordd.access.consul_rules import read_rules
     from coordd.access.explain import losses
     from coordd.access.policy_text import fitted
+    from coordd_cli.updates.losses import of_policy
 
     text = read_document(rules)
     try:
         native, ignored = read_rules(text)
     except InvalidError as error:
-        raise InvalidError(error.text + about_file(rules)) from error
+        raise InvalidError(error.text + _file_hint(rules)) from error
     if ignored:
         call.render.note(f"unknown rule types are ignored, as in Consul: {', '.join(ignored)}")
+    _note_wildcards(call, native)
     if dry_run:
         explained = call.link.read(ExplainTokens(compact=True, policy=name), ExplainedTokens)
         rows = [loss._asdict() for loss in losses(explained, name, native)]
         call.render.rows(rows, ["accessor", "description", "change", "right"])
         return
-    known = {info.name: info.id for info in call.link.read(ListPolicies(name, brief=True), Policies).policies}
-    command = fitted(AclSetPolicy(known.get(name) or str(uuid.uuid4()), name, native, text, description))
-    done = call.link.write(command, Done)
+    old = _stored_policy(call, name)
+    policy_id = old.id if old and old.id else str(uuid.uuid4())
+    done = call.link.write(fitted(AclSetPolicy(policy_id, name, native, text, description or "")), Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
+    of_policy(call, old, description, keeps_datacenters=False)
+
+
+def _stored_policy(call: Call, name: str) -> PolicyInfo | None:
+    with suppress(DeniedError):  # the write then names the permission that it needs
+        policies = call.link.read(ListPolicies(name, brief=True), Policies).policies
+        return next((info for info in policies if info.name == name), None)
+    return None
+
+
+def _file_hint(rules: str) -> str:
+    """Return a hint if invalid rules look like the name of a file, even of one that does not exist."""
+    is_path = re.fullmatch(r"[\w./~-]+", rules) and ("." in rules or "/" in rules)
+    return about_file(rules) or (
+        f" (@FILE reads the rules from a file, but there is no file {rules})" if is_path else ""
+    )
+
+
+def _note_wildcards(call: Call, rules: str) -> None:
+    """Note the first name of each resource type that ends with *. `rules` is valid native JSON."""
+    for resource, levels in json.loads(rules.strip() or "{}").items():
+        names = levels if isinstance(levels, dict) and resource != "key_range" else ()
+        if name := next((name for name in names if name.endswith("*")), ""):
+            prefix_rule = f'{resource.removesuffix("_prefix")}_prefix "{name.rstrip("*")}"'
+            call.render.note(f'the * in {resource} "{name}" is not a wildcard; to match a prefix, write {prefix_rule}')
 
 
 @policy.command("list")

@@ -77,20 +77,25 @@ def put(
     cas: Cas = None,
     modify_index: ModifyIndex = None,
     fence: FenceOption = None,
-    flags: Annotated[int, typer.Option(min=0, max=2**64 - 1, help="A number stored with the value.")] = 0,
+    flags: Annotated[
+        int | None, typer.Option(min=0, max=2**64 - 1, help="A number stored with the value; 0 if omitted.")
+    ] = None,
     literal: Annotated[
         bool, typer.Option("--literal", help="Use VALUE literally, even if it is - or begins with @.")
     ] = False,
 ) -> None:
     """Set a key. As in Consul's CLI, /app/a means app/a, unless there are keys under /app/, as etcd's clients write
     them."""
+    from coordd_cli.updates import losses
+
     key = _own_name(call, key)
     cas = _cas_index(call, cas, modify_index)
     content = value.encode("utf-8", "surrogateescape") if literal else _content(call, value)
     if len(content) > MAX_VALUE_BYTES:
         raise InvalidError(f"a value has at most {MAX_VALUE_BYTES} bytes, not {len(content)}")
-    done = call.link.write(KvPut(key, content, flags, cas=cas, fence=fence), Done)
-    _require(done, key, cas)
+    with losses.of_key(call, key, flags):
+        done = call.link.write(KvPut(key, content, flags or 0, cas=cas, fence=fence), Done)
+        _require(done, key, cas)
     call.render.done(
         f"{key}: version {done.version}, index {done.index}", key=key, index=done.index, version=done.version
     )

@@ -44,7 +44,7 @@ def transact(
       if check NODE/ID exists|absent|INDEX
       if node NODE exists|absent|INDEX
       if lock NAME:TOKEN                    the lock is held under this fencing token
-      put KEY VALUE
+      put KEY VALUE                         also sets the key's flags to 0
       delete KEY
       get KEY                               shows it, as it is then
       deregister NODE/ID                    a service

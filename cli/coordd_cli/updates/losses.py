@@ -1,0 +1,114 @@
+"""Find and report what a write removes from a key, a policy or the key history's settings."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from coordd.client import request_types
+from coordd.errors import CoorddError
+from coordd.messages.keyspace import HistoryInfo, SetHistory
+from coordd.messages.query import KvGet, KvPairs, ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
+from coordd.processes.advice import command_line, shell_command
+from coordd_cli.call import Call
+
+READ_TIMEOUT_S = 1.0
+"""How long a read that serves only a warning may delay the write."""
+
+
+def warn(call: Call, subject: str, lost: Sequence[str], advice: str) -> None:
+    if lost:
+        call.render.note(f"warning: {subject} lost {', '.join(lost)}", advice)
+
+
+def repeat_with(*options: str) -> str:
+    return f"to restore, repeat the command with: {command_line(options)}"
+
+
+def connection_options(call: Call, *, with_token: bool = True) -> list[str]:
+    """Return the given options that a printed command needs to reach the same cluster."""
+    settings = call.settings
+    options: dict[str, tuple[str, Sequence[object]]] = {
+        "agent": ("--agent", [settings.agent]),
+        "servers": ("--server", settings.servers),
+        "datacenter": ("--datacenter", [settings.datacenter]),
+        "token_file": ("--token-file", [settings.token_file] if with_token else []),
+    }
+    return [
+        f"{option}={value}"
+        for key, (option, values) in options.items()
+        if call.resolved.source(key) == f"option {option}"
+        for value in values
+    ]
+
+
+@contextmanager
+def of_key(call: Call, key: str, flags: int | None) -> Iterator[None]:
+    """Warn after the block if it has reset the key's flags, because `flags` was omitted."""
+    client, old = call.link.client, 0
+    if flags is None:
+        with suppress(CoorddError):  # a token may be allowed to write a key that it can't read
+            reply = client.ask(request_types.read(KvGet(key), timeout=min(READ_TIMEOUT_S, call.settings.timeout_s)))
+            old = next((pair.flags for pair in request_types.expect(reply.value, KvPairs).pairs), 0)
+    yield
+    if old:
+        warn(call, f"key {key}", [f"its flags {old}"], repeat_with("--flags", str(old)))
+
+
+def of_policy(call: Call, old: PolicyInfo | None, description: str | None, *, keeps_datacenters: bool) -> None:
+    """Warn of the fields that the policy had before it was replaced."""
+    if old is None:
+        return
+    if old.description and description is None:
+        warn(call, f"policy {old.name}", ["its description"], repeat_with("--description", old.description))
+    if old.datacenters and not keeps_datacenters:
+        advice = f"only the HTTP API can restore that: set Datacenters with PUT /v1/acl/policy/{old.id}"
+        warn(call, f"policy {old.name}", [f"its restriction to the datacenters {', '.join(old.datacenters)}"], advice)
+
+
+@contextmanager
+def of_offer(call: Call, datacenter: str, rules: str) -> Iterator[None]:
+    """Warn after the block of the rules that a joined datacenter had, and that `rules` lacks."""
+    from coordd.access.policy_text import read_policies
+
+    policies: list[PolicyInfo] = []
+    with suppress(CoorddError):
+        for info in call.link.read(ListPolicies(brief=True), Policies).policies:
+            if info.name.startswith("datacenter-") and _belongs_to(call, info, datacenter):
+                policies += read_policies(call.link.read, info.name)
+    yield
+    for old in policies:
+        restore = shell_command(
+            "coordctl acl policy put {} {} --description {}",
+            old.name,
+            old.rules,
+            [old.description, *connection_options(call)],
+        )
+        warn(call, f"datacenter {datacenter}", sorted(_rules(old.rules) - _rules(rules)), f"to restore, run: {restore}")
+
+
+def _belongs_to(call: Call, policy: PolicyInfo, datacenter: str) -> bool:
+    """Return whether a join created this policy. Its id is the accessor of the datacenter's token,
+    and no query links the two to the datacenter except by their descriptions."""
+    return policy.description == f"What datacenter {datacenter} may do" or any(
+        token.description == f"For datacenter {datacenter}"
+        for token in call.link.read(ListTokens(policy.id), Tokens).tokens
+    )
+
+
+def _rules(text: str) -> set[str]:
+    rules = set()
+    for resource, value in json.loads(text or "{}").items():
+        if isinstance(value, dict):
+            rules |= {f'{resource} "{name}" = {level}' for name, level in value.items()}
+        else:
+            rules.add(f"{resource} = {value}")
+    return rules
+
+
+def of_history(call: Call, old: HistoryInfo) -> None:
+    """Warn that a history that was just disabled will have the default limits when it is enabled."""
+    default = SetHistory()
+    if old.enabled and (old.keep_ms, old.keep_bytes) != (default.keep_ms, default.keep_bytes):
+        limits = ["--keep", f"{old.keep_ms}ms", "--keep-mib", str(max(1, old.keep_bytes >> 20))]
+        restore = command_line(["coordctl", "operator", "history", "on", *limits, *connection_options(call)])
+        warn(call, "the key history", ["its limits"], f"to enable it with these limits again, run: {restore}")

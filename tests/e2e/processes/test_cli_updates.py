@@ -1,0 +1,173 @@
+"""An option that an update omits keeps its field, or coordctl reports the loss and how to restore it."""
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from coordd.client import Client
+from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, ServiceIdentity
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.cluster import ServerCluster
+from tests.unit.cli.screen import on_screen
+from tests.unit.cli.support import Cli
+
+pytestmark = pytest.mark.xdist_group("cli-updates")
+
+
+@dataclass
+class Site:
+    cli: Cli
+    """Names the agent and the token only in options, so a printed command must repeat them."""
+    client: Client
+    directory: Path
+
+    def run(self, line: str, status: int = 0) -> str:
+        """Return standard error."""
+        done = self.cli.run(*shlex.split(line.replace("DIR", str(self.directory))))
+        assert done.returncode == status, done.stderr
+        return done.stderr
+
+    def state(self, line: str) -> object:
+        def stable(row: dict[str, Any]) -> dict[str, Any]:
+            volatile = "index|version|revision|compacted|begins|since|events|^bytes"
+            return {key: value for key, value in row.items() if not re.search(volatile, key)}
+
+        return json.loads(self.cli.stdout(*line.split(), "-o", "json"), object_hook=stable)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("updates")
+    with (
+        ServerCluster(directory / "a", count=1) as cluster,
+        ServerCluster(directory / "b", count=1, extra='cluster_name = "far"') as remote,
+        AgentProcess(cluster, "h") as agent,
+    ):
+        cluster.bootstrap()
+        remote.bootstrap()
+        agent.start()
+        run_coordctl(remote, "datacenter", "invite", "--out", directory / "invitation")
+        run_coordctl(cluster, "acl", "default", "allow")
+        run_coordctl(cluster, "acl", "bootstrap", "--out", root := directory / "root")
+        unconnected = {"COORD_SERVERS": "", "COORD_AGENT": str(directory / "none"), "COORD_TIMEOUT_S": "60"}
+        cli = Cli({**cluster.environment, **unconnected}, ["--agent", str(agent.socket), "--token-file", str(root)])
+        with Client(agent=f"ipc://{agent.socket}", token=root.read_text().strip(), timeout=60) as client:
+            for name in "ab":
+                client.write(AclSetPolicy(f"policy-{name}", name, "{}"))
+                client.write(AclSetRole(f"role-{name}", name))
+            client.write(AclSetToken("t", b"t" * 32))
+            yield Site(cli, client, directory)
+
+
+class Update(NamedTuple):
+    before: str
+    update: str
+    show: str
+    lost: str = ""
+    """What the warning names. Without it, the update must change nothing and be silent."""
+
+
+def token(before: str, update: str, lost: str = "") -> Update:
+    empty = "--role '' --service-identity '' --node-identity '' --description d"
+    return Update(f"acl token update t {empty} {before}", f"acl token update t {update}", "acl token list", lost)
+
+
+def repeated(command: str, omitted: str, show: str, lost: str = "") -> Update:
+    return Update(f"{command} {omitted}", command, show, lost)
+
+
+FULL = "--management --policy a --policy builtin/agent --role a --service-identity web --node-identity h"
+SERVICE = "--tag x --tag 'y z' --port 80 --meta k=v --weight-warning 0 --enable-tag-override --failover far"
+UPDATES = [
+    token(FULL, "--description d", "policy global-management, policy a, policy builtin/agent"),
+    token("--policy a", "--policy b", "policy a"),
+    token("--policy a", "--management", "policy a"),
+    token(FULL, "--keep-policies"),
+    token(FULL, "--add-policy a"),
+    token(FULL, "--remove-policy builtin/agent", "policy builtin/agent"),
+    token(FULL, "--remove-policy global-management", "policy global-management"),
+    token(FULL, "--keep-policies --role b --node-identity i", "role a, node identity h"),
+    token("--role a", "--role ''", "role a"),
+    token("--service-identity web", "--service-identity ''", "service identity web"),
+    repeated("acl token update anonymous", "--add-policy a", "acl token list", "policy a"),
+    repeated("acl policy write p {}", '--description "it\'s; x"', "acl policy list", "its description"),
+    repeated("acl policy put p {}", "--description -x", "acl policy list", "its description"),
+    repeated("datacenter join DIR/invitation", "--prefix x/", "acl policy list", 'key_prefix "x/" = read'),
+    repeated("datacenter join DIR/invitation --service web", "", "acl policy list"),
+    repeated("kv put k v", "--flags 7", "kv get k", "its flags 7"),
+    repeated("kv put k v --flags 7", "", "kv get k"),
+    repeated("kv versions on v/", "--keep 3 --max-age 400d --max-mib 99", "kv versions list"),
+    repeated("operator history on", "--keep 3h --keep-mib 99", "operator history"),
+    repeated("maint --enable", "--reason kernel", "maint"),
+    repeated("services maintenance on", "--reason kernel", "maint"),
+]
+
+
+@pytest.mark.parametrize("row", UPDATES, ids=lambda row: row.update)
+def test_update_keeps_a_field_or_prints_what_restores_it(site: Site, row: Update) -> None:
+    site.run(row.before)
+    before = site.state(row.show)
+    notes = site.run(row.update)
+    if row.lost:
+        assert site.state(row.show) != before
+        assert f" lost {row.lost}\n" in notes
+        if command := re.search("run: coordctl (.*)", notes):
+            Cli(site.cli.environment)(*shlex.split(command[1]))
+        else:
+            site.run(f"{row.update} {re.findall('repeat the command with: (.*)', notes)[0]}")
+    else:
+        assert " lost " not in notes
+    assert site.state(row.show) == before
+
+
+def test_datacenter_restrictions_are_reported_and_never_widened_by_a_restore(site: Site) -> None:
+    site.client.write(AclSetPolicy("scoped", "scoped", "{}", datacenters=("far",), here=False))
+    assert not site.run("acl policy put scoped {}")
+    assert "lost its restriction to the datacenters far" in site.run("acl policy write scoped {}")
+    site.client.write(AclSetToken("t", b"", grants=Grants(("a",), (ServiceIdentity("web", ("far",), here=False),))))
+    notes = site.run("acl token update t --service-identity ''")
+    assert "lost the identity web for datacenter far" in notes
+    assert "--service-identity" not in notes
+
+
+def test_token_that_demotes_itself_is_not_offered_for_the_restore(site: Site, tmp_path: Path) -> None:
+    accessor = site.state(f"acl token create --management --out {tmp_path}/own")["accessor"]
+    own = Cli(site.cli.environment, [*site.cli.options[:-1], f"{tmp_path}/own"])
+    notes = own("acl", "token", "update", accessor)
+    assert "with another management token" in notes
+    assert "--token-file" not in notes
+
+
+@pytest.mark.parametrize(
+    ("options", "waits"),
+    [("--description x", True), ("--yes", False), ("--remove-policy a", False), ("--add-policy b", False)],
+)
+def test_token_update_waits_in_a_terminal_before_an_unnamed_loss(site: Site, options: str, waits: bool) -> None:
+    site.run("acl token update t --policy a")
+    before = site.state("acl token list")
+    screen = on_screen(site.cli.environment, *site.cli.options, *f"acl token update t {options}".split(), cancel=True)
+    assert ("about to remove policy a" in screen.written) == waits
+    assert (site.state("acl token list") == before) == waits
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "message"),
+    [
+        ("token update t --remove-policy typo", 3, "has no policy 'typo'"),
+        ("token update t --policy a --keep-policies", 2, "use --add-policy"),
+        ("token update t --add-policy a --remove-policy a", 2, "both added and removed"),
+        ("policy write q missing.hcl", 1, "@FILE"),
+        ("policy put q missing.json", 1, "@FILE"),
+        ("""policy write q 'key "app/*" { policy = "read" }'""", 0, 'write key_prefix "app/"'),
+        ("""policy put q '{"key_prefix": {"*": "read"}}'""", 0, 'write key_prefix ""'),
+        ("policy write q ''", 0, ""),
+    ],
+)
+def test_acl_mistake_is_explained(site: Site, line: str, status: int, message: str) -> None:
+    assert message in site.run(f"acl {line}", status)
