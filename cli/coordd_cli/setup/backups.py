@@ -5,7 +5,6 @@ The settings of the copies have a file of their own, so that `backup.env` is nev
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from coordd.access.token_file import secret_of
 from coordd.backups.log_file import complete_until, log_of
@@ -19,10 +18,8 @@ from coordd_cli.backups.files import opened, record, save_in
 from coordd_cli.backups.rclone import Remote
 from coordd_cli.setup import cluster, host, plan
 from coordd_cli.setup.plan import File
+from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import ServerTicket
-
-if TYPE_CHECKING:
-    from coordd_cli.setup.steps import Run
 
 RCLONE_CONFIG, COPY_ENV = plan.ETC / "rclone.conf", plan.ETC / "backup-copy.env"
 _SAVE, _SAVE_TIMER, _FOLLOW = "coordd-backup.service", "coordd-backup.timer", "coordd-backup-log.service"
@@ -53,7 +50,7 @@ def copy_variables(remote: str) -> File:
     return File(COPY_ENV, f"COPY_TO='{remote}'\nCOORD_BACKUP_NO_RECORD=true\n")
 
 
-def set_up_backups(run: "Run", copy_to: str = "") -> None:
+def set_up_backups(run: Run, copy_to: str = "") -> None:
     """Run `coordctl setup backups`."""
     facts = host.read_facts(plan.SERVER)
     stored = plan.stored_ticket(facts)
@@ -79,7 +76,7 @@ def set_up_backups(run: "Run", copy_to: str = "") -> None:
         run.warn("the backups stay on this host: add --copy-to, as in `Off-site copies` of backup.md")
 
 
-def ensure_backups(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str = "") -> None:
+def ensure_backups(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str = "") -> None:
     """Start and verify the backups, as the last step of `setup cluster`. The ticket has the management token.
     An operator may have changed backups that were set up before, so their problems are only warnings.
     After a restore, a failed verification is an error: the host may have the lost cluster's files and units."""
@@ -98,7 +95,7 @@ def ensure_backups(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: s
         run.warn(f"the backups could not be verified: {error}")
 
 
-def _start(run: "Run", ticket: ServerTicket, cluster_id: str, copy_to: str, *, saves: bool = False) -> None:
+def _start(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str, *, saves: bool = False) -> None:
     """Do the steps that are missing. With `saves`, save a backup even if the host has one."""
     if copy_to and not Remote(copy_to, RCLONE_CONFIG).is_crypt():
         run.warn(f"{copy_to} is not a `crypt` remote, so the secrets in the copies may be unencrypted: see backup.md")
@@ -163,7 +160,7 @@ def _needs_token(ticket: ServerTicket) -> bool:
     return not (secret := _secret_in(plan.BACKUP_TOKEN)) or not _may_read_acl(ticket, secret)
 
 
-def _create_token(run: "Run", ticket: ServerTicket) -> None:
+def _create_token(run: Run, ticket: ServerTicket) -> None:
     """Create a token with a new secret: the previous one may have been revoked because it leaked."""
     if not exists(plan.PENDING_TOKEN):
         host.create(plan.secret_file(plan.PENDING_TOKEN, cluster.new_secret()))
@@ -183,7 +180,7 @@ def _has_valid_backup(cluster_id: str) -> bool:
     return False
 
 
-def _save(run: "Run", ticket: ServerTicket, cluster_id: str) -> None:
+def _save(run: Run, ticket: ServerTicket, cluster_id: str) -> None:
     """Save a backup, which is verified before it gets its name."""
     if host.has_systemd():
         host.start(_SAVE)
@@ -198,7 +195,7 @@ def _save(run: "Run", ticket: ServerTicket, cluster_id: str) -> None:
     run.changed(f"saved and verified a backup: {saved[-1]}")
 
 
-def _await_log(run: "Run", cluster_id: str) -> None:
+def _await_log(run: Run, cluster_id: str) -> None:
     """Wait until a log grows, or a leader confirms again that it is complete. Raises: TimedOutError."""
     first_seen: dict[Path, tuple[int, int]] = {}
 
