@@ -62,6 +62,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.query import KvGet, KvPair, KvPairs, Query, Transacted
+from coordd.messages.refusals import Conflict
 from coordd.messages.results import without_details
 from coordd.types import Index
 
@@ -339,5 +340,6 @@ def unheld(name: str, holder: str) -> ConflictError:
     return ConflictError(
         f"lock {name!r} is held by session {holder}: see `coordctl lock list`"
         if holder
-        else f"lock {name!r} is not free yet"
+        else f"lock {name!r} is not free yet",
+        reason=Conflict.LOCK_HELD.name,
     )

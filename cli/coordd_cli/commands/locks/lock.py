@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 import typer
 from typer.core import TyperCommand
 
-from coordd.errors import ConflictError, DeniedError, NotFoundError
+from coordd.errors import ConflictError, DeniedError, LockTakenError, NotFoundError
 from coordd.messages.command import Done
 from coordd.messages.lock import ForceLockRelease, GetLockGraph, LockGraph, WantedLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
+from coordd.messages.refusals import Conflict
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
@@ -43,6 +44,27 @@ _Wait: TypeAlias = Annotated[
         "How long to wait, even if the agent or the servers are down; by default forever, once they were reached. "
         "With 0, exit code 1 if the lock is held.",
         is_maximum=True,
+    ),
+]
+_ConflictExitCode: TypeAlias = Annotated[
+    int | None,
+    typer.Option(
+        min=0,
+        max=255,
+        metavar="CODE",
+        help="With --wait: exit with this code instead of 1 or 124 if others hold the lock, as flock does.",
+    ),
+]
+_Fenced: TypeAlias = Annotated[
+    bool,
+    typer.Option(
+        "--fenced", help="With --limit: FIFO order and a fencing token per holder; incompatible with `consul lock -n`."
+    ),
+]
+_Once: TypeAlias = Annotated[
+    str | None,
+    typer.Option(
+        metavar="RUN_ID", help="Skip the command if it has succeeded on any host for this RUN_ID, such as a date."
     ),
 ]
 _RUN = "run"
@@ -126,26 +148,16 @@ def run(
         int,
         typer.Option(min=1, help="Maximum number of holders (a semaphore); all must use the same limit. Default: 1."),
     ] = 1,
-    fenced: Annotated[
-        bool,
-        typer.Option(
-            "--fenced",
-            help="With --limit: FIFO order and a fencing token per holder; incompatible with `consul lock -n`.",
-        ),
-    ] = False,
+    fenced: _Fenced = False,
     shared: Annotated[bool, typer.Option("--shared", help="Acquire the lock in shared mode.")] = False,
     also: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME", help="Also acquire this lock, atomically: all or none. May be repeated."),
     ] = None,
     purpose: Annotated[str, typer.Option(help="A description, shown to waiters and by `coordctl lock list`.")] = "",
-    once: Annotated[
-        str | None,
-        typer.Option(
-            metavar="RUN_ID", help="Skip the command if it has succeeded on any host for this RUN_ID, such as a date."
-        ),
-    ] = None,
+    once: _Once = None,
     pass_exit: PASS_EXIT = False,
+    conflict_exit_code: _ConflictExitCode = None,
 ) -> None:
     """Run a command while holding a lock: coordctl lock NAME -- COMMAND.
 
@@ -181,7 +193,15 @@ def run(
         )
 
     wait_s = None if wait is None else wait / 1000
-    if status := run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or ""):
+    try:
+        status = run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or "")
+    except (ConflictError, LockTakenError) as error:
+        is_held = isinstance(error, LockTakenError) or error.reason == Conflict.LOCK_HELD.name
+        if conflict_exit_code is None or not is_held:
+            raise
+        call.render.error(str(error), error.code, conflict_exit_code)
+        raise typer.Exit(conflict_exit_code) from error
+    if status:
         raise typer.Exit(status if pass_exit else 1)
 
 

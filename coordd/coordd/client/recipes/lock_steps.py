@@ -22,6 +22,7 @@ from coordd.client.recipes.locks import Hold
 from coordd.errors import (
     ConflictError,
     CoorddError,
+    DeniedError,
     InvalidError,
     LockLostError,
     LockTakenError,
@@ -153,7 +154,11 @@ def release(hold: Hold) -> Steps[None]:
 
 def give_up(hold: Hold) -> Steps[None]:
     """Leave the queue, or release the lock if it was granted meanwhile. Then end the session."""
-    yield from _release_locks(hold)
+    try:
+        yield from _release_locks(hold)
+    except DeniedError:
+        if not hold.ends_session:  # destroying the session leaves the queue too
+            raise
     yield from end_session(hold)
 
 

@@ -25,6 +25,7 @@ from coordd.errors import ConflictError, LockLostError, LockTakenError
 from coordd.messages.command import Done
 from coordd.messages.keyspace import lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
+from coordd.messages.refusals import Conflict
 from coordd.types import Index
 
 FLAGS = 0xE0F69A2BAA414DE0
@@ -69,7 +70,7 @@ def take(
                 return request_types.expect(done, Done).index
             index, longest = answer.index, _RETRY_S  # another client has changed the list first
         elif wait == 0:
-            raise ConflictError(f"all {places} slots of {name!r} are taken")
+            raise ConflictError(f"all {places} slots of {name!r} are taken", reason=Conflict.LOCK_HELD.name)
         elif left <= 0:
             raise LockTakenError(f"no slot of {name!r} became free within {wait} s")
         else:

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from coordd.client import Client
-from coordd.messages.client import RenewSession
+from coordd.messages.client import Error, RenewSession
 from coordd.messages.command import KvPut
+from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.processes import has_ended
 from tests.support.runner.needs import control_groups
@@ -140,6 +141,27 @@ def test_wait_option_limits_the_wait(cli: Cli, start: Start) -> None:
     assert (at_once.returncode, "is held by session" in at_once.stderr) == (1, True)
     late = cli.run("lock", "a", "--wait", "300ms", "--", "true")
     assert (late.returncode, "was not granted" in late.stderr) == (124, True)
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+def test_conflict_exit_code_is_only_for_a_lock_that_others_hold(cli: Cli, start: Start, limit: int) -> None:
+    for _ in range(limit):
+        first_line(start("a", "--limit", str(limit), "--", "sh", "-c", "echo held; sleep 600"))
+    for line, status in (
+        (f"a --limit {limit} --wait 0 --conflict-exit-code 75 -- true", 75),
+        (f"a --limit {limit} --wait 300ms --conflict-exit-code 0 -- false", 0),
+        ("a --limit 3 --wait 0 --conflict-exit-code 75 -- true", 1),
+        ("free --wait 0 --conflict-exit-code 75 -- false", 1),
+        ("free --conflict-exit-code 256 -- true", 2),
+    ):
+        assert cli.run("lock", *line.split()).returncode == status, line
+
+
+def test_denied_lock_is_reported_once_and_leaves_no_session(agent_cli: Cli, agent: SmallCluster) -> None:
+    agent.errors = dict.fromkeys((AcquireLocks, ReleaseLocks), Error("denied", "not this lock"))
+    done = agent_cli.run("lock", "a", "--", "true")
+    assert (done.returncode, done.stderr.count("not this lock")) == (4, 1)
+    assert json.loads(agent_cli.run("session", "list", "-o", "json").stdout) == []
 
 
 def test_lock_list_names_the_holders_host_and_process(cli: Cli, start: Start) -> None:
