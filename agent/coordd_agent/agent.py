@@ -61,6 +61,7 @@ from coordd_agent.requests.datacenters import Datacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
+from coordd_agent.services.check_log import CheckLog
 from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
@@ -103,7 +104,7 @@ class Agent:
         self._listeners = Listeners(settings, deps)
         self._audit_file = open_audit(settings.audit)
         self._persistence = Persistence(settings.data_dir)
-        self._registry = Registry(self._registry_changed, self._persistence.save_results_soon, inherited(settings))
+        self._registry = self._create_registry(settings)
         self._configured_servers = first_servers(settings)
         saved, identity = self._load_identity()
         self._identity = identity
@@ -214,6 +215,10 @@ class Agent:
             self._settings.data_dir, self._cache, self._authorizers, self._own_tokens, self._client, self._anti_entropy
         )
         self._authorizers.on_resolved = self._last_known.check_facts
+
+    def _create_registry(self, settings: AgentSettings) -> Registry:
+        on_result = self._persistence.save_results_soon
+        return Registry(self._registry_changed, on_result, inherited(settings), CheckLog().changed)
 
     def _create_request_handlers(self, run: AgentRun) -> None:
         self._control = Control(

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 from coordd.messages.check import CheckSpec
+from coordd.settings.passwords import MASK, mask_invalid_url, mask_url
 from coordd_agent.checks.network import Network
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome
 
@@ -38,6 +39,8 @@ _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _URL_SAFE = "/%:@!$&'()*+,;=~?"
 """Characters besides letters and digits that need no percent-encoding."""
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+_MIN_ECHO_LENGTH = 4
+"""A shorter password occurs in responses by chance, and masking it there would reveal it."""
 
 
 class _Request(NamedTuple):
@@ -55,6 +58,21 @@ class _HttpResponse(NamedTuple):
 
 
 async def http(spec: CheckSpec, network: Network) -> Outcome:
+    url = _split(_without_brackets(spec.http))
+    try:
+        response = await _final_response(spec, network)
+    except ValueError as error:
+        if (text := _without_echo(str(error), url)) != str(error):
+            raise ValueError(text) from None
+        raise
+    answer = _without_echo(f"{response.reason} Output: {response.body.decode(errors='replace')}", url)
+    text = f"HTTP {spec.method} {mask_url(spec.http)}: {response.status} {answer}"
+    if response.status == 429:
+        return Outcome("warning", text)
+    return Outcome("passing" if 200 <= response.status < 300 else "critical", text)
+
+
+async def _final_response(spec: CheckSpec, network: Network) -> _HttpResponse:
     deadline = asyncio.get_running_loop().time() + spec.timeout_ms / 1000
     request = _Request(spec.method, _without_brackets(spec.http), spec.headers, spec.body.encode())
     response = await _exchange(request, spec, network, deadline)
@@ -67,11 +85,33 @@ async def http(spec: CheckSpec, network: Network) -> Outcome:
         # Show only the status. Otherwise a service could redirect the check to a page that only this host may read, and so
         # make it public.
         response = response._replace(body=b"")
-    line = f"HTTP {spec.method} {spec.http}: {response.status} {response.reason}"
-    text = f"{line} Output: {response.body.decode(errors='replace')}"
-    if response.status == 429:
-        return Outcome("warning", text)
-    return Outcome("passing" if 200 <= response.status < 300 else "critical", text)
+    return response
+
+
+def _split(url: str) -> SplitResult:
+    """Parse a URL. Raises: ValueError, which unlike that of `urlsplit` quotes no part of a password."""
+    try:
+        parts = urlsplit(url)
+        _ = parts.port
+    except ValueError:
+        if "@" not in url:
+            raise
+        advice = "check the host and port, and percent-encode special characters in the password"
+        raise ValueError(f"invalid URL {mask_invalid_url(url)}: {advice}") from None
+    return parts
+
+
+def _basic_credentials(url: SplitResult) -> str:
+    return base64.b64encode(f"{unquote(url.username or '')}:{unquote(url.password or '')}".encode()).decode()
+
+
+def _without_echo(text: str, url: SplitResult) -> str:
+    """Mask the URL's password in a response that repeats the request, as debug pages do."""
+    if url.password:
+        for secret in (_basic_credentials(url), url.password, unquote(url.password)):
+            if len(secret) >= _MIN_ECHO_LENGTH:
+                text = text.replace(secret, MASK)
+    return text
 
 
 def _without_brackets(url: str) -> str:
@@ -81,7 +121,9 @@ def _without_brackets(url: str) -> str:
 
 
 def _redirected(request: _Request, response: _HttpResponse) -> _Request:
-    url = urljoin(request.url, _without_brackets(response.location))
+    location = _without_brackets(response.location)
+    _split(location)  # an error of `urljoin` could quote a password
+    url = urljoin(request.url, location)
     headers = request.headers
     if urlsplit(url).netloc != urlsplit(request.url).netloc:
         # These headers were meant only for the first host.
@@ -99,7 +141,7 @@ async def _exchange(request: _Request, spec: CheckSpec, network: Network, run_de
     # As in programs written in Go, `http://:80/` means this host.
     host = unquote(url.hostname or ("localhost" if url.port else ""))
     if url.scheme not in _DEFAULT_PORTS or not host:
-        raise ValueError(f"invalid URL {request.url}: expected http://HOST or https://HOST")
+        raise ValueError(f"invalid URL {mask_invalid_url(request.url)}: expected http://HOST or https://HOST")
     port = url.port or _DEFAULT_PORTS[url.scheme]
     async with network.connect(
         host, port, spec, tls=url.scheme == "https", public_only=not network.allow_link_local
@@ -132,8 +174,7 @@ def _to_bytes(request: _Request, url: SplitResult) -> bytes:
     host = host if host.isascii() else host.encode("idna").decode()
     headers = {"Host": host, "User-Agent": _USER_AGENT, "Accept": "text/plain, text/*, */*", "Connection": "close"}
     if url.username is not None:
-        secret = f"{unquote(url.username)}:{unquote(url.password or '')}"
-        headers["Authorization"] = "Basic " + base64.b64encode(secret.encode()).decode()
+        headers["Authorization"] = "Basic " + _basic_credentials(url)
     if request.body or request.method in ("POST", "PUT", "PATCH"):
         headers["Content-Length"] = str(len(request.body))
     own = {name.lower() for name in request.headers}

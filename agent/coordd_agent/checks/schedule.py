@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from coordd.messages.command import CheckStatus
 from coordd.messages.local import CheckSpec
+from coordd.settings.passwords import mask_text
 
 MAX_OUTPUT_BYTES = 4096
 _ERROR_NUMBER = re.compile(r"\A\[Errno -?\d+\] ")
@@ -79,7 +80,7 @@ async def run_check(
         outcome = await _try(spec, probe)
         if current is not None:
             thresholds.status = current()
-        report(check_id, thresholds.update(outcome.status), shorten(outcome.output))
+        report(check_id, thresholds.update(outcome.status), shorten(mask_text(outcome.output)))
 
     due = loop.time() + random.uniform(0, interval)  # noqa: S311  spreads load, guards nothing
     if soon and (first := loop.time() + random.uniform(0, FIRST_RESULT_S)) < due:  # noqa: S311

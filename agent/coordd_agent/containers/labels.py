@@ -31,6 +31,7 @@ from coordd.messages.durations import parse_duration
 from coordd.services.check_kinds import MAX_DURATION_MS, SETTINGS
 from coordd.services.service import SERVICE
 from coordd.settings.config import build, from_string
+from coordd.settings.passwords import mask_text
 from coordd_agent.containers import registrator_labels
 from coordd_agent.containers.addresses import Attachment, Endpoint
 from coordd_agent.containers.replies import LABEL_PREFIX, NOT_HEALTHY, Container
@@ -180,7 +181,7 @@ def _check_setting(name: str, text: str, target: str) -> tuple[str, Any]:
         if name == "script":
             return name, shlex.split(text)
     except ValueError as error:
-        raise ConfigError(f"check.{name} = {text!r}: {error}") from None
+        raise ConfigError(f"check.{name} = {mask_text(text)!r}: {error}") from None
     if name == "http" and text.startswith("/"):
         return name, f"http://{target}{text}"
     if name in _AT_OWN_ADDRESS and text == "true":

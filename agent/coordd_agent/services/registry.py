@@ -19,7 +19,8 @@ from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.messages.durations import format_duration
 from coordd.messages.local import CheckSpec
 from coordd.services.check_kinds import IN_CONTAINER, REFUSED_CHECK, kind_of
-from coordd_agent.checks.schedule import expired_output
+from coordd.settings.passwords import mask_text
+from coordd_agent.checks.schedule import Report, expired_output
 from coordd_agent.services.registrations import NO_REGISTRATIONS, LocalCheck, LocalService, Registrations, unknown_check
 
 
@@ -62,11 +63,12 @@ class Registry:
         on_change: Callable[[frozenset[str]], None] = lambda ids: None,
         on_result: Callable[[bool], None] = lambda urgent: None,
         inherited: Mapping[str, FieldValue] = {},
+        on_status: Report = lambda check_id, status, output: None,
     ) -> None:
         """`on_change` gets the ids of checks whose status or output changed, or an empty set if the
         registrations changed. `on_result` is called when `saved_results` needs to be persisted,
         with True if that is urgent. `inherited` holds the extension fields for services that set
-        none of them."""
+        none of them. `on_status` gets each change of a status, and a first result unless it passes."""
         self.registered = NO_REGISTRATIONS
         self.checks: dict[str, CheckState] = {}
         """The checks that the agent runs. Maintenance is not among them; see `catalog_checks`."""
@@ -85,6 +87,7 @@ class Registry:
         self._refused = 0
         self._on_change = on_change
         self._on_result = on_result
+        self._on_status = on_status
         self._inherited = inherited
 
     @property
@@ -123,7 +126,7 @@ class Registry:
             if known.has_result:
                 return msgspec.structs.replace(known, spec=check.spec, service_id=check.service_id)
         if (result := self._restored.get(check_id)) is not None:
-            return CheckState(check.spec, check.service_id, result.status, result.output, has_result=True)
+            return CheckState(check.spec, check.service_id, result.status, mask_text(result.output), has_result=True)
         return CheckState(check.spec, check.service_id, check.spec.status)
 
     def is_ttl(self, check_id: str) -> bool:
@@ -136,10 +139,13 @@ class Registry:
         known = self.checks.get(check_id)
         if known is None:
             return
+        output = mask_text(output)
         now = msgspec.structs.replace(known, status=status, output=output, has_result=True)
         if now == known:
             return
         self.checks[check_id] = now
+        if status != (known.status if known.has_result else "passing"):
+            self._on_status(check_id, status, output)
         if (known.status, known.has_result) != (status, True):
             self._on_result(not known.has_result)
         if (known.status, known.output) != (status, output):
@@ -227,7 +233,7 @@ class Registry:
             if last is None or self.checks.get(key) is not state or last.service_id != state.service_id:
                 continue
             if not state.spec.ttl_ms:
-                self.checks[key] = msgspec.structs.replace(state, status=last.status, output=last.output)
+                self.checks[key] = msgspec.structs.replace(state, status=last.status, output=mask_text(last.output))
                 self._on_change(frozenset({key}))
             elif last.status == "critical" and state.status != "critical":
                 self.expire_ttl(key, last.output)

@@ -467,7 +467,7 @@ class _Builder:
         converted = _convert(_without_none(kind), value)
         problem = "" if converted is UNSET else spec.find_error(converted)
         if problem is not None:
-            shown = "…" if spec.secret else _shown(value)
+            shown = "…" if spec.secret else _shown(value, is_url=key.rpartition(".")[2] == "http")
             raise self._error(key, f"= {shown}: must be {spec.allowed(kind)}{problem}")
         return self._directory / os.path.expanduser(converted) if isinstance(converted, Path) else converted
 
@@ -493,8 +493,10 @@ class _Builder:
         return ConfigError(f"{self._source}: {key} {sentence}{f' (line {line})' if line else ''}")
 
 
-def _shown(value: Any) -> str:
-    text = repr(value)
+def _shown(value: Any, *, is_url: bool = False) -> str:
+    from coordd.settings.passwords import mask_invalid_url, mask_text
+
+    text = repr(mask_invalid_url(value)) if is_url and isinstance(value, str) else mask_text(repr(value))
     return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}…"
 
 

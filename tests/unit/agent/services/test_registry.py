@@ -11,6 +11,7 @@ import pytest
 from coordd.errors import InvalidError, NotFoundError, StorageError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
+from coordd_agent.services import check_log
 from coordd_agent.services import registrar as registrar_module
 from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrar import MAX_LINES, CriticalServices, Registrar
@@ -45,6 +46,26 @@ def test_result_survives_a_change_of_its_check() -> None:
     assert registry.checks["service:web:2"].status == "critical"
     put_service(registry, WEB, [TCP, CheckSpec(ttl_ms=1_000, status="warning")])
     assert registry.checks["service:web:2"].status == "warning"
+
+
+async def test_flapping_check_is_logged_at_a_limited_rate(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caplog.set_level(logging.INFO, check_log.log.name)
+    monkeypatch.setattr(check_log, "WINDOW_S", 0.0)
+    registry = Registry(on_status=check_log.CheckLog().changed)
+    put_service(registry, WEB, [TCP, TTL])
+    registry.report("service:web", "passing", "first")
+    registry.report("service:web", "passing", "other output")
+    assert not caplog.messages
+    for _ in range(50):
+        registry.report("service:web", "passing", "")
+        registry.report("service:web", "critical", "two\nlines")
+    registry.expire_ttl("service:web:2", "TTL expired")
+    assert caplog.messages[check_log.MAX_LINES :] == ["check service:web:2 is now critical: 'TTL expired'"]
+    await eventually(lambda: "is now critical, after 99 changes in 0 s: 'two\\nlines'" in caplog.text)
+    registry.report("service:web", "passing", "fine")
+    assert caplog.messages[-1] == "check service:web is now passing: 'fine'"
 
 
 def test_changes_are_reported_once() -> None:
