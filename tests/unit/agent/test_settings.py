@@ -41,7 +41,7 @@ def test_example_services_can_be_registered() -> None:
     assert not errors
     assert known.services["web"].definition.tags == ("blue",)
     assert known.checks["service:web"].spec.http == "http://127.0.0.1:8080/"
-    assert known.checks["ssh"].service_id == ""
+    assert list(known.checks) == ["service:web"], "a failing host check would take every service out of DNS"
 
 
 @pytest.mark.parametrize(

@@ -126,14 +126,15 @@ EXAMPLES = {
             "services[].port": 8080,
             "services[].checks[].name": "home page",
             "services[].checks[].http": "http://127.0.0.1:8080/",
-            "checks[].id": "ssh",
-            "checks[].tcp": "127.0.0.1:22",
         },
         shown={
             "services[].meta": {"version": "1.2"},
             "services[].checks[].headers": {"Host": "www.example.com"},
+            "checks[].id": "ssh",
+            "checks[].tcp": "127.0.0.1:22",
             "checks[].headers": {"Host": "www.example.com"},
         },
+        left_out=frozenset({"checks[]"}),
     ),
 }
 
