@@ -80,6 +80,10 @@ _HOW_TO_BE_ALLOWED = (
     "--token-file or COORD_TOKEN_FILE names the file with a token's secret. "
     "An operator can create one: coordctl acl token create"
 )
+_OUTAGE_ADVICE = {
+    ExitCode.NO_LEADER: "`coordctl members` shows which servers are missing. Reads with --consistency stale need no leader.",
+    ExitCode.OUTCOME_UNKNOWN: "Check the result before you retry. `coordctl members` shows whether servers are missing.",
+}
 
 
 class UsageError(ConfigError):
@@ -122,6 +126,10 @@ class Call:
         """Return a hint on how to get a token, or "" if one is set. It is printed after a
         permission error."""
         return "" if self._has_token else _HOW_TO_BE_ALLOWED
+
+    def outage_advice(self, status: ExitCode) -> str:
+        """Return the next step after a request has failed with this exit code, or ""."""
+        return "" if self._link is None or self.render.json else _OUTAGE_ADVICE.get(status, "")
 
     @property
     def _has_token(self) -> bool:
@@ -205,7 +213,7 @@ def _report(error: CoorddError, render: Renderer, call: Call | None) -> ExitCode
     """Print the error of a failed command, and return its exit code."""
     status = exit_code(error)
     code = error.code if isinstance(error, RequestError) else "usage" if isinstance(error, ConfigError) else "error"
-    sentence, advice = str(error), ""
+    sentence, advice = str(error), call.outage_advice(status) if call else ""
     if isinstance(error, DeniedError) and call is not None:
         from coordd.access.authorizer import ANONYMOUS_HINT
 

@@ -25,7 +25,7 @@ from coordd.errors import (
     TransportError,
 )
 from coordd.messages import reasons
-from coordd.messages.client import Body, Consistency, Info, ReadResult, ServerInfo
+from coordd.messages.client import Body, Consistency, Info, ReadResult, ServerInfo, ServersRequest
 from coordd.messages.command import Command
 from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
@@ -164,9 +164,13 @@ class Link:
         with self._direct([server], SERVER_TIMEOUT_S) as direct:
             return request_types.expect(direct.ask(request_types.request(body, None, server.client_address)), kind)
 
-    def ask_servers(self, servers: Sequence[ServerInfo]) -> dict[str, Info]:
+    def ask_servers(self, servers: Sequence[ServerInfo], *, probe: bool = False) -> dict[str, Info]:
         """Fetch the status of all servers concurrently. Return the replies by public key, omitting
-        unreachable servers, and those at whose address another server answers."""
+        unreachable servers, and those at whose address another server answers.
+
+        A server without a leader can't confirm a denial, so a restricted token's request times out.
+        `probe` adds a request that needs no permission, and such a server gets an empty status.
+        """
         if not servers:
             return {}
         direct = self._direct(servers, SERVER_TIMEOUT_S)
@@ -174,7 +178,14 @@ class Link:
             pending: dict[str, Future[Info]] = {
                 server.public_key: direct.start(request_types.info(server.client_address)) for server in servers
             }
+            probes = {
+                server: direct.start(request_types.request(ServersRequest(), None, server.client_address))
+                for server in (servers if probe else ())
+            }
             answers = {server: _answer(pending[server.public_key]) for server in servers}
+            for server, reply in probes.items():
+                if answers[server] is None and reply.exception() is None:
+                    answers[server] = Info({})
             return {server.public_key: info for server, info in answers.items() if info and info.is_from(server)}
         finally:
             direct.close()

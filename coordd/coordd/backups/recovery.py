@@ -231,7 +231,7 @@ def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]
     if chosen.name == content.end.name:
         if content.written:
             lag = "That is the cluster's own time, which may be behind."
-            warnings.append(f"The last write that is left was made at {content.written}. {lag}")
+            warnings.append(f"The last write that is left was made at or after {content.written}. {lag}")
         if content.committed < chosen.index:
             warnings.append(f"Entries after {content.committed} may never have been acknowledged, but now take effect.")
     warnings.append(

@@ -1,6 +1,6 @@
 """Diagnoses a server's problems from its metrics (`client.Info`), for operators."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 _MIB = 1024 * 1024
 
@@ -29,6 +29,13 @@ def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> l
     if ahead:
         problems.append(f"{name}: its clock is {span(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the others")
     return problems
+
+
+def explain_no_leader(voters: Sequence[bool], missing: Sequence[str]) -> str:
+    """Say what an election lacks. `voters` has whether each voter can be reached."""
+    needs = f"an election needs {len(voters) // 2 + 1} of {len(voters)} voters, and {sum(voters)} can be reached"
+    cause = f"; missing: {', '.join(missing)}" if missing else ": an election may be under way"
+    return f"No leader: {needs}{cause}."
 
 
 def span(seconds: float) -> str:

@@ -171,6 +171,7 @@ def test_plan_names_hosts_and_commands_in_order(stopped: StoppedServer) -> None:
     assert recovery.steps[2][1] == "coordctl operator recover s1/3/5 --write"
     assert "add-peer s2 --raft 10.0.0.2:8310 --client 10.0.0.2:8311" in recovery.steps[5][1]
     assert "after entry 5 of term 3 is lost" in recovery.may_be_lost[0]
+    assert "was made at or after" in recovery.may_be_lost[1]
     assert "Entries after 4 may never have been acknowledged" in recovery.may_be_lost[2]
 
 

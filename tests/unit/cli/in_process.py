@@ -22,6 +22,7 @@ from coordd_cli.program import app
 TIMEOUTS = (
     "coordd.client.request_types._LEAVE_S",
     "coordd_cli.connect.SERVER_TIMEOUT_S",
+    "coordd_cli.explanations.READ_TIMEOUT_S",
     "coordd_cli.parsing.completion.SECONDS",
 )
 """These are too short for a busy machine, so tests raise them to a minute."""

@@ -193,7 +193,9 @@ def test_resolve_command(environment: dict[str, str]) -> None:
         resolved = coordctl("resolve", "web", environment=environment)
         assert (resolved.returncode, resolved.stdout.split()[4:]) == (0, ["web.service.coord.", "7", "A", "10.0.0.1"])
         none = coordctl("resolve", "none.service.coord", "--dns-port", str(port), environment=environment)
-        assert (none.returncode, none.stderr) == (3, "coordctl: none.service.coord: no such name\n")
+        hint, error = none.stderr.splitlines()
+        assert (none.returncode, error) == (3, "coordctl: none.service.coord: no such name")
+        assert "`coordctl resolve none.service.coord --trace`" in hint
         empty = coordctl("resolve", "h1.node.coord", "--type", "aaaa", environment=environment)
         assert (empty.returncode, empty.stderr) == (3, "coordctl: h1.node.coord: no AAAA record\n")
     # A query may be retried, so duplicates are dropped.

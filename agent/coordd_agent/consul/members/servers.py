@@ -20,6 +20,7 @@ from coordd.messages.client import (
     Servers,
     ServersRequest,
 )
+from coordd.messages.diagnosis import explain_no_leader
 from coordd.messages.metrics_history import Sample
 from coordd.messages.query import ListNodes, Nodes
 from coordd.types import server_name
@@ -80,11 +81,7 @@ async def _without_leader(request: Request) -> Answer:
         else:
             missing.append(row["Name"])
         rows.append(row)
-    voters = [row["Healthy"] for row in rows if row["Voter"]]
-    advice = (
-        f"No leader: an election needs {len(voters) // 2 + 1} of {len(voters)} voters, and {sum(voters)} can be reached"
-    )
-    advice += f"; missing: {', '.join(missing)}." if missing else ": an election may be under way."
+    advice = explain_no_leader([row["Healthy"] for row in rows if row["Voter"]], missing)
     return Answer({"Servers": rows, "Leader": {}, "FailureTolerance": 0, "Advice": [advice], "History": []})
 
 

@@ -14,6 +14,7 @@ from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.call import Call, command
+from coordd_cli.explanations import explain, host_notes, quorum_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
@@ -35,9 +36,11 @@ def list_nodes(
     matching = [node for node in call.link.read(ListNodes(), Nodes).nodes if name in ("", node.node)]
     if name and not matching:
         raise NotFoundError(f"there is no node {name}")
-    statuses = _node_statuses(call.link.read(ListChecks(), Checks))
+    checks = call.link.read(ListChecks(node=name), Checks)
+    statuses = _node_statuses(checks)
     rows = [{**as_object(node), "status": statuses.get(node.node, "")} for node in matching]
     call.render.rows(rows, ["node", "address", "status", "meta"])
+    explain(call, host_notes(checks.checks))
 
 
 @nodes.command("deregister")
@@ -87,7 +90,7 @@ def members(call: Call) -> None:
     from coordd_cli.commands.groups.moves import groups_beside
 
     servers = call.link.request(ServersRequest(), Servers).servers
-    answers = call.link.ask_servers(servers)
+    answers = call.link.ask_servers(servers, probe=True)
     rows = _server_rows(servers, answers)
     try:
         rows += _agents(call)
@@ -110,6 +113,7 @@ def members(call: Call) -> None:
                 call.render.note(sentence)
     for note in _cut_off(servers, answers):
         call.render.note(note)
+    explain(call, quorum_notes(servers, answers))
 
 
 def _cut_off(servers: Iterable[ServerInfo], answers: Mapping[str, Info]) -> Iterator[str]:

@@ -31,6 +31,7 @@ from coordd.types import ServerId, server_name
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.members import upgrade
 from coordd_cli.commands.members.can_stop import can_stop
+from coordd_cli.explanations import explain, quorum_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
@@ -144,7 +145,7 @@ def list_peers(call: Call) -> None:
     from coordd_cli.connect import role_of, version_of
 
     servers = call.link.request(ServersRequest(), Servers).servers
-    answers = call.link.ask_servers(servers)
+    answers = call.link.ask_servers(servers, probe=True)
     roles = {server.id: role_of(server, answers) for server in servers}
     leader = next((answers.get(server.public_key) for server in servers if roles[server.id] == "leader"), None)
     peers: dict[str, PeerInfo] = {peer.id: peer for peer in leader.peers} if leader else {}
@@ -168,6 +169,7 @@ def list_peers(call: Call) -> None:
         )
     columns = ["name", "raft_address", "client_address", "role", "match", "contact_ms", "level", "priority", "version"]
     call.render.rows(rows, columns)
+    explain(call, quorum_notes(servers, answers))
     if "leader" not in roles.values():
         raise NoLeaderError("no server leads: the cluster is not bootstrapped, or has no quorum")
 
@@ -381,6 +383,8 @@ def _show(call: Call, content: "DirectoryContent", again: str) -> None:
             "survivor": str(content.end),
         }
     )
+    if content.written:
+        explain(call, [f"The last write was made at or after {content.written}: the cluster's own time may be behind."])
     if content.damage:
         call.render.note("This server can't bootstrap a new cluster: leave it out below.")
     call.render.note(f"Run this on each surviving host. Then: {again} {content.end} …")

@@ -11,8 +11,10 @@ from coordd.errors import CoorddError, InvalidError, NotFoundError
 from coordd.messages.client import DnsTrace, Info, InfoRequest
 from coordd.messages.local import TraceQuestion
 from coordd.messages.query import Health, HealthEntry, RegisteredService, ServiceHealth
+from coordd.processes.advice import shell_command
 from coordd.settings.config import split_address
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.explanations import explain
 from coordd_cli.parsing import completion
 from coordd_cli.render import as_object
 
@@ -57,6 +59,8 @@ def resolve(
         )
     if not answer.answers:
         reason = "no such name" if answer.status == "NXDOMAIN" else f"no {record_type.upper()} record"
+        if answer.status == "NXDOMAIN" and {"service", "query"} & set(full.lower().split(".")[1:]):
+            explain(call, [f"`{shell_command('coordctl resolve {} --trace', full)}` shows why no instance is in DNS"])
         raise NotFoundError(f"{full}: {reason}")
     if call.render.json:
         call.render.record(asdict(answer))

@@ -32,6 +32,7 @@ from coordd.services.check_kinds import REFUSED_CHECK, SETTINGS
 from coordd.services.service import with_defaults
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import check_document, instance_document
+from coordd_cli.explanations import check_notes, explain, host_notes, optional_read, service_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.registration_options import described_service, registered_checks, with_registration_options
@@ -39,6 +40,7 @@ from coordd_cli.render import shortened
 
 _DEFINITIONS = (".json", ".hcl", ".toml")
 """Endings of definition files, which `consul services register` takes in place of a name."""
+_ENROLL_ADVICE = "The agent has no token of its own: set join_token_file in its file, and restart it."
 
 services = noun()
 checks = noun()
@@ -118,6 +120,7 @@ def list_services(
     if name:
         health = call.link.read(ServiceHealth(name), Health).entries
         call.render.rows(map(instance_document, health), ["service", "id", "node", "address", "port", "status", "tags"])
+        explain(call, check_notes(info for entry in health for info in entry.checks))
     else:
         names = call.link.read(ListServices(), ServiceNames).services
         worst = _worst_statuses(call)
@@ -126,6 +129,8 @@ def list_services(
             for service_name, tags in names
         ]
         call.render.rows(rows, ["service", "tags", "status"])
+        if worst and (summary := optional_read(call, ListServices(troubles=True), ServiceNames)) and summary.troubles:
+            explain(call, service_notes(summary.troubles.services))
     for refused in call.link.read(ListChecks(ids=(REFUSED_CHECK,)), Checks).checks:
         if refused.check.id == REFUSED_CHECK:  # older servers return all checks
             call.render.note(f"{refused.node}: {refused.check.output}")
@@ -188,6 +193,8 @@ def list_checks(
     if not call.render.json:
         rows = [row | {"output": shortened(row["output"] or row["notes"])} for row in rows]
     call.render.rows(rows, ["node", "check", "service", "status", "since", "output"])
+    if service and not local and (health := optional_read(call, ServiceHealth(service), Health)):
+        explain(call, host_notes(info for entry in health.entries for info in entry.checks if node in ("", info.node)))
 
 
 @checks.command("pass")
@@ -221,4 +228,5 @@ def _print_result(call: Call, sentence: str, id_: str, reply: Ok) -> None:
     for warning in reply.warnings:
         call.render.note(f"warning: {warning}")
     if reply.text:
-        call.render.note(f"the catalog does not know yet: {reply.text}")
+        advice = _ENROLL_ADVICE if "anonymous token lacks" in reply.text else ""
+        call.render.note(f"the catalog does not know yet: {reply.text}", advice)
