@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -104,6 +105,15 @@ UPDATES = [
     repeated("kv put k v --flags 7", "", "kv get k"),
     repeated("kv versions on v/", "--keep 3 --max-age 400d --max-mib 99", "kv versions list"),
     repeated("operator history on", "--keep 3h --keep-mib 99", "operator history"),
+    Update("operator history on --keep 3h --keep-mib 99", "operator history off", "operator history", "its limits"),
+    repeated(
+        "services register web",
+        SERVICE,
+        "services list --local",
+        "its tags, its port, its meta, its weight_warning, its enable_tag_override, its failover",
+    ),
+    repeated(f"services register web --ttl 1h {SERVICE}", "", "services list --local"),
+    repeated("services register db --ttl 1h", "--check-notes n", "checks list --local", "its check's notes"),
     repeated("maint --enable", "--reason kernel", "maint"),
     repeated("services maintenance on", "--reason kernel", "maint"),
 ]
@@ -124,6 +134,23 @@ def test_update_keeps_a_field_or_prints_what_restores_it(site: Site, row: Update
     else:
         assert " lost " not in notes
     assert site.state(row.show) == before
+
+
+def test_registration_names_a_removed_check(site: Site) -> None:
+    site.run("services register checked --ttl 1h")
+    assert "lost the ttl check service:checked" in site.run("services register checked")
+
+
+def test_registration_prints_what_restores_the_timing_of_its_check(site: Site) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        register = f"services register timed --tcp 127.0.0.1:{listener.getsockname()[1]}"
+        site.run(f"{register} --interval 90s --check-timeout 1500ms")
+        notes = site.run(register)
+        assert "lost its check's interval, its check's timeout" in notes
+        (options,) = re.findall("repeat the command with: (.*)", notes)
+        assert " lost " not in site.run(f"{register} {options}")
+        assert options in site.run(register)
+        site.run("services deregister timed")
 
 
 def test_datacenter_restrictions_are_reported_and_never_widened_by_a_restore(site: Site) -> None:

@@ -120,6 +120,10 @@ def history(
     )
     done = call.link.write(wanted, Done)
     call.render.done("the history of keys is off" if switch == "off" else "the history of keys is on", index=done.index)
+    if switch == "off":
+        from coordd_cli.updates import losses
+
+        losses.of_history(call, current)
 
 
 @raft.command("bootstrap")

@@ -56,12 +56,15 @@ Local = Annotated[bool, typer.Option("--local", help="List the agent's local ent
 @with_registration_options
 def register(call: Call, name: Annotated[str, typer.Argument(help="The service's name.")], **given: Any) -> None:
     """Register a service with this host's agent, replacing any service with the same id."""
+    from coordd_cli.updates import registrations
+
     if Path(name).suffix in _DEFINITIONS and is_file(Path(name)):
         raise UsageError(f"{name} is a file: put it into the agent's services_dir and type `coordctl reload`")
     (service, later), checks = described_service(name, given), registered_checks(given)
     if later and (obstacle := call.link.client.agent_obstacle()):
         raise obstacle  # the agent would silently drop these fields
-    reply = call.link.local(RegisterService(service, checks, later), Ok)
+    with registrations.of_service(call, service.id, given):
+        reply = call.link.local(RegisterService(service, checks, later), Ok)
     _print_result(call, f"service {service.id} is registered", service.id, reply)
     if fault := dns_fault(name):
         call.render.note(fault)

@@ -1,0 +1,89 @@
+"""Report what `services register` removes from the service that it replaces."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from msgspec.structs import asdict
+
+from coordd.errors import CoorddError
+from coordd.messages.client import ReadResult
+from coordd.messages.command import CheckDefinition
+from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody
+from coordd.messages.query import Checks, Registered
+from coordd.services.check_kinds import SETTINGS
+from coordd.services.service import SERVICE, with_defaults
+from coordd_cli.call import Call
+from coordd_cli.connect import Link
+from coordd_cli.parsing.registration_options import flag
+from coordd_cli.updates import losses
+
+_CHECK_FIELDS = {"interval_ms": "interval", "timeout_ms": "timeout", "notes": "notes"}
+"""The settings of a check that an agent reports, with their names in `CheckDefinition`."""
+
+
+@contextmanager
+def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterator[None]:
+    """Warn after the block of the fields and checks that the service has lost. `given` has the
+    options of `services register`."""
+    old = _fields(call.link, service_id)
+    old_checks = _checks(call.link, service_id) if old else {}
+    yield
+    if not old or not (new := _fields(call.link, service_id)):
+        return
+    subject, names, options = f"service {service_id}", [], []
+    for field in SERVICE:
+        value = old[field.name]
+        if value == new[field.name] or (given.get(f"service_{field.name}") or None) != (field.setting.default or None):
+            continue
+        if field.is_native:
+            names.append(f"its {field.name}")
+            options += _options(flag(field), value)
+        else:
+            losses.warn(call, subject, [f"its {field.name} {value}"], "only the HTTP API can restore that")
+    new_checks, removed = _checks(call.link, service_id), []
+    if old_checks is None or new_checks is None:
+        old_checks = new_checks = {}
+    for check in old_checks.values():
+        kept = new_checks.get(check.id)
+        if kept is None or kept.type != check.type:
+            removed.append(f"the {check.type} check {check.id}")
+            continue
+        for setting, name in _CHECK_FIELDS.items():
+            field, value = SETTINGS[setting], getattr(check, name)
+            if value not in ("", getattr(kept, name)) and given[f"check_{setting}"] == field.setting.default:
+                names.append(f"its check's {name}")
+                options += [flag(field), value]
+    losses.warn(call, subject, names, losses.repeat_with(*options))
+    losses.warn(call, subject, removed, "a registration replaces the checks, so register the service with them again")
+
+
+def _options(option: str, value: object) -> list[str]:
+    if value is True:
+        return [option]
+    if isinstance(value, dict):
+        value = [f"{key}={item}" for key, item in value.items()]
+    return [word for item in (value if isinstance(value, list | tuple) else [value]) for word in (option, str(item))]
+
+
+def _read(link: Link, request: LocalBody) -> object:
+    with suppress(CoorddError):
+        return link.local(request, ReadResult, losses.READ_TIMEOUT_S).value
+    return None
+
+
+def _fields(link: Link, service_id: str) -> dict[str, Any]:
+    """Return a service's fields by name, or nothing if it is unknown or can't be read."""
+    reply = _read(link, ListLocalServices(with_owners=True))
+    for entry in reply.services if isinstance(reply, Registered) else ():
+        if entry.service.id == service_id:
+            return asdict(entry.service) | with_defaults(entry.later)
+    return {}
+
+
+def _checks(link: Link, service_id: str) -> dict[str, CheckDefinition] | None:
+    """Return the checks of a service by id, or None if they can't be read."""
+    reply = _read(link, ListLocalChecks(service_id))
+    if not isinstance(reply, Checks):
+        return None
+    return {info.check.id: info.check for info in reply.checks if info.check.service_id == service_id}
