@@ -27,6 +27,7 @@ ALLOWED = {
     "agent.reload": "prints each line by itself",
     "call._report": "replaces the last sentence, which follows any quoted name",
     "check_kinds.find_error": "removes the place of a setting",
+    "http._without_echo": "masks a password",
     "labels._service": "removes the place of a setting",
     "environment.load_settings": "names the variable of a missing setting",
     "released_advice.safe_errors": "replaces an older server's harmful advice",
