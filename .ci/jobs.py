@@ -62,7 +62,8 @@ def third_party(name: str, purpose: str, *commands: str, **fields: object) -> Jo
 def subject(name: str, purpose: str, minutes: int, paths: tuple[str, ...], directory: str = "") -> Job:
     """Return the job for the extended tests in one directory of tests/e2e, by default that with the job's name."""
     own = tests(f"e2e/{directory or name}")
-    command = pytest(3, "extended", own, ignore=(path for path in PACKAGE_TESTS if path.startswith(own)))
+    elsewhere = (path for path in PACKAGE_TESTS + RECOVERY_TESTS if path.startswith(own))
+    command = pytest(3, "extended", own, ignore=elsewhere)
     return extended(name, purpose, command, minutes=minutes, paths=own + paths)
 
 
@@ -98,8 +99,9 @@ STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_s
 
 # Extended tests that are not in the job of their directory.
 PACKAGE_TESTS = tests("e2e/systemd/test_package.py e2e/systemd/test_package_files.py")
+RECOVERY_TESTS = tests("e2e/systemd/test_recovery.py")
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
-OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS
+OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS
 
 SUBJECTS = (
     subject("backups", "saving, archiving and restoring", 4, BACKUPS + cli("setup/backups.py")),
@@ -354,6 +356,19 @@ JOBS = (
         f"pytest -q -m extended {' '.join(PACKAGE_TESTS)}",
         paths=("release", "systemd", "package_version.py", "pyproject.toml", "requirements.lock", *PACKAGE_TESTS),
         packages="lintian man-db",
+    ),
+    extended(
+        "recovery",
+        "the manual's recovery from off-site copies, on hosts with the Debian package",
+        f"pytest -q -m extended {' '.join(RECOVERY_TESTS)}",
+        minutes=20,
+        paths=(
+            "systemd",
+            *below("docs", "backup.md production.md troubleshooting.md"),
+            *cli("backups setup"),
+            *core("backups"),
+            *tests("e2e/systemd"),
+        ),
     ),
     extended(
         "rolling-upgrade",
