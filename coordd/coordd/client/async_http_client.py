@@ -5,7 +5,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import AsyncGenerator, Callable
-from contextlib import ExitStack, aclosing, closing
+from contextlib import ExitStack, aclosing, closing, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -184,7 +184,8 @@ class AsyncHttpClient(AsyncRequests):
             try:
                 for part in exchange.parts():
                     async with asyncio.timeout(exchange.timeout):
-                        await _send(connection, part)
+                        with suppress(ConnectionError, ssl.SSLEOFError):  # an early response may give the reason
+                            await _send(connection, part)
                         while not exchange.receive(await _receive(connection)):
                             pass
             except OSError as error:

@@ -3,10 +3,11 @@ socket. `http_base.py` lists the differences to `Client`."""
 
 import os
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from copy import copy
 from typing import TypeVar
@@ -27,6 +28,7 @@ from coordd.client.protocol.blocking_query import WAIT_S, BlockingQuery, QueryLo
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
+from coordd.client.signals import reraise_from_handler
 from coordd.client.token_rotation import TokenFile
 from coordd.errors import ConflictError, CoorddError, RequestError, TransportError
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
@@ -141,6 +143,7 @@ class HttpClient(AnyClient):
         return self._connected
 
     def close(self) -> None:
+        """Close the subscriptions and the idle connections."""
         for subscribed in tuple(self._subscribed):
             subscribed.close()
         self._executor.shutdown(wait=False, cancel_futures=True)
@@ -183,10 +186,12 @@ class HttpClient(AnyClient):
                 with cancellation.watching(connection):
                     for part in exchange.parts():
                         connection.socket.settimeout(exchange.timeout)
-                        connection.socket.sendall(part)
+                        with suppress(ConnectionError, ssl.SSLEOFError):  # an early response may give the reason
+                            connection.socket.sendall(part)
                         while not exchange.receive(connection.socket.recv(RECEIVE_BYTES)):
                             pass
             except OSError as error:
+                reraise_from_handler(error)
                 exchange.retry_or_raise(error)
             else:
                 return exchange.reply()
@@ -202,6 +207,7 @@ class HttpClient(AnyClient):
                 with cancellation.watching(connection):
                     tls.do_handshake()
         except OSError as error:
+            reraise_from_handler(error)
             raise exchange.connect_error(error) from error
         return connection
 

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -66,6 +66,9 @@ from coordd.messages.query import (
 )
 from coordd.types import Index
 
+if TYPE_CHECKING:
+    from coordd.client._async.permissions import AsyncHiddenLists
+
 T = TypeVar("T")
 
 _steps = msgspec.msgpack.Decoder(tuple[Step, ...])
@@ -91,9 +94,11 @@ class AsyncRequests(ABC):
     """Whether the agent is known to support feature level 5."""
     _datacenter = ""
     _is_async = IS_ASYNC
+    _hidden_lists: "AsyncHiddenLists | None" = None
 
     @abstractmethod
-    async def ask(self, ask: ClientRequest[T]) -> T: ...
+    async def ask(self, ask: ClientRequest[T]) -> T:
+        """Send a request and return its result."""
 
     async def agent_obstacle(self) -> ConflictError | None:
         """Return why the agent can't forward requests of feature level 5, or None if it can. An
@@ -115,10 +120,21 @@ class AsyncRequests(ABC):
         return await follow_async(steps, self.ask)
 
     async def kv_get(self, key: str, *, consistency: Consistency = "default") -> KvPair | None:
+        """Return a key with its value and indexes, or None if it does not exist."""
         return await self.ask(request_types.kv_get(key, consistency))
 
+    async def _read_list(self, query: Query, consistency: Consistency) -> ReadResult:
+        result = await self.read(query, consistency=consistency)
+        if result.filtered:
+            from coordd.client._async.permissions import AsyncHiddenLists  # the authorizer is slow to import
+
+            self._hidden_lists = self._hidden_lists or AsyncHiddenLists()
+            await self._hidden_lists.check(self, query, result)
+        return result
+
     async def kv_list(self, prefix: str = "", *, consistency: Consistency = "default") -> tuple[KvPair, ...]:
-        result = await self.read(KvList(as_str("prefix", prefix)), consistency=consistency)
+        """Return the keys with this prefix that the token may read, with their values."""
+        result = await self._read_list(KvList(as_str("prefix", prefix)), consistency)
         return request_types.expect(result.value, KvPairs).pairs
 
     async def kv_keys(
@@ -128,7 +144,7 @@ class AsyncRequests(ABC):
         first separator past the prefix: with "/", `app/a/x` and `app/a/y` under `app/` become
         `app/a/`."""
         query = KvList(as_str("prefix", prefix), keys_only=True, separator=as_str("separator", separator))
-        result = await self.read(query, consistency=consistency)
+        result = await self._read_list(query, consistency)
         return request_types.expect(result.value, Keys).keys
 
     async def kv_history(
@@ -281,14 +297,16 @@ class AsyncRequests(ABC):
         return await self.ask(request_types.renew_session(session))
 
     async def destroy_session(self, session: str) -> None:
+        """Destroy a session, which releases its locks."""
         await self.ask(request_types.write(DestroySession(as_str("session", session))))
 
     async def instances(self, service: str, *, consistency: Consistency = "default") -> tuple[HealthEntry, ...]:
         """Return the instances of a service without a critical check, as DNS does."""
-        result = await self.read(ServiceHealth(as_str("service", service)), consistency=consistency)
+        result = await self._read_list(ServiceHealth(as_str("service", service)), consistency)
         return healthy_instances(result.value)
 
     async def servers(self) -> Servers:
+        """Return the cluster's servers and its leader."""
         return await self.ask(request_types.servers())
 
     async def info(self, server: str = "") -> Info:
