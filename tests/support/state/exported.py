@@ -35,12 +35,14 @@ def archive(state: StateHarness) -> tuple[ArchiveInfo, list[bytes]]:
         export.close()
 
 
-def restore(state: StateHarness, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[Done, set[Topic]]:
-    state.done(BeginRestore("r", info))
+def restore(
+    state: StateHarness, info: ArchiveInfo, chunks: Iterable[bytes], restore_id: str = "r"
+) -> tuple[Done, set[Topic]]:
+    state.done(BeginRestore(restore_id, info))
     number = 0
     for number, data in enumerate(chunks, start=1):
-        state.done(RestoreRows("r", number - 1, data))
-    done = state.done(FinishRestore("r", number))
+        state.done(RestoreRows(restore_id, number - 1, data))
+    done = state.done(FinishRestore(restore_id, number))
     changes = state.machine.changes
     clear(state)
     return done, changes

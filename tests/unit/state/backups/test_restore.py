@@ -15,7 +15,7 @@ from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, Fin
 from coordd.messages.datacenter import JoinDatacenter, Offer, ServerElsewhere
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.state.backups.export import Export
-from coordd.state.backups.restore import Leftovers
+from coordd.state.backups.restore import Leftovers, offline_id
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED
 from tests.support.state.exported import archive, clear, path_of, restore, rows
@@ -51,6 +51,16 @@ def fill(state: StateHarness) -> None:
     )
     state.done(c.KvPut("a", b"1", flags=(1 << 64) - 1))
     state.done(c.KvPut("b", b"2"))
+
+
+@pytest.mark.parametrize(("restore_id", "time"), [(offline_id(7), 7), ("7", None), ("offline-x", None)])
+def test_offline_restore_and_its_nodes_are_recognized(disk: StateHarness, restore_id: str, time: int | None) -> None:
+    fill(disk)
+    assert (disk.machine.offline_restore_time(), disk.machine.is_restored_without_owner("n")) == (None, False)
+    restore(disk, *archive(disk), restore_id)
+    disk.done(c.Register("later", "10.0.0.2"))
+    assert disk.machine.offline_restore_time() == time
+    assert list(filter(disk.machine.is_restored_without_owner, ("N", "later", "unknown"))) == ["N"]
 
 
 def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) -> None:
