@@ -21,6 +21,7 @@ from coordd.resolver.dns_query import query
 from tests.support.name_server import name_server, reply
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.cli.screen import on_screen
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 from tests.unit.cli.support import Cli
 
@@ -193,9 +194,9 @@ def test_resolve_command(environment: dict[str, str]) -> None:
         resolved = coordctl("resolve", "web", environment=environment)
         assert (resolved.returncode, resolved.stdout.split()[4:]) == (0, ["web.service.coord.", "7", "A", "10.0.0.1"])
         none = coordctl("resolve", "none.service.coord", "--dns-port", str(port), environment=environment)
-        hint, error = none.stderr.splitlines()
-        assert (none.returncode, error) == (3, "coordctl: none.service.coord: no such name")
-        assert "`coordctl resolve none.service.coord --trace`" in hint
+        assert (none.returncode, none.stderr) == (3, "coordctl: none.service.coord: no such name\n")
+        screen = on_screen(environment, "resolve", "none.service.coord")
+        assert "`coordctl resolve none.service.coord --trace`" in screen.written
         empty = coordctl("resolve", "h1.node.coord", "--type", "aaaa", environment=environment)
         assert (empty.returncode, empty.stderr) == (3, "coordctl: h1.node.coord: no AAAA record\n")
     # A query may be retried, so duplicates are dropped.

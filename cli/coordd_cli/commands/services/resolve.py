@@ -1,6 +1,7 @@
 """`coordctl resolve`: send a real DNS query to the agent."""
 
 import contextlib
+import sys
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Annotated
@@ -59,7 +60,8 @@ def resolve(
         )
     if not answer.answers:
         reason = "no such name" if answer.status == "NXDOMAIN" else f"no {record_type.upper()} record"
-        if answer.status == "NXDOMAIN" and {"service", "query"} & set(full.lower().split(".")[1:]):
+        can_trace = answer.status == "NXDOMAIN" and {"service", "query"} & set(full.lower().split(".")[1:])
+        if can_trace and sys.stderr.isatty():  # a script that polls for a name gets only the error
             explain(call, [f"`{shell_command('coordctl resolve {} --trace', full)}` shows why no instance is in DNS"])
         raise NotFoundError(f"{full}: {reason}")
     if call.render.json:
