@@ -1,7 +1,8 @@
 """Find and report what a write removes from a key, a policy or the key history's settings."""
 
 import json
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from coordd.client import request_types
@@ -42,16 +43,22 @@ def connection_options(call: Call, *, with_token: bool = True) -> list[str]:
 
 
 @contextmanager
-def of_key(call: Call, key: str, flags: int | None) -> Iterator[None]:
-    """Warn after the block if it has reset the key's flags, because `flags` was omitted."""
-    client, old = call.link.client, 0
-    if flags is None:
+def of_keys(call: Call, keys: Iterable[str], advice: str) -> Iterator[None]:
+    """Warn after the block, which writes these keys without flags, of the flags that they had.
+
+    `advice` has {} for the old flags. Keys that can't be read within `READ_TIMEOUT_S` in total are skipped.
+    """
+    client, old = call.link.client, dict[str, int]()
+    deadline = time.monotonic() + min(READ_TIMEOUT_S, call.settings.timeout_s)
+    for key in keys:
+        if (remaining := deadline - time.monotonic()) <= 0:
+            break
         with suppress(CoorddError):  # a token may be allowed to write a key that it can't read
-            reply = client.ask(request_types.read(KvGet(key), timeout=min(READ_TIMEOUT_S, call.settings.timeout_s)))
-            old = next((pair.flags for pair in request_types.expect(reply.value, KvPairs).pairs), 0)
+            reply = client.ask(request_types.read(KvGet(key), timeout=remaining))
+            old |= {pair.key: pair.flags for pair in request_types.expect(reply.value, KvPairs).pairs if pair.flags}
     yield
-    if old:
-        warn(call, f"key {key}", [f"its flags {old}"], repeat_with("--flags", str(old)))
+    for key, flags in old.items():
+        warn(call, f"key {key}", [f"its flags {flags}"], advice.format(flags))
 
 
 def of_policy(call: Call, old: PolicyInfo | None, description: str | None, *, keeps_datacenters: bool) -> None:

@@ -24,6 +24,7 @@ TIMEOUTS = (
     "coordd_cli.connect.SERVER_TIMEOUT_S",
     "coordd_cli.explanations.READ_TIMEOUT_S",
     "coordd_cli.parsing.completion.SECONDS",
+    "coordd_cli.updates.losses.READ_TIMEOUT_S",
 )
 """These are too short for a busy machine, so tests raise them to a minute."""
 _NEEDS_A_PROCESS = frozenset({"demo", "dev", "elect", "follow", "lock", "template", "watch"})

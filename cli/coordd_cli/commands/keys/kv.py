@@ -93,7 +93,7 @@ def put(
     content = value.encode("utf-8", "surrogateescape") if literal else _content(call, value)
     if len(content) > MAX_VALUE_BYTES:
         raise InvalidError(f"a value has at most {MAX_VALUE_BYTES} bytes, not {len(content)}")
-    with losses.of_key(call, key, flags):
+    with losses.of_keys(call, [key] if flags is None else [], losses.repeat_with("--flags") + " {}"):
         done = call.link.write(KvPut(key, content, flags or 0, cas=cas, fence=fence), Done)
         _require(done, key, cas)
     call.render.done(
@@ -227,7 +227,7 @@ class _Pair(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     key: str
     value: bytes | None
     """In base64 in the file."""
-    flags: int = 0
+    flags: int | msgspec.UnsetType = msgspec.UNSET
     namespace: str = ""
     partition: str = ""
 
@@ -237,7 +237,7 @@ class _HttpPair(msgspec.Struct, frozen=True, rename="pascal", forbid_unknown_fie
 
     key: str
     value: bytes | None
-    flags: int = 0
+    flags: int | msgspec.UnsetType = msgspec.UNSET
     session: str = ""
     lock_index: int = 0
     create_index: int = 0
@@ -300,6 +300,7 @@ def import_(
     locked."""
     from coordd.client.request_types import expect
     from coordd_cli.key_writes import records_holders, write_keys
+    from coordd_cli.updates import losses
 
     if prefix and directory is not None:
         raise UsageError("--prefix and -prefix can't be combined")
@@ -318,10 +319,12 @@ def import_(
     locked = {entry.name for entry in locks if entry.key}
     held = {key for key, name in names.items() if name in locked}
     held |= {
-        pair.key for pair in pairs if (isinstance(pair, _HttpPair) and pair.session) or records_holders(pair.flags)
+        pair.key for pair in pairs if (isinstance(pair, _HttpPair) and pair.session) or records_holders(pair.flags or 0)
     }
-    writes = [KvPut(names[pair.key], pair.value or b"", pair.flags) for pair in pairs if pair.key not in held]
-    write_keys(call.link, writes)
+    writes = [KvPut(names[pair.key], pair.value or b"", pair.flags or 0) for pair in pairs if pair.key not in held]
+    without_flags = (names[pair.key] for pair in pairs if pair.flags is msgspec.UNSET and pair.key not in held)
+    with losses.of_keys(call, without_flags, "to restore, set the flags of its entry to {} and import it again"):
+        write_keys(call.link, writes)
     call.render.done(f"keys imported: {len(writes)}", keys=len(writes))
     if held:
         call.render.note(

@@ -7,12 +7,13 @@ from typing import Annotated, TypeAlias
 import typer
 
 from coordd.errors import ConflictError, CoorddError
-from coordd.messages.command import Done, Fence, Step
+from coordd.messages.command import Done, Fence, KvPut, Step
 from coordd.messages.query import Transacted
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
 from coordd_cli.parsing.values import parse_fence, read_text, whole_number
 from coordd_cli.render import shortened
+from coordd_cli.updates import losses
 
 State: TypeAlias = tuple[bool | None, int | None]
 
@@ -56,14 +57,16 @@ def transact(
     if not lines:
         raise UsageError("no steps on standard input; see coordctl txn --help")
     parsed = _steps(lines)
-    result = call.link.client.transact(parsed)
-    if isinstance(result, Done):
-        if not result.ok:
-            raise ConflictError("nothing was changed: a condition did not hold")
-        raise CoorddError("the transaction took effect, but its results were lost")
-    if result.errors:
-        faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
-        raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
+    written = [step.change.key for step in parsed if isinstance(step.change, KvPut)]
+    with losses.of_keys(call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"):
+        result = call.link.client.transact(parsed)
+        if isinstance(result, Done):
+            if not result.ok:
+                raise ConflictError("nothing was changed: a condition did not hold")
+            raise CoorddError("the transaction took effect, but its results were lost")
+        if result.errors:
+            faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
+            raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
     _show(call, result)
 
 
