@@ -64,7 +64,8 @@ def take(
         if lost():
             raise LockLostError(f"semaphore {name!r}: the session may have expired while waiting")
         tries -= 1
-        if len(holders) < places and (left > 0 or (wait == 0 and tries > 0)):
+        # The first attempt is made even after the deadline, or slow servers would look like other holders.
+        if len(holders) < places and (left > 0 or not index or (wait == 0 and tries > 0)):
             done = yield _write(name, places, holders | {session}, lock)
             if done.ok:
                 return request_types.expect(done, Done).index
