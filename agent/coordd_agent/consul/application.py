@@ -3,7 +3,7 @@
 A request goes through these steps:
 
   1. `answer` rejects cross-origin requests, and requests over the connection or rate limit.
-     Management tokens are exempt from both limits.
+     Management tokens are exempt from both limits, and locks have a reserve of connections (`reserve.py`).
   2. If the same read was requested within the last second, its `Plan` is reused (`plans.py`).
      A PUT of a key without parameters has nothing to route or check, and goes straight to step 5.
   3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
@@ -38,7 +38,7 @@ from coordd.messages.client import ReadResult, ReplyBody
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import unwrap
-from coordd_agent.consul import filtering, rendering, replies, tenancy
+from coordd_agent.consul import filtering, rendering, replies, reserve, tenancy
 from coordd_agent.consul.access import bodies
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import REQUEST_S, Caller
@@ -113,6 +113,8 @@ class Application:
         self._rates = rates or RateLimiter(0, lambda token: False)
         self._datacenters = datacenters
         self._plans = Plans() if plans is None else plans
+        self._reserve = dict(reserve.MAX_CONCURRENT)
+        """How many more requests of each kind may run beyond the connection limits."""
         self._unrouted = CONSUL_REQUESTS[OTHER]
         self._kv_put = route.methods.get("PUT") if (route := routes.find("/v1/kv/key")) else None
         self._yes_or_no: dict[tuple[bool, str], Reply] = {}
@@ -123,7 +125,21 @@ class Application:
         if reason := self._browsers.rejection_reason(incoming.headers):
             return reply.plain(403, reason)
         if incoming.crowded is not None:
-            return self._only_management(incoming, incoming.crowded)
+            return self._from_reserve(incoming, incoming.crowded)
+        return self._within_rate_limit(incoming)
+
+    async def _from_reserve(self, incoming: Incoming, refusal: Reply) -> Reply:
+        """Answer a request on a connection beyond the limits."""
+        if (kind := reserve.classify(incoming)) is None or not self._reserve[kind]:
+            return await self._only_management(incoming, refusal)
+        incoming.keep_alive = False
+        self._reserve[kind] -= 1
+        try:
+            return await await_reply(self._within_rate_limit(incoming))
+        finally:
+            self._reserve[kind] += 1
+
+    def _within_rate_limit(self, incoming: Incoming) -> PendingReply:
         if self._rates.per_second:
             token = incoming.token or self._default_token()
             if not self._rates.allow(token, other_host(incoming.address)):

@@ -43,8 +43,8 @@ class Incoming(msgspec.Struct):
     """Whether the client waits for `100 Continue` before it sends the body."""
     address: str = ""
     crowded: Reply | None = None
-    """On a connection over the limit: the error reply for any request without a management
-    token."""
+    """On a connection over the limit: the error reply for any request that may not use the
+    reserve."""
 
     cancel_on_disconnect: bool = False
     """Whether the request is cancelled when the client disconnects. A GET always is."""

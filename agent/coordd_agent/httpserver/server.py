@@ -2,8 +2,8 @@
 
 At a limit, a new connection replaces an idle one from the pool of a `coordd.client`, if there is one.
 
-Up to 64 connections over the limits are accepted, but only requests with a management token are
-answered on them (`crowded`), so that an operator can still diagnose an overload.
+Up to 64 connections over the limits are accepted (`crowded`). They serve only management tokens, so
+that an operator can still diagnose an overload, and existing locks (`consul/reserve.py`).
 
 All listeners together leave a quarter of the process's file descriptors to checks, files, DNS and
 the local socket, because libzmq aborts the process if it can't accept a connection on that socket.
@@ -41,7 +41,7 @@ BACKLOG = 4096
 ACCEPTS_PER_ITERATION = 128
 MIN_RESERVED_DESCRIPTORS = 128
 MANAGEMENT_CONNECTIONS = 64
-"""How many connections over the limits are reserved for management tokens."""
+"""How many connections over the limits are reserved for management tokens and locks."""
 FIRST_REQUEST_TIMEOUT_S = 2.0
 """Time allowed for a connection over the limits to begin its first request."""
 ACCEPT_RETRY_S = 1.0

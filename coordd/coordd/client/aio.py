@@ -18,6 +18,7 @@ from types import MappingProxyType
 from typing import Self, TypeVar
 
 from coordd.client import request_types, settings
+from coordd.client._async.cleanup import drain
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
 from coordd.client.arguments import as_label
@@ -125,6 +126,8 @@ class AsyncClient(AsyncRequests):
 
     async def __aexit__(self, *exception: object) -> None:
         try:
+            if not self._closed:
+                await drain(self)
             for unregister in [] if self._closed else self._core.unregister_requests():
                 with suppress(CoorddError):
                     await self.ask(unregister)

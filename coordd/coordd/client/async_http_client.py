@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from coordd.client import request_types, settings
+from coordd.client._async.cleanup import drain
 from coordd.client._async.following import views
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
@@ -80,7 +81,11 @@ class AsyncHttpClient(AsyncRequests):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        self.close()
+        try:
+            if not self._closed:
+                await drain(self)
+        finally:
+            self.close()
 
     @property
     def connected(self) -> frozenset[str]:

@@ -896,8 +896,7 @@ async def test_cancelled_async_waiter_leaves_no_state(times: int) -> None:
                 await asyncio.sleep(0)  # it begins to leave the queue
             with pytest.raises(asyncio.CancelledError):
                 await task
-            if times == 2:  # the cleanup continues in the background
-                await eventually(lambda: DestroySession in kinds(script))
+            await eventually(lambda: DestroySession in kinds(script))
             assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
 
@@ -916,7 +915,7 @@ async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert kinds(script) == [CreateSession, DestroySession]
+            await eventually(lambda: kinds(script) == [CreateSession, DestroySession])
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ import pytest_asyncio
 from coordd.client import Client, connect_async
 from coordd.errors import ConflictError
 from coordd.testing import Cluster, LocalAgent
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.processes
 
@@ -65,7 +65,7 @@ async def test_leader_that_is_cancelled_while_it_resigns_releases_the_lock(
     with pytest.raises(asyncio.CancelledError):
         await resigning
     assert tested.renewer.is_idle
-    assert is_free(rival, name)
+    await eventually(lambda: is_free(rival, name))
 
 
 PRELUDE = """

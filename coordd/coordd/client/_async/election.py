@@ -10,10 +10,11 @@ from dataclasses import replace
 from functools import partial
 
 from coordd.backoff import RetryPolicy
+from coordd.client._async.cleanup import clean_up
 from coordd.client._async.following import results
 from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock, release_or_log
 from coordd.client._async.retrying import Limit, for_seconds, retry
-from coordd.client._async.shell import run_to_completion, sleep, start
+from coordd.client._async.shell import sleep, start
 from coordd.client.arguments import as_bytes
 from coordd.client.recipes import elections
 from coordd.client.recipes.locks import Hold
@@ -36,15 +37,18 @@ class AsyncElection(AsyncLock):
         """Wait until this candidate is elected. Raises: as `acquire`."""
         await self.acquire()
 
-    async def acquire(self) -> None:
+    async def acquire(self) -> bool:
+        """Wait until this candidate is elected, proclaim `value`, and return True. Raises: as
+        `AsyncLock.acquire`."""
         await super().acquire()
-        if self.value:
-            try:
+        try:
+            if self.value:
                 await self.proclaim(self.value)
-            except BaseException:
-                await run_to_completion(release_or_log, self)
-                raise
-        self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election", self._watching)
+            self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election", self._watching)
+        except BaseException:
+            await clean_up(self._client, partial(release_or_log, self))
+            raise
+        return True
 
     async def _keep_proclaimed(self, hold: Hold) -> None:
         """Proclaim the value again whenever a client deletes the key by which observers find this
@@ -100,5 +104,7 @@ class AsyncElection(AsyncLock):
                 await self._proclaim("", limit)  # the value would otherwise stay in the key
         except CoorddError as error:
             self._step.failed(error)
-        finally:  # even if interrupted, or the client would keep renewing the lock
-            await super()._release(limit)
+        except BaseException:
+            await clean_up(self._client, partial(super()._release, limit))
+            raise
+        await super()._release(limit)

@@ -16,6 +16,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
+from coordd.client._async.cleanup import clean_up, is_cancelled
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.retrying import Limit, for_seconds, for_timeout, retry
@@ -105,46 +106,57 @@ class AsyncLock(LockState):
             self._checking.failed(error)
         super().check()
 
-    async def acquire(self) -> None:
-        """Take the lock. Each instance can be taken once. Raises: ConflictError if the lock is not
-        free and `wait` is 0, LockTakenError if it was not granted in time, or another
-        RequestError."""
+    async def acquire(self) -> bool:
+        """Take the lock, and return True. Each instance can be taken once. Raises: ConflictError if
+        the lock is not free and `wait` is 0, LockTakenError if it was not granted in time, or
+        another RequestError."""
         if self._hold is not None:
             raise InvalidError(f"lock {self.name!r}: each AsyncLock can be acquired only once; create a new one")
         attempts = locks.Attempts(self._settings, clock)
-        while True:
-            try:
-                await self._attempt(attempts)
-                return
-            except CoorddError as error:
-                delay = attempts.pause_after(error)
-                self._step.failed(error)
-            self._client.agent_is_current = False  # the agent may have been replaced by another version
-            await sleep(delay)
+        try:
+            while True:
+                try:
+                    await self._attempt(attempts)
+                    return True
+                except CoorddError as error:
+                    delay = attempts.pause_after(error)
+                    self._step.failed(error)
+                self._client.agent_is_current = False  # the agent may have been replaced by another version
+                await sleep(delay)
+        except BaseException:
+            self._stop_renewing()  # a signal may have interrupted the cleanup after an error
+            raise
 
     async def _attempt(self, attempts: locks.Attempts) -> None:
         hold = self._hold = attempts.begin()
+        may_be_queued = False
         try:
             await self._client.follow(lock_steps.create(hold, clock))
-        except CoorddError:
-            raise
-        except BaseException:
-            # Cancelled. The session may exist, perhaps with a long TTL.
-            await run_to_completion(self._clean_up, "ending the session of", lock_steps.end_session(hold), False)
-            raise
-        self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
-        try:
+            self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
+            may_be_queued = True
             while not await self._is_granted(hold, attempts):
                 self._client.agent_is_current = False
                 await sleep(locks.PAUSE_S)
+            self._client.renewer.add(hold, self._notify_lost)
+            if hold.settings.as_consul:
+                self._watcher = start(partial(self._watch_slot, hold), "coordd-place", self._watching)
         except BaseException as error:
             self._client.renewer.remove(hold)
             retries = isinstance(error, CoorddError)  # Ctrl-C and cancellation must not wait for an agent that is down
-            await run_to_completion(self._clean_up, "leaving the queue of", lock_steps.give_up(hold), retries)
+            if not retries:
+                hold.tokens = ()
+            if may_be_queued:
+                action, steps = "leaving the queue of", lock_steps.give_up(hold)
+            elif retries:
+                raise
+            else:  # the session may exist, perhaps with a long TTL
+                action, steps = "ending the session of", lock_steps.end_session(hold)
+            await clean_up(self._client, partial(self._clean_up, action, steps, retries))
             raise
-        self._client.renewer.add(hold, self._notify_lost)
-        if hold.settings.as_consul:
-            self._watcher = start(partial(self._watch_slot, hold), "coordd-place", self._watching)
+
+    def _stop_renewing(self) -> None:
+        if self._hold is not None and not self._is_inherited:
+            self._client.renewer.remove(self._hold)
 
     async def _is_granted(self, hold: Hold, attempts: locks.Attempts) -> bool:
         """Wait in the lock's queue. Return False if no server responds and the queue position may
@@ -264,7 +276,11 @@ class AsyncLock(LockState):
         Raises: a CoorddError. The lock is then released when its session expires. In a forked child
         it raises TransportError, and the parent keeps the lock.
         """
-        await self._release(for_timeout(self._client.timeout))
+        try:
+            await self._release(for_timeout(self._client.timeout))
+        except BaseException:
+            self._stop_renewing()
+            raise
 
     async def _release(self, limit: Limit) -> None:
         if self._hold is not None:
@@ -283,9 +299,13 @@ class AsyncLock(LockState):
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        guard = self._held().guard
-        lost = guard.lost
-        await release_or_log(self)
+        try:
+            guard = self._held().guard
+            lost = guard.lost
+            await release_or_log(self)
+        except BaseException:
+            self._stop_renewing()
+            raise
         if lost and kind is None:
             raise LockLostError(f"lock {self.name!r} was lost before the work was done: {guard.why}")
 
@@ -298,6 +318,13 @@ class AsyncLock(LockState):
 async def release_or_log(lock: AsyncLock, limit: Limit | None = None) -> None:
     """Release a lock, and report a failure only in the log and in `lock.error`. Locks that are
     released together share a `limit` for their retries."""
+    if limit is None and is_cancelled():
+        await clean_up(lock._client, partial(_release_or_log, lock, None))
+    else:
+        await _release_or_log(lock, limit)
+
+
+async def _release_or_log(lock: AsyncLock, limit: Limit | None) -> None:
     try:
         await (lock.release() if limit is None else lock._release(limit))
     except CoorddError as error:

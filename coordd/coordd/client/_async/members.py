@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from coordd.client import request_types
+from coordd.client._async.cleanup import clean_up
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.permissions import AsyncAccessMonitor
 from coordd.client._async.requests import AsyncRequests, timeout_of
 from coordd.client._async.retrying import for_timeout, retry
-from coordd.client._async.shell import run_to_completion
 from coordd.client.background import TaskStatus
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.lock import LockHolder
@@ -55,7 +55,7 @@ class AsyncMembers:
             holders = [*await retry(self.status, for_timeout(timeout_of(self._client)), partial(self._holders, 0.0))]
             self._require_agreement(holders)
         except BaseException:  # otherwise the other members would leave a share of the work to this process
-            await run_to_completion(self.leave)
+            await clean_up(self._client, self.leave)
             raise
         return self._members(holders)
 

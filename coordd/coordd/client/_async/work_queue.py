@@ -17,11 +17,11 @@ from functools import partial
 from typing import Self
 
 from coordd.client import request_types
+from coordd.client._async.cleanup import clean_up
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.permissions import AsyncAccessMonitor
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import Limit, for_seconds, for_timeout, for_wait, record, retry
-from coordd.client._async.shell import run_to_completion
 from coordd.client.arguments import as_instance, as_number, as_str
 from coordd.client.background import TaskStatus
 from coordd.client.protocol.blocking_query import SLOW_WAIT_S
@@ -190,7 +190,7 @@ class AsyncWorkQueue:
         try:
             pair = await self._client.kv_get(key)
         except BaseException:  # otherwise the job would stay locked
-            await run_to_completion(release_or_log, lock)
+            await clean_up(self._client, lambda: release_or_log(lock))
             raise
         if pair is None:  # another worker has already done the job
             await release_or_log(lock)

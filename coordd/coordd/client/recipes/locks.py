@@ -25,6 +25,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.errors import ConflictError, CoorddError, InvalidError, LockLostError, LockTakenError, NoAnswerError
 from coordd.messages.command import Fence
 from coordd.messages.lock import WantedLock
@@ -219,6 +220,7 @@ class LockState:
 
     @property
     def name(self) -> str:
+        """The lock's name, or the names of several locks separated by commas."""
         return self._settings.name
 
     @property
@@ -267,6 +269,7 @@ class LockState:
 
     @property
     def session(self) -> str:
+        """The id of the lock's session, or "" before `acquire`."""
         return self._hold.session if self._hold is not None else ""
 
     @property
@@ -334,7 +337,7 @@ class Attempts:
     def pause_after(self, error: CoorddError) -> float:
         """Return the seconds until the next attempt. Raises: an error if there is to be none."""
         name, wait = self._settings.name, self._settings.wait
-        self._reached = self._reached or (self._hold is not None and self._hold.created)
+        self._reached |= isinstance(error, RateLimitedError) or (self._hold is not None and self._hold.created)
         if wait == 0 or (wait is None and not self._reached):  # a wrong address must not hang the caller forever
             raise error
         # A waiter has no lock to lose, so it may join the queue again after its session has expired.

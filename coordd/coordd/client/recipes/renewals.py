@@ -72,8 +72,8 @@ class Renewals:
         for name in names:
             if of_session.get(name, hold) is not hold:
                 raise InvalidError(f"lock {name!r} is already held by this session: reuse that lock")
+        self._held[hold] = tell  # first, so that `remove` can undo an interrupted call
         of_session.update(dict.fromkeys(names, hold))
-        self._held[hold] = tell
         self._renewal_at = min(self._renewal_at, self._clock() + hold.guard.until_renewal)
         # A waiter's session may have ended a moment after its lock was granted.
         self._loss_at = min(self._loss_at, -math.inf if hold.guard.lost else hold.guard.safe_until)

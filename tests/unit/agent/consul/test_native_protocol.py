@@ -26,6 +26,7 @@ from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
 from tests.support.check_targets import refusing
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
@@ -282,3 +283,28 @@ async def test_request_with_too_many_values_is_refused_before_decoding(cluster: 
     )
     response = await ConsulApi(cluster).ask("POST", "/v1/coordd/request", frame)
     assert (response.status, "values in one request" in response.text) == (400, True)
+
+
+async def test_locks_are_renewed_and_released_at_the_connection_limit(real_io: None, consul: ConsulApi) -> None:
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with (
+        HttpServer(consul.application, HttpSettings(connections=1), listener) as server,
+        AsyncHttpClient(server.address, timeout=30) as client,
+    ):
+        holder, waiter = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
+        await holder.acquire()
+        with socket.create_connection(listener.getsockname()) as busy:
+            busy.setblocking(False)
+            busy.send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert b" 200 " in await asyncio.get_running_loop().sock_recv(busy, 1000)
+            for _ in range(20):  # more than the reserve admits at once
+                assert await client.renew_session(holder.session)
+            with pytest.raises(TransportError, match="429"):
+                await client.kv_put("a", "1")
+            waiting = asyncio.create_task(waiter.acquire())
+            await eventually(lambda: waiter.error or waiting.done())
+            await holder.release()
+        assert await asyncio.wait_for(waiting, 60)
+        assert waiter.error is None
+        await waiter.release()

@@ -1,0 +1,57 @@
+"""Cleanup that does not keep a cancelled task waiting for the end of an outage.
+
+The work may overlap with the caller's next steps, so it must be safe then. Releasing a lock is safe.
+Undoing an upgrade is not, because it could undo the next upgrade.
+"""
+
+import sys
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from coordd.client._async.shell import IS_ASYNC, Event, Worker, has_ended, run_to_completion, start, wait
+from coordd.client.background import TaskStatus
+from coordd.client.settings import clock
+from coordd.errors import CoorddError
+
+_CANCELLED_WAIT_S = 0.3
+_EXIT_WAIT_S = 2.0
+
+_pending: dict[Event, tuple[object, Worker]] = {}
+"""The client and the task of each cleanup in the background, by the event that its completion sets."""
+
+
+def is_cancelled() -> bool:
+    """Return whether the caller is handling its task's cancellation."""
+    return IS_ASYNC and type(sys.exception()).__name__ == "CancelledError"  # threads must not import asyncio
+
+
+async def clean_up(client: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run `work` to its end. A cancelled caller waits only briefly for that."""
+    if not is_cancelled():
+        await run_to_completion(work)
+        return
+    done = Event()
+
+    async def run() -> None:
+        try:
+            await work()
+        except CoorddError as error:
+            TaskStatus("cleaning up after a cancelled call").failed(error)
+        finally:
+            _pending.pop(done, None)
+            done.set()
+
+    worker = start(run, "coordd-cleanup")
+    if not done.is_set():  # an eager task may have finished
+        _pending[done] = client, worker
+        await wait(done, _CANCELLED_WAIT_S)
+
+
+async def drain(client: object) -> None:
+    """Give the cleanups of a client a last chance before it is closed."""
+    deadline = clock() + _EXIT_WAIT_S
+    for done, (owner, worker) in _pending.copy().items():
+        if has_ended(worker):
+            _pending.pop(done, None)
+        elif owner is client:
+            await wait(done, deadline - clock())

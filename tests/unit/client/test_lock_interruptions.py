@@ -1,0 +1,117 @@
+"""A lock that is interrupted or cancelled leaves no session that is renewed without an owner."""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from coordd.client import AsyncHttpClient, HttpClient
+from coordd.client._async import cleanup
+from coordd.client.request_types import ClientRequest
+from coordd.errors import ConflictError, DeniedError
+from coordd.messages.client import Write, Written
+from coordd.messages.command import CreateSession, DestroySession, Done, KvPut, command_decoder
+from coordd.messages.lock import AcquiredLocks, AcquireLocks
+from tests.support.seeds import seeded_rng
+from tests.support.waiting import TIMEOUT_S
+
+TTL = 3600.0
+
+
+def kind_of(ask: ClientRequest[Any]) -> type:
+    return type(command_decoder.decode(ask.body.command) if isinstance(ask.body, Write) else ask.body)
+
+
+def answer(ask: ClientRequest[Any], is_free: bool = True) -> Any:
+    if not isinstance(ask.body, Write):
+        raise DeniedError("no reads")
+    grant = AcquiredLocks(1, tokens=(1,) if is_free else (), holder="other")
+    return ask.result(Written(grant if kind_of(ask) is AcquireLocks else Done(1)))
+
+
+def interrupt(work: Callable[[], object], point: int) -> int:
+    """Raise KeyboardInterrupt at the client's nth point where a signal handler can run. Return the points passed."""
+    passed = 0
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        nonlocal passed
+        if event not in ("call", "c_return") or not frame.f_globals["__name__"].startswith("coordd.client"):
+            return
+        if event == "call" and (frame.f_lasti > 8 or (frame.f_back and frame.f_back.f_globals is globals())):
+            return  # a generator is resumed or closed, or the library has not run its first instruction
+        if frame.f_code.co_name != "<genexpr>" and (passed := passed + 1) == point:
+            raise KeyboardInterrupt
+
+    with suppress(KeyboardInterrupt, ConflictError):
+        sys.setprofile(profile)
+        try:
+            work()
+        finally:
+            sys.setprofile(None)
+    return passed
+
+
+def with_block(lock: Any) -> None:
+    with lock:
+        pass
+
+
+def with_calls(lock: Any) -> None:
+    assert lock.acquire() is True
+    lock.release()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_free", [True, False])
+@pytest.mark.parametrize("use", [with_block, with_calls])
+@pytest.mark.parametrize("kind", ["lock", "election"])
+def test_interrupted_lock_is_not_renewed(kind: str, use: Any, is_free: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(HttpClient, "ask", lambda _, ask: answer(ask, is_free))
+
+    def run(point: int) -> int:
+        with HttpClient("unused") as client:
+            create = client.lock if kind == "lock" else partial(client.election, value="me")
+            passed = interrupt(partial(use, create("job", ttl=TTL, wait=0)), point)
+            assert client.renewer.is_idle, point
+            return passed
+
+    points = range(1, run(0) + 1)
+    for point in seeded_rng().sample(points, min(len(points), 1500)):
+        run(point)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stalls_at", [CreateSession, AcquireLocks, KvPut])
+@pytest.mark.parametrize("kind", ["lock", "election"])
+async def test_cancellation_does_not_wait_for_an_outage(
+    kind: str, stalls_at: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    down, up, answered = asyncio.Event(), asyncio.Event(), list[type]()
+
+    async def ask(client: AsyncHttpClient, request: ClientRequest[Any]) -> Any:
+        if down.is_set() or kind_of(request) is stalls_at:
+            down.set()
+            await up.wait()
+        answered.append(kind_of(request))
+        return answer(request)
+
+    async def work() -> None:
+        async with client.lock("job", ttl=TTL) if kind == "lock" else client.election("job", "me", ttl=TTL):
+            await client.kv_put("a", "1")
+
+    monkeypatch.setattr(AsyncHttpClient, "ask", ask)
+    monkeypatch.setattr(cleanup, "_EXIT_WAIT_S", TIMEOUT_S)
+    async with AsyncHttpClient("unused") as client:
+        task = asyncio.create_task(work())
+        await asyncio.wait_for(down.wait(), TIMEOUT_S)
+        task.cancel()
+        await asyncio.wait([task], timeout=TIMEOUT_S)
+        up.set()
+        assert task.cancelled()
+    assert answered[-1] is DestroySession
+    assert client.renewer.is_idle
