@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from coordd.errors import ConfigError, CoorddError, DiskFullError, InUseError, StorageError
 from coordd.processes.garbage import GarbageCollector
 from coordd.processes.log_output import open_log, write_in_background
+from coordd.processes.platforms import require_linux
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
 from coordd.processes.terminal import protect_terminal
@@ -75,6 +76,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"--config FILE is required, unless variables such as {AGENT}ADDRESS provide the settings")
     if options.check or options.check_definitions:
         return _check(options.config, options.check_definitions, with_files=not options.no_files)
+    try:
+        require_linux("an agent")
+    except ConfigError as error:
+        parser.error(str(error))
     from coordd_agent.settings import AgentSettings
     from coordd_agent.settings_file import read_settings
 

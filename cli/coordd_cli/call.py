@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, TypeAl
 import typer
 
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError, RequestError
+from coordd.processes.platforms import require_linux
 from coordd_cli.exits import ExitCode, exit_code
 from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import Renderer
@@ -75,6 +76,7 @@ SHARED: dict[str, Any] = {
     "datacenter": DATACENTER,
 }
 """The options of every command, by the names of their parameters."""
+_LINUX_ONLY = ("dev", "demo", "setup", "install-units")
 _CONTEXT = "typer_context"
 _HOW_TO_BE_ALLOWED = (
     "--token-file or COORD_TOKEN_FILE names the file with a token's secret. "
@@ -169,6 +171,8 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
         try:
             call = Call(resolve(context.obj, os.environ, user_file(os.environ), system_file()))
             render = call.render
+            if (name := context.find_root().invoked_subcommand) in _LINUX_ONLY:
+                require_linux(f"`coordctl {name}`")
             function(call, *args, **kwargs)
             if call.left_out:
                 render.note(call.left_out, call.advice)

@@ -18,11 +18,14 @@ Addresses: TypeAlias = Iterable[tuple[str, str] | str]
 """Servers, each as `host:port@KEY` or as a pair of address and public key."""
 
 _MAX_S = 1e10
+_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", time.CLOCK_MONOTONIC))
+"""macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC_RAW is `mach_continuous_time`, which counts sleep and ignores
+changes of the date: see Apple's clock_gettime(3)."""
 
 
 def clock() -> float:
     """Return seconds of a clock that also counts while the host is suspended, as TTLs do."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(_CLOCK)
 
 
 def seconds(value: object, name: str = "a duration") -> float:

@@ -25,6 +25,7 @@ from coordd.aliases import SERVER_OPTIONS
 from coordd.errors import ConfigError, CoorddError, DiskFullError, InUseError, StorageError, UnsupportedError
 from coordd.processes.audit_file import close_all, require_writable
 from coordd.processes.log_output import open_log, write_in_background
+from coordd.processes.platforms import require_linux
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
 from coordd.processes.terminal import protect_terminal
@@ -88,6 +89,8 @@ def run(
         resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     os.umask(0o077)  # this also protects the files that SQLite creates beside its databases
     try:
+        if not options.check:
+            require_linux("a server")
         settings = load_settings(kind, options.config, SERVER)
     except ConfigError as error:
         return _refuse(error)

@@ -23,6 +23,7 @@ from coordd.processes.children import (
     hold_port,
     wait_for,
 )
+from coordd.processes.platforms import require_linux
 from coordd.testing.links import Link, Links
 from coordd.testing.programs import LocalAgent, LocalServer
 from coordd.testing.readiness import Metrics, find_pending
@@ -48,6 +49,7 @@ class Server(LocalServer):
         self._cluster.links.cut(self.links, cut=True)
 
     def reconnect(self) -> None:
+        """Undo `partition`."""
         self._cluster.links.cut(self.links, cut=False)
 
     def heal(self) -> None:
@@ -75,6 +77,7 @@ class Cluster:
     def __init__(
         self, servers: int = 1, *, ports: range = TEST_PORTS, settings: Mapping[str, Any] = MappingProxyType({})
     ) -> None:
+        require_linux("a test cluster")
         self.directory = Path(tempfile.mkdtemp(prefix="coordd-test-"))
         self.links = Links()
         self._ports = ports
@@ -124,6 +127,7 @@ class Cluster:
         return clean_environment(self.directory, COORD_SERVERS=",".join(self.addresses))
 
     def client(self, *, token: str = "", timeout: float = 10.0) -> Client:
+        """Return a new client of the servers. The caller closes it."""
         return Client(self.addresses, token=token, timeout=timeout)
 
     def leader(self, timeout: float = READY_S) -> Server:

@@ -14,6 +14,7 @@ Then no wake-up is lost, however many are coalesced.
 import math
 import os
 import select
+import sys
 from collections.abc import Sized
 from typing import Protocol, TypeAlias, runtime_checkable
 
@@ -48,13 +49,19 @@ class Receiver(Protocol):
 
 Source: TypeAlias = Pollable | int
 """An event source. An int is a file descriptor."""
+_INCREMENT = (1).to_bytes(8, sys.byteorder)
+"""Adds one to the counter of an eventfd."""
 
 
 class Wakeup:
     """Interrupts a `Poller` from another thread. Other threads may only call `wake`."""
 
     def __init__(self) -> None:
-        self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        if hasattr(os, "eventfd"):
+            self._fd = self._write_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        else:  # macOS
+            self._fd, self._write_fd = os.pipe()
+            os.set_blocking(self._fd, False)
         self._pending = False
 
     @property
@@ -66,13 +73,13 @@ class Wakeup:
         Has no effect after `close`."""
         if not self._pending and self._fd >= 0:
             self._pending = True
-            os.eventfd_write(self._fd, 1)
+            os.write(self._write_fd, _INCREMENT)
 
     def clear(self) -> None:
         """Reset the wake-up; call this before checking for work. The flag is reset last, or a
         wake-up between the two steps would be lost."""
         try:
-            os.eventfd_read(self._fd)
+            os.read(self._fd, 256)
         except BlockingIOError:
             return
         self._pending = False
@@ -82,6 +89,8 @@ class Wakeup:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)
+            if self._write_fd != fd:
+                os.close(self._write_fd)
 
 
 class Poller:

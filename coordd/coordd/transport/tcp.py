@@ -44,9 +44,16 @@ def cookie(fd: int) -> bytes:
     return _borrow(fd, lambda borrowed: borrowed.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8), b"")
 
 
+def _tcp_info(fd: int, size: int) -> bytes:
+    """Return the start of Linux's `struct tcp_info`, or b"" if it is not available."""
+    if fd < 0 or not hasattr(socket, "TCP_INFO"):
+        return b""
+    return _borrow(fd, lambda borrowed: borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size), b"")
+
+
 def byte_counts(fd: int) -> tuple[int, int]:
     """Return how many sent bytes the peer has acknowledged, and how many bytes were received."""
-    info = _borrow(fd, lambda borrowed: borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size), b"")
+    info = _tcp_info(fd, _TCP_INFO.size)
     acknowledged, received = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
     return acknowledged, received
 
@@ -54,7 +61,7 @@ def byte_counts(fd: int) -> tuple[int, int]:
 def seconds_since_data(fd: int) -> float:
     """Return how long ago data last arrived in order, or infinity if this is no TCP connection."""
     size = _LAST_DATA_RECEIVED.size
-    info = _borrow(fd, lambda tcp: tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size), b"") if fd >= 0 else b""
+    info = _tcp_info(fd, size)
     return float(_LAST_DATA_RECEIVED.unpack(info)[0]) / 1000 if len(info) == size else math.inf
 
 

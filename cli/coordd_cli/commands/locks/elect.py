@@ -11,6 +11,7 @@ from coordd.errors import DeniedError, NotFoundError
 from coordd.messages.keyspace import LEASE
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes.advice import shell_command
+from coordd.processes.platforms import require_linux
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.locks.lock import PASS_EXIT, TTL, warn_if_consul_differs, warn_if_like_verb
 from coordd_cli.documents import Document, text_or_base64
@@ -47,6 +48,7 @@ def elect(
         return
     if follow:
         raise UsageError("--follow can't be combined with a command")
+    require_linux("running a command under `coordctl elect`")
     from coordd_cli.locks.locked_run import run_locked
 
     warn_if_like_verb(call, "elect", name, arguments[0])

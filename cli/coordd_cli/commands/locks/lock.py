@@ -19,6 +19,7 @@ from coordd.messages.lock import ForceLockRelease, GetLockGraph, LockGraph, Want
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from coordd.messages.refusals import Conflict
 from coordd.processes.advice import shell_command
+from coordd.processes.platforms import require_linux
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
 from coordd_cli.parsing import completion, typer_compat
@@ -178,6 +179,7 @@ def run(
         raise UsageError("--once needs a RUN_ID, such as a date, but it is empty: is a variable not set?")
     if once and (also or shared or limit > 1):
         raise UsageError("--once can't be combined with --also, --shared or --limit")
+    require_linux("running a command under `coordctl lock`")
     from coordd_cli.locks.locked_run import run_locked
 
     warn_if_like_verb(call, "lock", name, arguments[0])
