@@ -1,5 +1,8 @@
 """The reference pages and the Kubernetes manifest match the code. `make generate` updates them."""
 
+import re
+import typing
+
 import pytest
 
 from tests.reference.kubernetes_manifest import MANIFEST, manifest
@@ -26,3 +29,25 @@ def test_manifest_is_current() -> None:
 )
 def test_python_page_has_the_constructors_that_users_call(name: str) -> None:
     assert f"\n- `{name}(" in PAGES["python"]()
+
+
+def python_page() -> str:
+    return (DIRECTORY / "python.md").read_text(encoding="utf-8")
+
+
+def test_python_page_has_an_entry_for_every_type_that_it_names() -> None:
+    page = python_page()
+    code = "\n".join(re.findall(r"^(?:- |An alias of )?`([^`\n]*)`\.?$", page, re.MULTILINE))
+    named = set(re.findall(r"\b_?[A-Z]+[a-z]\w*", re.sub(r"Literal\[.*?\]| = '.*?'", "", code)))
+    entries = re.findall(r"^(?:### |\| `)(\w+)", page, re.MULTILINE)
+    twins = re.findall(r"\w+", "".join(re.findall(r"For asyncio: .*", page)))
+    standard = {"None", "True", "False", "Path", "PathLike", "Popen", "SSLContext", "Event", "MappingProxyType"}
+    assert named - {*entries, *twins, *standard, *typing.__all__} == set()
+
+
+def test_python_page_describes_every_function_and_method() -> None:
+    assert re.findall(r"^(?:- )?`([a-z]\w*\(.*)`\n(?!  |\n[^#])", python_page(), re.MULTILINE) == []
+
+
+def test_python_page_lists_shared_methods_once() -> None:
+    assert [python_page().count(f"\n- `{name}(") for name in ("kv_get", "downgrade")] == [1, 1]

@@ -11,6 +11,7 @@ from typing import Any
 
 from coordd.messages.reasons import RELEASED_TEXTS, UNREADABLE_REQUEST
 from tests.reference import markdown
+from tests.reference.python_types import Name, defined_name, resolve, statements, types_in
 
 PUBLIC: dict[str, tuple[str, ...] | None] = {
     "coordd.client": None,
@@ -20,7 +21,8 @@ PUBLIC: dict[str, tuple[str, ...] | None] = {
     "coordd.errors": None,
     "coordd.testing": None,
 }
-"""The public names of each module. None stands for its `__all__`, or else for all its classes."""
+"""The public names of each module. None stands for its `__all__`, or else for all its classes. The types
+in their signatures and fields are public too."""
 _INTERNAL = frozenset(
     (
         "ClientRequest",
@@ -38,6 +40,21 @@ _INTERNAL = frozenset(
 _INTERNAL_OF_PROCESSES = frozenset(("check_alive", "command", "configure", "daemon", "entry", "role", "started"))
 _ONLY_RETURNED = frozenset(("Changes", "Election", "Job", "LocalAgent", "Lock", "Server", "Subscribed"))
 """Classes whose constructors are internal, because the library creates their instances."""
+_SHARED_BASES = ("AnyClient", "Lock")
+"""Classes whose members are not repeated in the entries of their subclasses."""
+_SHOWN_AS = {"Requests": "AnyClient", "_LockClient": "AnyClient", "HttpSubscribed": "AnySubscribed"}
+"""Internal types in signatures, and the public type that stands for each."""
+_OPAQUE = {
+    "Link": "A connection that `Server.partition` interrupts.",
+    "TokenRotation": "A token file that the library has opened. Applications pass a path instead.",
+}
+_INTERNAL_METHODS = frozenset(("Info.is_from", "Servers.for_remote"))
+_PUBLIC_MEMBERS = {
+    "Command": "KvPut | KvDelete | KvDeleteTree | Register | Deregister",
+    "Query": "KvGet | KvList | ServiceHealth",
+    "QueryResult": "KvPairs | Keys | Health",
+}
+"""The members for applications of those unions that span the whole protocol."""
 
 _INTRODUCTION = """\
 The names on this page are the public API, and keep working in later releases. Every other module and name is
@@ -46,7 +63,9 @@ internal, and may change in any release. The internal names that 0.4.0 had in `c
 [python.md](../python.md) is the tutorial.
 
 Each class with the prefix `Async` has the methods of the class without it, as coroutines, and is used with
-`async with` and `async for`."""
+`async with` and `async for`. The exception is `subscribe`, which takes no callback there and yields each `View`.
+The methods that all clients share are under [AnyClient](#anyclient). Each type in a signature or a field has an
+entry, under the module to import it from."""
 
 _REASONS = """\
 A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
@@ -56,14 +75,27 @@ and may be "" below feature level 14."""
 
 
 def page() -> str:
-    return markdown.page("Python API", [_INTRODUCTION, *(part for module in PUBLIC for part in _module(module))])
+    listed = {module: _public_names(module) for module in PUBLIC}
+    used: list[Name] = []
+    sections = {module: list(_module(module, names, used)) for module, names in listed.items()}
+    known = {resolve(module, name) for module, names in listed.items() for name in names}
+    for name in used:  # each entry appends the types that it names
+        if name not in known and name.name not in _SHOWN_AS:
+            known.add(name)
+            sections.setdefault(name.module, [f"## {name.module}"]).extend(_definition(name, used))
+    order = [*PUBLIC, *sorted(sections.keys() - PUBLIC.keys())]
+    return markdown.page("Python API", [_INTRODUCTION, *(part for module in order for part in sections[module])])
 
 
-def _module(name: str) -> Iterator[str]:
+def _public_names(name: str) -> list[str]:
     module = import_module(name)
     own = {key: value for key, value in vars(module).items() if inspect.isclass(value) and value.__module__ == name}
     classes = [key for key, value in own.items() if value.__name__ == key]  # without former names
-    names = [key for key in PUBLIC[name] or getattr(module, "__all__", classes) if key not in _INTERNAL]
+    return [key for key in PUBLIC[name] or getattr(module, "__all__", classes) if key not in _INTERNAL]
+
+
+def _module(name: str, names: list[str], used: list[Name]) -> Iterator[str]:
+    module = import_module(name)
     yield f"## {name}"
     if name == "coordd.errors":
         errors = [getattr(module, key) for key in names]
@@ -76,54 +108,97 @@ def _module(name: str) -> Iterator[str]:
         )
         yield markdown.table(("Error", "Reasons"), reasons)
         return
-    twins = [key for key in names if key.startswith("Async") or key.endswith("_async")]
+    twins = [key for key in names if "async" in key.lower()]
     if twins:
         yield f"For asyncio: {', '.join(f'`{key}`' for key in twins)}."
-    for key in sorted((key for key in names if key not in twins), key=lambda key: key != "Client"):
-        yield from _definition(key, getattr(module, key))
+    exported_errors = set(names) & set(_public_names("coordd.errors"))
+    if exported_errors:
+        yield "This module also exports the errors of [coordd.errors](#coordderrors) that a client raises."
+    for key in sorted(names, key=lambda key: not key.endswith("Client")):
+        if key not in twins and key not in exported_errors:
+            yield from _definition(resolve(name, key) or Name(name, key), used)
 
 
-def _definition(name: str, value: Any) -> Iterator[str]:
-    yield f"### {name}"
-    if not inspect.isclass(value) and not inspect.isfunction(value):
-        yield "A union of " + " and ".join(f"`{part.__name__}`" for part in value.__args__) + "."
-        return
-    node = _parse(value)
-    if isinstance(node, ast.FunctionDef):
-        yield f"`{_signature(node, name)}`"
-    yield _docstring(node)
-    if isinstance(node, ast.ClassDef):
-        seen: set[str] = set()
-        bases = [base for base in value.__mro__ if base.__module__.startswith("coordd.")]
-        yield "\n".join(member for base in bases for member in _members(name, _parse(base), seen))
+def _definition(name: Name, used: list[Name]) -> Iterator[str]:
+    """Yield the entry of a class, function or alias, and append the types that it names to `used`."""
+    yield f"### {name.name}"
+    node, following = _find(name)
+    if name.name in _OPAQUE:
+        yield f"{_OPAQUE[name.name]} Its members are internal."
+    elif isinstance(node, ast.ClassDef):
+        yield _docstring(node)
+        yield from _class_members(name, used)
+    elif isinstance(node, ast.FunctionDef):
+        used += _types_of(name.module, node)
+        yield f"`{_signature(node, name.name)}`"
+        yield _docstring(node)
+    else:
+        members = _PUBLIC_MEMBERS.get(name.name)
+        used += types_in(name.module, ast.parse(members) if members else node.value)
+        yield f"An alias of `{f'{members} | ...' if members else ast.unparse(node.value)}`."
+        yield "The other members of this union are internal." if members else _description(following)
 
 
-def _parse(value: Any) -> ast.ClassDef | ast.FunctionDef:
-    node = ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
-    assert isinstance(node, ast.ClassDef | ast.FunctionDef)
-    return node
+def _class_members(name: Name, used: list[Name]) -> Iterator[str]:
+    seen: set[str] = set()
+    items: list[str] = []
+    for base in getattr(import_module(name.module), name.name).__mro__:
+        if base.__name__ in _SHARED_BASES and base.__name__ != name.name:
+            yield f"`{name.name}` also has all members of [{base.__name__}](#{base.__name__.lower()})."
+            break
+        if base.__module__.startswith("coordd."):
+            items += _members(name.name, Name(base.__module__, base.__name__), seen, used)
+    yield "\n".join(items)
 
 
-def _members(owner: str, node: ast.ClassDef, seen: set[str]) -> Iterator[str]:
+def _find(name: Name) -> tuple[Any, ast.stmt | None]:
+    """Return the statement that defines a name, and the next statement."""
+    return next(pair for pair in pairwise([*statements(name.module), None]) if defined_name(pair[0]) == name.name)
+
+
+def _types_of(module: str, node: ast.FunctionDef | ast.AnnAssign | ast.Name) -> list[Name]:
+    parts = ast.walk(node.args) if isinstance(node, ast.FunctionDef) else [node]
+    annotations = [*(getattr(part, "annotation", None) for part in parts), getattr(node, "returns", None)]
+    return [name for annotation in annotations for name in types_in(module, annotation)]
+
+
+def _description(following: ast.AST | None) -> str:
+    """Return the docstring of an attribute or alias, given the statement after it."""
+    is_described = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
+    return inspect.cleandoc(following.value.value) if is_described else ""
+
+
+def _members(owner: str, base: Name, seen: set[str], used: list[Name]) -> Iterator[str]:
     """Yield a list item for each public field and method that a subclass has not overridden."""
+    node, _ = _find(base)
     body = [*node.body, *_documented_attributes(node)]
     for statement, following in zip(body, [*body[1:], None], strict=True):
         if isinstance(statement, ast.FunctionDef):
             name, text = statement.name, ast.get_docstring(statement) or ""
             code = _signature(statement, owner if name == "__init__" else name)
         elif isinstance(statement, ast.AnnAssign | ast.Name):
-            code = ast.unparse(statement)
+            code = re.sub(r"Annotated\[(.*), since\(.*?\)\]", r"\1", ast.unparse(statement))
             name = code.partition(":")[0]
-            is_described = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
-            text = inspect.cleandoc(following.value.value) if is_described else ""
+            text = _description(following)
         else:
             continue
         is_constructor = name == "__init__" and owner not in _ONLY_RETURNED
         is_internal = name in _INTERNAL and owner.endswith(("Client", "Subscribed"))
         is_internal |= name in _INTERNAL_OF_PROCESSES and owner in ("LocalAgent", "Server")
+        is_internal |= f"{owner}.{name}" in _INTERNAL_METHODS
         if (is_constructor or not name.startswith("_")) and not is_internal and name not in seen:
             seen.add(name)
+            if not text and any(_is_described(shared, base, name) for shared in _SHARED_BASES):
+                continue
+            used += _types_of(base.module, statement)
             yield f"- `{code}`" + ("\n" + textwrap.indent(text, "  ") if text else "")
+
+
+def _is_described(shared: str, owner: Name, member: str) -> bool:
+    """Return whether `shared` is a base class of `owner`, and has a docstring for this member."""
+    bases = getattr(import_module(owner.module), owner.name).__mro__[1:]
+    inherited = (getattr(base, member) for base in bases if base.__name__ == shared and hasattr(base, member))
+    return member != "__init__" and any(value.__doc__ for value in inherited)
 
 
 def _documented_attributes(node: ast.ClassDef) -> Iterator[ast.AST]:
@@ -133,7 +208,7 @@ def _documented_attributes(node: ast.ClassDef) -> Iterator[ast.AST]:
             for statement, following in pairwise(method.body):
                 name = re.match(r"self\.(\w+(: [^=]+(?= =))?)", ast.unparse(statement))
                 if name and isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-                    yield from (ast.Name(name[1]), following)
+                    yield from (ast.parse(name[1]).body[0] if name[2] else ast.Name(name[1]), following)
 
 
 def _signature(node: ast.FunctionDef, name: str) -> str:
@@ -143,7 +218,8 @@ def _signature(node: ast.FunctionDef, name: str) -> str:
     arguments = (
         re.sub(r"(?<=[^ ])=", " = ", ast.unparse(node.args)).removeprefix("self").removeprefix("cls").removeprefix(", ")
     )
-    return f"{name}({arguments})" + ("" if result == "None" else f" -> {result}")
+    signature = f"{name}({arguments})" + ("" if result == "None" else f" -> {result}")
+    return re.sub(r"\w+", lambda word: _SHOWN_AS.get(word[0], word[0]), signature)
 
 
 def _docstring(node: ast.ClassDef | ast.FunctionDef) -> str:

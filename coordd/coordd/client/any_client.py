@@ -29,7 +29,8 @@ class AnySubscribed(Protocol):
     def ended(self) -> bool:
         """Return whether the subscription was closed, or has failed permanently."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """End the subscription."""
 
 
 class AnyClient(Requests):
@@ -53,7 +54,8 @@ class AnyClient(Requests):
         """Call `callback` with the query's result, and again after each change, on another thread."""
 
     @abstractmethod
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Close the client's connections, and end its subscriptions."""
 
     def __enter__(self) -> Self:
         return self

@@ -31,6 +31,7 @@ class Freshness:
         self.grace_s = -math.inf
 
     def is_current(self, now: float | None = None) -> bool:
+        """Return whether the view was confirmed recently enough to count as current."""
         return (settings.clock() if now is None else now) - self.current_at <= self.grace_s
 
     def age(self, now: float | None = None) -> float:

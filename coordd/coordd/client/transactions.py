@@ -22,6 +22,7 @@ def if_key(key: str, *, exists: bool | None = None, index: Index | None = None, 
 
 
 def if_node(node: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
+    """Require that a node exists, does not exist, or has this modify index."""
     return _condition(Expect("node", as_str("node", node)), exists, index)
 
 
@@ -50,6 +51,7 @@ def put(key: str, value: bytes | str, *, fence: Fence | None = None) -> Step:
 
 
 def delete(key: str, *, fence: Fence | None = None) -> Step:
+    """Delete a key. With `fence`, the transaction fails unless that lock is still held."""
     return Step(change=KvDelete(as_str("key", key), fence=optional(as_fence, "fence", fence)))
 
 

@@ -119,6 +119,7 @@ class LocalProgram:
         self.process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
+        """Continue the process after `pause`."""
         self.process.send_signal(signal.SIGCONT)
 
     def check_alive(self) -> None:

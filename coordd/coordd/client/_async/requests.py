@@ -230,7 +230,8 @@ class AsyncRequests(ABC):
         numbered: bool = True,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> Done | LockGrant:
-        """Run any command. `numbered` is explained at `request_types.write`."""
+        """Run any command. With `numbered=False` the write is not deduplicated, and raises
+        OutcomeUnknownError if its reply is lost."""
         require_decodable("command", command, command_decoder)
         return await self.ask(request_types.write(command, numbered=numbered, timeout=timeout))
 
@@ -241,7 +242,8 @@ class AsyncRequests(ABC):
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> Transacted | Done:
         """Run all steps, or none of them. The result's `ok` says which; the result itself is always
-        true. `request_types.transact` explains its two types."""
+        true. The result is usually `Transacted`, whose `errors` say why nothing has changed. It is
+        `Done` if the first reply was lost and the servers no longer have the steps' results."""
         steps = as_tuple("steps", steps, partial(as_instance, kind=Step))
         require_decodable("steps", steps, _steps)
         return await self.ask(request_types.transact(steps, timeout=timeout))
