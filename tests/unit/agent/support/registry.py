@@ -21,6 +21,8 @@ WEB = ServiceDefinition("web", "web", port=80)
 class MemoryRegistrar:
     """Applies each change at once, without a disk."""
 
+    warnings: tuple[str, ...] = ()
+
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
 
