@@ -9,3 +9,5 @@ DNS and HTTP to local clients.
 
 `agent.py` wires all components together.
 """
+
+import coordd  # noqa: F401  installs the import hook for former names

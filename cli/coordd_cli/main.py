@@ -14,14 +14,5 @@ def main() -> None:
     run()
 
 
-def __getattr__(name: str) -> object:
-    """Keep the released name `app`, which is now in `program.py`."""
-    if name != "app":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from coordd_cli.program import app
-
-    return app
-
-
 if __name__ == "__main__":
     main()

@@ -1,4 +1,4 @@
-"""Former names of public modules, classes, functions, arguments and settings.
+"""Former names of modules, classes, functions, arguments and settings.
 
 Programs and configuration files that use a former name keep working. The rest of the source uses
 only the current names: an import hook adds the aliases of a module when that module is imported.
@@ -6,7 +6,8 @@ only the current names: an import hook adds the aliases of a module when that mo
     from coordd.pause import Pause          # is coordd.backoff.Backoff
     client.lock("job", places=3)            # is client.lock("job", limit=3)
 
-`tests/compat/test_released_api.py` checks that no released name is missing.
+The tables also cover `coordd_agent` and `coordd_cli`. An alias imports nothing until it is used.
+`tests/compat/test_released_api.py` and the job `last-release` check that no released name is missing.
 """
 
 import functools
@@ -73,6 +74,7 @@ MODULES: Mapping[str, str] = {
     "coordd.client.turns": "coordd.client.recipes.runs",
     "coordd.client.with_tasks": "coordd.client._async",
     "coordd.client.with_threads": "coordd.client._sync",
+    "coordd.expressions.cache": "coordd.lru",
     "coordd.messages.copies": "coordd.messages.mirror",
     "coordd.messages.founding": "coordd.messages.bootstrap",
     "coordd.messages.history": "coordd.messages.metrics_history",
@@ -81,6 +83,18 @@ MODULES: Mapping[str, str] = {
     "coordd.messages.meeting": "coordd.messages.join",
     "coordd.messages.troubles": "coordd.messages.diagnosis",
     "coordd.pause": "coordd.backoff",
+    "coordd.server.runtime.fair_queue": "coordd.fair_queue",
+    "coordd.settings.host_address": "coordd.resolver.host_address",
+    "coordd_agent.etcd.connection.decode_budget": "coordd_agent.access.budget",
+    "coordd_agent.services.container_addresses": "coordd_agent.containers.addresses",
+    "coordd_agent.services.container_api": "coordd_agent.containers.api",
+    "coordd_agent.services.container_engine": "coordd_agent.containers.engine",
+    "coordd_agent.services.container_inventory": "coordd_agent.containers.inventory",
+    "coordd_agent.services.container_replies": "coordd_agent.containers.replies",
+    "coordd_agent.services.containers": "coordd_agent.containers.labels",
+    "coordd_agent.services.registrator_labels": "coordd_agent.containers.registrator_labels",
+    "coordd_agent.services.text_cache": "coordd.lru",
+    "coordd_cli.watching.visibility": "coordd.client.protocol.visibility",
 }
 """Modules and packages. The longest matching prefix of a module's name is replaced."""
 
@@ -212,6 +226,90 @@ NAMES: Mapping[str, Mapping[str, str]] = {
 """Names in a module (`module`), members of a class (`module:Class`), and keyword arguments of a
 function (`module:function()`). The entries of `_async` also apply to the generated `_sync`."""
 
+MOVED: Mapping[str, Mapping[str, str]] = {
+    "coordd.access.jwks": {
+        "MAX_KEYS": "coordd.limits:JWKS_KEYS.size",
+        "MAX_RESPONSE_BYTES": "coordd.limits:JWKS_RESPONSE.size",
+    },
+    "coordd.access.rules": {
+        "MAX_RULES_LENGTH": "coordd.limits:POLICY.size",
+        "with_acl_read": "coordd.access.policy:with_acl_read",
+    },
+    "coordd.backups.archive_file": {"MAX_BYTES": "coordd.limits:BACKUP.size"},
+    "coordd.expressions.filters": {"MAX_LENGTH": "coordd.limits:FILTER.size"},
+    "coordd.expressions.pattern_syntax": {"MAX_DEPTH": "coordd.limits:PATTERN.depth"},
+    "coordd.expressions.patterns": {"MAX_LENGTH": "coordd.limits:PATTERN.size"},
+    "coordd.expressions.schema": {"MAX_DEPTH": "coordd.limits:FILTER.depth"},
+    "coordd.server.health_port": {"CURRENT_S": "coordd.messages.server_health:CURRENT_S"},
+    "coordd.server.rpc.quotas": {"is_short": "coordd.server.rpc.sizes:is_short"},
+    "coordd.services.query_templates": {"MAX_LENGTH": "coordd.limits:PREPARED_QUERY_STRING.size"},
+    "coordd.settings.config": {"MAX_FILE_BYTES": "coordd.limits:CONFIGURATION_FILE.size"},
+    "coordd.state.events.events": {"MAX_BYTES": "coordd.limits:EVENT.size"},
+    "coordd.state.file.tables": {
+        "CACHED_ROWS": "coordd.state.file.row_cache:CACHED_ROWS",
+        "CACHED_VALUE_BYTES": "coordd.state.file.row_cache:CACHED_VALUE_BYTES",
+        "CACHED_WIDE_BYTES": "coordd.state.file.row_cache:CACHED_WIDE_BYTES",
+        "fetch_all": "coordd.state.file.stored_table:fetch_all",
+        "new_row": "coordd.state.file.stored_table:new_row",
+    },
+    "coordd_agent.access.enrolment": {
+        "TOKEN_FILE": "coordd_agent.services.persistence:_TOKEN_FILE",
+        "kept_token": "coordd_agent.services.persistence:kept_token",
+    },
+    "coordd_agent.consul.application": {"UNROUTED_BODY_LIMIT": "coordd.limits:HTTP_UNROUTED_BODY.size"},
+    "coordd_agent.consul.events.event": {"MAX_BYTES": "coordd.limits:EVENT.size"},
+    "coordd_agent.consul.keys.txn": {"MAX_BYTES": "coordd.limits:HTTP_BODY.size"},
+    "coordd_agent.consul.snapshot": {"MAX_BYTES": "coordd.limits:BACKUP_UPLOAD.size"},
+    "coordd_agent.containers.labels": {"MAX_CONTAINERS": "coordd_agent.containers.inventory:MAX_CONTAINERS"},
+    "coordd_agent.etcd.watch": {
+        "FRAGMENT_BYTES": "coordd_agent.etcd.watch_delivery:FRAGMENT_BYTES",
+        "WAIT_MS": "coordd_agent.etcd.watch_delivery:WAIT_MS",
+        "follow": "coordd_agent.etcd.watch_delivery:follow",
+    },
+    "coordd_agent.services.store": {"MAX_FILE_BYTES": "coordd.limits:AGENT_STATE_FILE.size"},
+    "coordd_cli.main": {"app": "coordd_cli.program:app", "options": "coordd_cli.program:options"},
+    "coordd_cli.sync.source": {
+        "MAX_ENTRIES": "coordd.limits:SYNC_ENTRIES.size",
+        "MAX_SOURCE_BYTES": "coordd.limits:SYNC_BYTES.size",
+    },
+    "coordd_cli.sync.tree": {"MAX_DEPTH": "coordd.limits:SYNC_FILE.depth"},
+    "coordd_cli.sync.yaml_format": {"MAX_ALIAS_SIZE": "coordd.limits:SYNC_ALIASES.size"},
+}
+"""Names that have left a module, with their current `module:path`."""
+
+DEFAULTS: Mapping[str, Mapping[str, Callable[[ModuleType], dict[str, object]]]] = {
+    "coordd.server.bootstrap.protocol": {"handle_prepare": lambda module: {"terms": module.Terms()}},
+    "coordd.server.members.server_discovery": {"ServerDiscovery.handle_servers": lambda _: {"sender": ""}},
+    "coordd.state.file.free_pages": {"release": lambda _: {"enough": _never}},
+    "coordd.state.machine": {"Machine.release_pages": lambda _: {"enough": _never}},
+    "coordd.state.refusals": {"failure": lambda module: {"level": module.levels.FIRST}},
+    "coordd.storage.vacuum": {
+        "drop_end": lambda _: {"new_slice": lambda: _never},
+        "reclaim": lambda _: {"new_slice": lambda: _never},
+        "run": lambda _: {"free": 0, "new_slice": lambda: _never},
+        "shrink": lambda _: {"new_slice": lambda: _never},
+    },
+    "coordd.transport.guard": {"Listener.__init__": lambda _: {"wake": lambda: None}},
+    "coordd_agent.checks.tls": {"tls_context": lambda module: {"settings": module.CheckSettings()}},
+    "coordd_agent.dns.packet_cache": {
+        "PacketCache.__init__": lambda _: {"random": lambda: _resolve("random:random")()}
+    },
+    "coordd_agent.etcd.connection.json_form": {
+        "to_json_async": lambda _: {"pause": lambda: _resolve("asyncio:sleep")(0)}
+    },
+    "coordd_agent.etcd.connection.server": {
+        "Api.__init__": lambda module: {"rates": module.RateLimiter(0, lambda _: False)}
+    },
+    "coordd_agent.services.holder_leases": {"HolderLeases.register": lambda _: {"token": "", "warn": lambda _: None}},
+    "coordd_cli.versions.undo": {"make_plan": lambda _: {"rewritten": ()}},
+}
+"""Defaults for the last required arguments of a function, which callers of an earlier release omit.
+They are not in the signatures, so that mypy still requires these arguments in coordd's own calls."""
+
+
+def _never() -> bool:
+    return False
+
 
 def install() -> None:
     """Add the import hook, replacing that of an earlier import of this module.
@@ -225,15 +323,16 @@ def install() -> None:
 
 def current_module(name: str) -> str:
     """Return the current name of a module."""
-    prefixes = (former for former in MODULES if f"{name}.".startswith(f"{former}."))
-    former = max(prefixes, key=len, default="")
+    former = name
+    while former and former not in MODULES:
+        former = former.rpartition(".")[0]
     return MODULES[former] + name.removeprefix(former) if former else name
 
 
 @functools.cache
 def _by_module() -> dict[str, dict[str, Mapping[str, str]]]:
-    """Return `NAMES` by module and by the path within it."""
-    modules: dict[str, dict[str, Mapping[str, str]]] = {}
+    """Return `NAMES` by module and by the path within it. Every module with any alias has an entry."""
+    modules: dict[str, dict[str, Mapping[str, str]]] = {module: {} for module in (*MOVED, *DEFAULTS)}
     for key, names in NAMES.items():
         module, _, path = key.partition(":")
         modules.setdefault(module, {})[path] = names
@@ -247,7 +346,7 @@ class _Finder:
     """Resolves former module names, and has modules with aliases loaded by `_AliasingLoader`."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not name.startswith("coordd."):
+        if not name.startswith(("coordd.", "coordd_agent.", "coordd_cli.")):
             return None
         if (current := current_module(name)) != name:
             return ModuleSpec(name, _RenamedModuleLoader(current)) if find_spec(current) else None  # type: ignore[arg-type]
@@ -284,8 +383,24 @@ class _AliasingLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
+        if module.__name__ in MOVED:
+            vars(module).setdefault("__getattr__", functools.partial(_find_moved, module.__name__))
+        for path, defaults in DEFAULTS.get(module.__name__, {}).items():
+            function: Any = functools.reduce(getattr, path.split("."), module)
+            function.__defaults__ = (*defaults(module).values(), *(function.__defaults__ or ()))
         for path, names in sorted(_by_module()[module.__name__].items(), key=lambda entry: not entry[0].endswith("()")):
             _add_aliases(module, path, names)
+
+
+def _find_moved(module: str, name: str) -> object:
+    if name not in MOVED[module]:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return _resolve(MOVED[module][name])
+
+
+def _resolve(location: str) -> Any:
+    module, _, path = location.partition(":")
+    return functools.reduce(getattr, path.split("."), import_module(module))
 
 
 def _add_aliases(module: ModuleType, path: str, names: Mapping[str, str]) -> None:
@@ -325,4 +440,5 @@ def _with_keywords(function: Callable[..., Any], names: Mapping[str, str]) -> Ca
             kwargs[names[former]] = kwargs.pop(former)
         return function(*args, **kwargs)
 
+    vars(wrapper)["former_keywords"] = names
     return wrapper

@@ -11,32 +11,34 @@ import inspect
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.compat.last_release.names import keyword_aliases, members_of
+
 RELEASED = Path(__file__).with_name("released_api.txt")
+HOOKS = Path(__file__).parents[2] / "configs" / "helm" / "coordd" / "files"
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "python.md"
 
 
-def defined_in(node: ast.Module | ast.ClassDef) -> set[str]:
-    """Return the public names that a module or class defines, with those that its methods assign to `self`."""
-    names = {
-        child.name for child in node.body if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-    }
-    for child in node.body:
-        targets = child.targets if isinstance(child, ast.Assign) else [getattr(child, "target", None)]
-        names |= {target.id for target in targets if isinstance(target, ast.Name)}
-    if isinstance(node, ast.ClassDef):
-        stores = (
-            child_node
-            for child_node in ast.walk(node)
-            if isinstance(child_node, ast.Attribute) and isinstance(child_node.ctx, ast.Store)
-        )
-        names |= {store.attr for store in stores if ast.unparse(store.value) == "self"}
-    return {name for name in names if not name.startswith("_")}
+def hook_names() -> Iterator[tuple[str, list[str]]]:
+    """Yield the names that the chart's hooks import. They run in an image of any later release."""
+    for file in sorted(HOOKS.glob("*.py")):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.ImportFrom) and node.module.startswith("coordd"):
+                yield node.module, [alias.name for alias in node.names]
+
+
+def unfrozen(rows: Iterable[tuple[str, list[str]]]) -> list[str]:
+    """Return the lines that `released_api.txt` lacks for these names."""
+    frozen = {(words[0], name) for words in map(str.split, RELEASED.read_text().splitlines()) for name in words[1:]}
+    added: dict[str, list[str]] = {}
+    for location, names in rows:
+        added.setdefault(location, []).extend(name for name in names if (location, name) not in frozen)
+    return [" ".join((location, *names)) for location, names in added.items() if names]
 
 
 def reference_names() -> Iterator[tuple[str, list[str]]]:
@@ -71,15 +73,9 @@ def available_in(owner: Any) -> set[str]:
     if inspect.ismodule(owner):
         return {*dir(owner), *getattr(owner, "__all__", ())}
     if inspect.isclass(owner):
-        bases = [base for base in owner.__mro__ if base.__module__.startswith("coordd.")]
-        trees = {module: ast.parse(inspect.getsource(sys.modules[module])) for module in {b.__module__ for b in bases}}
-        nodes = (
-            node for base in bases for node in trees[base.__module__].body if getattr(node, "name", "") == base.__name__
-        )
-        return set(dir(owner)).union(*map(defined_in, nodes))
-    aliases = inspect.getclosurevars(owner).nonlocals.get("names", {}) if inspect.isfunction(owner) else {}
+        return {*dir(owner), *members_of(owner)}
     parameters = inspect.signature(owner).parameters
-    return {*parameters, *(former for former, current in aliases.items() if current in parameters)}
+    return {*parameters, *(former for former, current in keyword_aliases(owner).items() if current in parameters)}
 
 
 @pytest.mark.slow
@@ -144,9 +140,10 @@ def test_argument_given_under_both_names_is_refused() -> None:
         Backoff(1, most=2, maximum=3)
 
 
+def test_imports_of_the_charts_hooks_are_frozen() -> None:
+    assert list(hook_names())
+    assert unfrozen(hook_names()) == []
+
+
 if __name__ == "__main__":
-    frozen = {(words[0], name) for words in map(str.split, RELEASED.read_text().splitlines()) for name in words[1:]}
-    added: dict[str, list[str]] = {}
-    for location, names in reference_names():
-        added.setdefault(location, []).extend(name for name in names if (location, name) not in frozen)
-    print(*(" ".join((location, *names)) for location, names in added.items() if names), sep="\n")
+    print(*unfrozen(reference_names()), sep="\n")

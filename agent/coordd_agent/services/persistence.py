@@ -120,6 +120,13 @@ class Persistence:
             seeds=seeds,
         )
 
+    def node_id(self) -> str:
+        """Return the node's id, and create it if there is none. Only outside programs call this."""
+        if not (node_id := _read_line(self.directory / _ID_FILE)):
+            node_id = fresh_values().node_id
+            self._write(_ID_FILE, f"{node_id}\n".encode())
+        return node_id
+
     def save_identity(self, old: Saved, new: Saved) -> None:
         """Write the files that differ. The token is last, because it completes a rename. This blocks.
         Raises: StorageError."""
@@ -145,9 +152,10 @@ class Persistence:
         """Forget earlier runs, because the catalog knows this one now."""
         await self._save(_RUNS_FILE, f"{run.id}\n".encode())
 
-    async def save_servers(self, servers: Mapping[str, str], seeds: Mapping[str, str]) -> None:
+    async def save_servers(self, servers: Mapping[str, str], seeds: Mapping[str, str] | None = None) -> None:
         await self._save(_SERVERS_FILE, _as_json(dict(servers)))
-        await self._save(_CONFIGURED_FILE, _as_json(dict(sorted(seeds.items()))))
+        if seeds is not None:
+            await self._save(_CONFIGURED_FILE, _as_json(dict(sorted(seeds.items()))))
 
     def members(self) -> tuple[ServerInfo, ...]:
         """Return the last saved server list. An unreadable file is logged and ignored."""

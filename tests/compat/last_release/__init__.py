@@ -1,6 +1,7 @@
 """Runs the last release's tests and the examples of its manual against this checkout.
 
     python -m tests.compat.last_release --jobs 3
+    python -m tests.compat.last_release --part names    # only compares names and signatures: see `names.py`
     python -m tests.compat.last_release --part cli -k test_exit_codes    # pytest gets the unknown options
 
 The release is unpacked from git, so its tests read its own manual. Every program that they start is new: servers,

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tests.compat.last_release.differences import EXPECTED
+from tests.compat.last_release.names import find_losses, read_release
 from tests.compat.last_release.parts import PARTS, Part
 from tests.compat.last_release.verdict import Outcome, find_problems, matches
 from tests.support import fork_server
@@ -45,9 +46,22 @@ def run_part(part: Part, revision: str, release: Path, options: list[str]) -> tu
     return status, [Outcome(*row) for row in json.loads(file.read_text(encoding="utf-8")).items()]
 
 
+def compare_names(revision: str) -> list[str]:
+    """Return the release's names and signatures that this checkout has lost."""
+    with TemporaryDirectory(prefix="coordd-release-") as directory:
+        released = read_release(unpack(Path(directory).resolve(), revision))
+    print(f"== {len(released)} names of {revision}", flush=True)
+    return list(find_losses(released)) if released else ["the release has no names"]
+
+
+def report(problems: list[str]) -> int:
+    print("\n".join(f"error: {problem}" for problem in problems) or "no unexpected difference")
+    return 1 if problems else 0
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, epilog="pytest gets all other options.", allow_abbrev=False)
-    parser.add_argument("--part", choices=PARTS, help="run only this part")
+    parser.add_argument("--part", choices=["names", *PARTS], help="run only this part")
     parser.add_argument("--jobs", type=int, default=0, help="the number of pytest-xdist's workers")
     parser.add_argument("--release", default=LAST_RELEASE, help="a commit to use in place of the last release")
     arguments, options = parser.parse_known_args()
@@ -55,7 +69,9 @@ def main() -> int:
         parser.error(difference)
     if not is_in_history(arguments.release):
         parser.error(f"the commit {arguments.release} is not in the repository's history")
-    outcomes, problems = [], []
+    if arguments.part == "names":
+        return report(compare_names(arguments.release))
+    outcomes, problems = [], [] if arguments.part else compare_names(arguments.release)
     for name in [arguments.part] if arguments.part else PARTS:
         print(f"== {name} of {arguments.release}", flush=True)
         with TemporaryDirectory(prefix="coordd-release-") as directory:
@@ -71,8 +87,7 @@ def main() -> int:
     problems += find_problems(outcomes, EXPECTED, is_complete=not (arguments.part or options))
     counts = Counter(result for _, result in outcomes)
     print(f"== {counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped")
-    print("\n".join(f"error: {problem}" for problem in problems) or "no unexpected difference")
-    return 1 if problems else 0
+    return report(problems)
 
 
 if __name__ == "__main__":

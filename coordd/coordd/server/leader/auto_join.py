@@ -192,14 +192,14 @@ class Admissions:
         health: HealthWatch,
         address_of: Callable[[Member, float], str],
         add: Callable[[AddServerRequest, Callable[[ReplyBody], None], float], None],
-        resolver: Resolver,
+        resolver: Resolver | None = None,
     ) -> None:
         """Initialize. `add` starts adding a server, and calls back with the outcome."""
         self._node = node
         self._health = health
         self._address_of = address_of
         self._add = add
-        self._resolver = resolver
+        self._resolver = resolver or Resolver()
         self._greeted: dict[str, tuple[JoinRequest, float]] = {}
         """The last greeting under each name, and its time."""
         self._unheard: dict[str, JoinRequest] = {}
