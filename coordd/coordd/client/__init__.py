@@ -19,7 +19,8 @@
 - `connections/` moves messages over ZeroMQ or HTTP.
 - `protocol/` chooses the server, repeats requests and decides how each call ends, without I/O.
 
-**Errors** are those of `coordd.errors`. After an OutcomeUnknownError or an InternalError a write
+**Errors** are those of `coordd.errors`, and can be imported from this package too.
+After an OutcomeUnknownError or an InternalError a write
 may have taken effect. After any other RequestError it has not. A TransportError says nothing about
 that: it comes, for example, when the client is closed while the write is under way.
 """
@@ -36,6 +37,34 @@ from coordd.client.freshness import Freshness
 from coordd.client.procedures.changes import Changes
 from coordd.client.recipes.elections import Leader
 from coordd.client.request_types import ClientRequest
+from coordd.errors import (
+    AgentUnreachableError,
+    BusyError,
+    CompactedError,
+    ConfigError,
+    ConflictError,
+    CoorddError,
+    DeniedError,
+    FutureRevisionError,
+    HistoryOffError,
+    InternalError,
+    InvalidError,
+    LockLostError,
+    LockTakenError,
+    MovedError,
+    NoAnswerError,
+    NoJobError,
+    NoLeaderError,
+    NoPathError,
+    NotFoundError,
+    NotLeaderError,
+    NotRecordedError,
+    OutcomeUnknownError,
+    RequestError,
+    TimedOutError,
+    TransportError,
+    UnknownClientError,
+)
 from coordd.messages.client import View
 from coordd.messages.command import Fence
 from coordd.messages.key_versions import KeyVersion
@@ -60,12 +89,15 @@ if TYPE_CHECKING:
     from coordd.client._sync.shards import Shards
     from coordd.client._sync.work_queue import Job, WorkQueue
     from coordd.client.aio import AsyncClient
+    from coordd.client.any_async_client import AnyAsyncClient
     from coordd.client.async_http_client import AsyncHttpClient
     from coordd.client.connecting import connect, connect_async
     from coordd.client.connections.http_base import Tls
     from coordd.client.http_client import HttpClient
 
 __all__ = [
+    "AgentUnreachableError",
+    "AnyAsyncClient",
     "AnyClient",
     "AsyncBarrier",
     "AsyncClient",
@@ -81,16 +113,26 @@ __all__ = [
     "AsyncShards",
     "AsyncWorkQueue",
     "Barrier",
+    "BusyError",
     "Changes",
     "Client",
     "ClientRequest",
+    "CompactedError",
+    "ConfigError",
+    "ConflictError",
+    "CoorddError",
+    "DeniedError",
     "Election",
     "EphemeralKey",
     "Fence",
     "Freshness",
+    "FutureRevisionError",
     "Health",
     "HealthEntry",
+    "HistoryOffError",
     "HttpClient",
+    "InternalError",
+    "InvalidError",
     "Job",
     "KeyVersion",
     "KvCache",
@@ -100,13 +142,28 @@ __all__ = [
     "KvPairs",
     "Leader",
     "Lock",
+    "LockLostError",
+    "LockTakenError",
+    "MovedError",
+    "NoAnswerError",
+    "NoJobError",
+    "NoLeaderError",
+    "NoPathError",
+    "NotFoundError",
+    "NotLeaderError",
+    "NotRecordedError",
+    "OutcomeUnknownError",
     "RateLimit",
+    "RequestError",
     "Service",
     "ServiceCache",
     "ServiceHealth",
     "Shards",
     "Subscribed",
+    "TimedOutError",
     "Tls",
+    "TransportError",
+    "UnknownClientError",
     "View",
     "WantedLock",
     "WorkQueue",
@@ -139,6 +196,7 @@ _LAZY_ASYNC = {
 }
 _LAZY_TOP = {
     "aio": ("AsyncClient",),
+    "any_async_client": ("AnyAsyncClient",),
     "async_http_client": ("AsyncHttpClient",),
     "connecting": ("connect", "connect_async"),
     "connections.http_base": ("Tls",),

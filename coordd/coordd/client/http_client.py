@@ -20,6 +20,7 @@ from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
 from coordd.client.blocking import log_final_error
 from coordd.client.connections import forks
+from coordd.client.connections.green import PatchLocal, silence_exit_in_child
 from coordd.client.connections.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls
 from coordd.client.connections.http_exchange import RECEIVE_BYTES, Exchange
 from coordd.client.connections.long_poll import LongPoll
@@ -51,11 +52,11 @@ class _Cancellation:
         self._connection: Connection | None = None
         self._lock = threading.RLock()
         """Keeps `cancel` from interrupting a connection that another request has acquired since."""
-        self._pid = os.getpid()
+        self.process = os.getpid()
 
     def cancel(self) -> None:
         self.is_cancelled = True
-        if os.getpid() == self._pid:  # a fork may have copied the lock while it was held
+        if os.getpid() == self.process:  # a fork may have copied the lock while it was held
             with self._lock:
                 if self._connection is not None:
                     self._connection.interrupt()
@@ -115,8 +116,8 @@ class HttpClient(AnyClient):
     def _reset_threads(self) -> None:
         self._subscribed: WeakSet[HttpSubscribed] = WeakSet()
         """Subscriptions whose thread is still running."""
-        self._query_log = QueryLog()
-        self._executor = ThreadPoolExecutor(AT_ONCE, "coordd-http")
+        self._query_log = PatchLocal(QueryLog)
+        self._executor = PatchLocal(lambda: ThreadPoolExecutor(AT_ONCE, "coordd-http", silence_exit_in_child))
         self.renewer = Renewer(lambda ask: begin(self.ask, ask))  # renewals don't wait for the executor
 
     def after_fork(self) -> None:
@@ -133,6 +134,7 @@ class HttpClient(AnyClient):
         return client
 
     def _check_process(self) -> None:
+        forks.exit_if_inherited()
         if self._is_inherited:
             raise forks.inherited_error()
 
@@ -146,14 +148,20 @@ class HttpClient(AnyClient):
         """Close the subscriptions and the idle connections."""
         for subscribed in tuple(self._subscribed):
             subscribed.close()
-        self._executor.shutdown(wait=False, cancel_futures=True)
+        self._executor.get().shutdown(wait=False, cancel_futures=True)
         self._pool.close()
         self._connected = frozenset()
 
     def start(self, ask: ClientRequest[T]) -> "Future[T]":
         """Begin a request on a pool of threads, which runs up to 8 at the same time."""
         self._check_process()
-        return self._executor.submit(self.ask, ask)
+        process = os.getpid()
+
+        def run() -> T:
+            forks.require_process(process)
+            return self.ask(ask)
+
+        return self._executor.get().submit(run)
 
     def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
@@ -192,6 +200,7 @@ class HttpClient(AnyClient):
                             pass
             except OSError as error:
                 reraise_from_handler(error)
+                forks.require_process(cancellation.process)
                 exchange.retry_or_raise(error)
             else:
                 return exchange.reply()
@@ -201,6 +210,9 @@ class HttpClient(AnyClient):
         agent = self._http
         try:
             sock = socket.create_connection((agent.host, agent.port), exchange.timeout)
+            if cancellation.process != os.getpid():  # another greenlet has forked meanwhile
+                sock.close()
+                raise ConnectionAbortedError
             connection = exchange.connection = Connection(sock)
             if agent.context is not None:
                 tls = connection.start_tls(agent.context, agent.server_name)
@@ -208,6 +220,7 @@ class HttpClient(AnyClient):
                     tls.do_handshake()
         except OSError as error:
             reraise_from_handler(error)
+            forks.require_process(cancellation.process)
             raise exchange.connect_error(error) from error
         return connection
 
@@ -229,7 +242,7 @@ class HttpClient(AnyClient):
         it is final. Each subscription has a thread and a connection of its own."""
         self._check_process()
         token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
-        state = BlockingQuery(query, settings.clock(), token=token, log=self._query_log)
+        state = BlockingQuery(query, settings.clock(), token=token, log=self._query_log.get())
         cancellation = _Cancellation()
 
         def poll(read: ClientRequest[ReadResult]) -> ReadResult:

@@ -16,7 +16,8 @@ _END = object()
 def is_data(kind: object) -> bool:
     """Return whether this is a type of message or result, which all clients share."""
     fields = ("__struct_fields__", "__dataclass_fields__", "_fields", "__args__")
-    return any(hasattr(kind, name) for name in fields)
+    is_plain = isinstance(kind, type) and issubclass(kind, dict | Exception)
+    return is_plain or any(hasattr(kind, name) for name in fields)
 
 
 def _find_async_twin(name: str) -> Any:

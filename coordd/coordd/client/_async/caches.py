@@ -16,8 +16,7 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from types import MappingProxyType
-from typing import NamedTuple, Self
+from typing import NamedTuple, NoReturn, Self, cast
 
 from coordd.backoff import MAX_RETRY_S, RetryPolicy
 from coordd.client import request_types
@@ -42,6 +41,18 @@ _OUTAGE_S = 30.0
 _log = logging.getLogger("coordd.client")
 
 
+class _ReadOnlyDict(dict[str, str]):
+    """A read-only mapping that `json` and `pickle` accept, unlike a `MappingProxyType`."""
+
+    def _refuse(self, *arguments: object, **options: object) -> NoReturn:
+        raise TypeError("the values of a cache are read-only: use `kv_put`, or change a copy")
+
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return dict, (dict(self),)
+
+
 class _Unverified(NamedTuple):
     """A filtered view that missing permissions could explain."""
 
@@ -52,7 +63,7 @@ class _Unverified(NamedTuple):
 
 @forks.checked_attribute("freshness")
 class _AsyncCache(ABC):
-    """Follows a query during one `with` block."""
+    """Follows a query during one `with` block, or from `start` to `close`."""
 
     def __init__(self, client: AsyncRequests, query: Query, subject: str, wait: float | None) -> None:
         self._client = as_client(client)
@@ -82,6 +93,17 @@ class _AsyncCache(ABC):
         if self._status.error is None and self._is_filled and not self._is_closed and is_overdue(self._freshness):
             return NoLeaderError(UNCONFIRMED)
         return self._status.error
+
+    async def start(self) -> Self:
+        """Start the updates without a `with` block, wait for the first result, and return the cache.
+        Raises: NoAnswerError after `wait` seconds; DeniedError for an unknown token; InvalidError if
+        the cache was started before."""
+        return await self.__aenter__()
+
+    async def close(self) -> None:
+        """Stop the updates. The cache keeps its content. Closing a cache that is not running does nothing."""
+        if self._worker is not None:
+            self._close()
 
     async def __aenter__(self) -> Self:
         """Wait for the first result. Raises: NoAnswerError after `wait` seconds; a permanent
@@ -149,8 +171,8 @@ class _AsyncCache(ABC):
                 if self._process != os.getpid():
                     self._resume()
         answered: object = self._answered
-        if isinstance(answered, threading.Event) and not (answered.is_set() or self._is_closed):
-            answered.wait(max(0.0, self._resumes_by - clock()))
+        if not (IS_ASYNC or self._answered.is_set() or self._is_closed):
+            cast("threading.Event", answered).wait(max(0.0, self._resumes_by - clock()))
 
     def _resume(self) -> None:
         self._reset()
@@ -293,14 +315,14 @@ class AsyncKvCache(_AsyncCache):
     def __init__(self, client: AsyncRequests, prefix: str, *, wait: float | None = None) -> None:
         self._prefix = as_str("prefix", prefix)
         super().__init__(client, KvList(self._prefix), f"prefix {self._prefix!r}", wait)
-        self.values: Mapping[str, str] = MappingProxyType({})
+        self.values: Mapping[str, str] = _ReadOnlyDict({})
         """The values as text, by their keys without the prefix. Each change replaces the whole
         mapping, so keep it in a variable to read several keys from one state. Bytes that are not
         UTF-8 are decoded with `surrogateescape`."""
 
     def _store(self, view: View) -> None:
         pairs = request_types.expect(view.value, KvPairs).pairs
-        self.values = MappingProxyType(
+        self.values = _ReadOnlyDict(
             {
                 pair.key.removeprefix(self._prefix): (pair.value or b"").decode(errors="surrogateescape")
                 for pair in pairs

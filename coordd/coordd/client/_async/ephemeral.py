@@ -253,6 +253,18 @@ class AsyncService(_AsyncEphemeral):
         )
         self._wait_for_agent = as_bool("wait_for_agent", wait_for_agent)
 
+    async def start(self) -> Self:
+        """Register the instance without a `with` block, unless this object has already done so in
+        this process, and return the object. Raises: as entering the block does."""
+        if not any(block.process == os.getpid() for block, _ in self._blocks):
+            await self.__aenter__()
+        return self
+
+    async def close(self) -> None:
+        """Deregister the instance, as leaving the block does. A second call does nothing, and a forked
+        child leaves its parent's registration alone."""
+        await self.__aexit__(None, None, None)
+
     async def _begin(self, block: _Block) -> CoorddError | None:
         block.id = uuid.uuid4().hex
         try:

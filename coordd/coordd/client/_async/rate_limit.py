@@ -61,8 +61,8 @@ class AsyncRateLimit:
         consuming capacity, if the wait would exceed `timeout` seconds; LockLostError if this
         process is no longer a member."""
         timeout = optional(as_number, "timeout", timeout)
+        self._group.lock.check()
         with self._mutex:
-            self._group.lock.check()
             now = clock()
             at = max(now, self._next_at)
             if timeout is not None and at - now > timeout:

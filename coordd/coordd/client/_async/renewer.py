@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from coordd.client._async.shell import Event, Future, Worker, has_ended, notify, sleep, start, wait
 from coordd.client.background import TaskStatus
+from coordd.client.connections.green import PatchLocal
 from coordd.client.recipes.locks import Hold
 from coordd.client.recipes.renewals import Renewals
 from coordd.client.request_types import ClientRequest
@@ -36,12 +37,16 @@ class AsyncRenewer:
     def __init__(self, begin: Begin) -> None:
         self._begin = begin
         self._renewals = Renewals(clock)
-        self._mutex = threading.Lock()
+        self._mutexes = PatchLocal(lambda: threading.Lock())
         self._changed: Event | None = None
         self._worker: Worker | None = None
         self._status = TaskStatus(_TASK)
         self._lost: list[Hold] = []
         """The lost locks that are not in the log yet."""
+
+    @property
+    def _mutex(self) -> "threading.Lock":
+        return self._mutexes.get()
 
     @property
     def error(self) -> CoorddError | None:

@@ -4,13 +4,14 @@
 """
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Event
-from time import sleep
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from coordd.client.background import TaskStatus
+from coordd.client.connections import forks
 from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
 from coordd.messages.client import View
@@ -52,9 +53,7 @@ def start(work: Callable[[], None], name: str, status: TaskStatus | None = None)
             (status or TaskStatus(f"thread {name}")).report(error)
             raise
 
-    worker = threading.Thread(target=run, name=name, daemon=True)
-    worker.start()
-    return worker
+    return forks.start_thread(run, name)
 
 
 def has_ended(worker: Worker) -> bool:
@@ -69,6 +68,12 @@ def join(worker: Worker) -> None:
 
 def wait(event: Event, seconds: float) -> None:
     event.wait(seconds)
+    forks.exit_if_inherited()
+
+
+def sleep(seconds: float) -> None:
+    time.sleep(seconds)  # looked up at each call, since gevent may patch it after this import
+    forks.exit_if_inherited()
 
 
 def notify(callback: Callable[[], None], name: str) -> None:
@@ -98,6 +103,8 @@ def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]
     def run() -> None:
         try:
             future.set_result(work(*args, **kwargs))
+        except forks.InheritedThreadExit:
+            future.set_exception(forks.inherited_error("this request"))
         except BaseException as error:
             future.set_exception(error)
 

@@ -4,14 +4,20 @@ The child has neither the parent's threads nor its locks. It must not release th
 not touch connections that the parent still uses.
 
 A server that forks from C, such as uWSGI, runs no at-fork hooks. Only the process id shows that fork.
+
+Under gevent, threads are greenlets, which do survive a fork. So background work begins with
+`start_thread`, and calls `exit_if_inherited` after each wait and before each request.
 """
 
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
 from weakref import WeakSet
 
+from coordd.client.connections import green
 from coordd.errors import TransportError
 
 T = TypeVar("T")
@@ -24,6 +30,12 @@ class _Client(Protocol):
 
 _clients: WeakSet[_Client] = WeakSet()
 _mutexes: dict[int, "threading.RLock"] = {}
+_thread_process = ContextVar[int | None]("thread_process", default=None)
+"""The process that has started the current thread, if this is a background thread of the library."""
+
+
+class InheritedThreadExit(BaseException):
+    """Unwinds a child's copy of a background thread, past the handlers that retry."""
 
 
 class Hook:
@@ -72,7 +84,37 @@ def inherited_error(subject: str = "this client") -> TransportError:
     return TransportError(f"{subject} belongs to the parent process: create a new client after a fork")
 
 
+def start_thread(work: Callable[[], None], name: str) -> threading.Thread:
+    """Start a daemon thread that does not continue in a forked child."""
+    process = os.getpid()
+
+    def run() -> None:
+        _thread_process.set(process)
+        green.silence_exit_in_child()
+        with suppress(InheritedThreadExit):
+            exit_if_inherited()
+            work()
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def exit_if_inherited() -> None:
+    """Raise InheritedThreadExit if the parent process has started the current thread with `start_thread`."""
+    if (process := _thread_process.get()) is not None and process != os.getpid() and green.is_patched():
+        raise InheritedThreadExit
+
+
+def require_process(process: int) -> None:
+    """Stop a request that another process has begun, so that it is not sent twice. Raises: TransportError."""
+    if process != os.getpid():
+        exit_if_inherited()
+        raise inherited_error("this request")
+
+
 def _notify_clients() -> None:
+    _thread_process.set(None)  # a callback that forks is the child's main thread
     for client in _clients:
         client.after_fork()
 

@@ -72,7 +72,7 @@ class LongPoll:
         self._callback = callback
         self._release = release
         self._ended = threading.Event()
-        threading.Thread(target=self._run, args=(attempt, interval_s), name="coordd-reads", daemon=True).start()
+        forks.start_thread(lambda: self._run(attempt, interval_s), "coordd-reads")
 
     @property
     def freshness(self) -> Freshness:
@@ -104,12 +104,14 @@ class LongPoll:
         try:
             while not self.ended:
                 self._ended.wait(self._step(attempt, interval_s))
+                forks.exit_if_inherited()
         except CoorddError as error:
             self._ended.set()
             show(self._callback, error)
         finally:
-            self._state.close()
-            self.close()
+            if self._process == os.getpid():
+                self._state.close()
+                self.close()
 
     def _step(self, attempt: Callable[[], ReadResult], interval_s: float) -> float:
         """Read once, and return the seconds until the next read. Raises: a permanent error."""

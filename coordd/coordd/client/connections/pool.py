@@ -25,8 +25,11 @@ import socket
 import ssl
 import threading
 from contextlib import suppress
+from functools import partial
 
 from coordd.client import settings
+from coordd.client.connections import forks
+from coordd.client.signals import reraise_from_handler
 
 MAX_IDLE = 32
 MAX_IDLE_S = 60.0
@@ -49,6 +52,17 @@ class Connection:
         self._pid, self._inode = os.getpid(), _inode(sock)
         self._thread = threading.get_native_id()
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket_class = socket.socket
+        if self._is_green:
+            forks.register(self)
+
+    def after_fork(self) -> None:
+        """Close the child's copy, on which a surviving greenlet would read the parent's response."""
+        self.close()
+
+    @property
+    def _is_green(self) -> bool:
+        return hasattr(self.socket, "hub")
 
     @property
     def is_inherited(self) -> bool:
@@ -57,7 +71,7 @@ class Connection:
     @property
     def works_on_this_thread(self) -> bool:
         """Return whether this thread may use the socket. gevent binds one to the thread that created it."""
-        return not hasattr(self.socket, "hub") or self._thread == threading.get_native_id()
+        return not self._is_green or self._thread == threading.get_native_id()
 
     @property
     def owns_descriptor(self) -> bool:
@@ -65,6 +79,8 @@ class Connection:
         return _inode(self.socket) == self._inode
 
     def is_expired(self, now: float) -> bool:
+        if self._socket_class is not socket.socket:  # a socket from before gevent's patch blocks all greenlets
+            return True
         return self.is_inherited or now - self.used_at > MAX_IDLE_S or now - self.opened_at > MAX_AGE_S
 
     def is_quiet(self) -> bool:
@@ -73,19 +89,27 @@ class Connection:
             self.socket.settimeout(0)
             self.socket.recv(1)
         except OSError as error:
+            if error.errno is None:
+                reraise_from_handler(error)
             return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
         return False
 
     def start_tls(self, context: ssl.SSLContext, server_name: str) -> ssl.SSLSocket:
         """Wrap the socket. The caller performs the handshake."""
-        self.socket = context.wrap_socket(self.socket, server_hostname=server_name, do_handshake_on_connect=False)
+        wrap = context.wrap_socket
+        if self._is_green and not issubclass(type(context), ssl.SSLContext):
+            # The context predates gevent's patch. A worker may lack the privileges to load its files again.
+            context.sslsocket_class = ssl.SSLSocket
+            wrap = partial(ssl.SSLContext.wrap_socket, context)
+        self.socket = wrap(self.socket, server_hostname=server_name, do_handshake_on_connect=False)
         return self.socket
 
     def interrupt(self) -> None:
         """Make the request in progress fail. Any thread may call this."""
         if not self.is_inherited:
             with suppress(OSError):
-                socket.socket.shutdown(self.socket, socket.SHUT_RDWR)  # SSLSocket's would change state that is in use
+                # SSLSocket's method would change state that is in use.
+                self._socket_class.shutdown(self.socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
         if not self.owns_descriptor:

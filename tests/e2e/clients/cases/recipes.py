@@ -1,6 +1,7 @@
 """Cases for the recipes."""
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
@@ -183,3 +184,24 @@ async def run_that_ends_under_the_fault_is_recorded(t: Trial) -> None:
     assert await running
     assert not await t.library.run_once(t.client, t.name, "monday", work, ttl=LONG_TTL_S)
     assert runs == [t.name]
+
+
+async def caches_and_service_work_without_a_block(t: Trial) -> None:
+    await t.admin.kv_put(f"{t.name}/limit", "1")
+    service = t.library.Service(t.client, t.name, port=80, ttl=LONG_TTL_S)
+    keys, instances = t.library.KvCache(t.client, f"{t.name}/"), t.library.ServiceCache(t.client, t.name)
+    for each in (service, keys, instances):
+        await each.close()
+        assert (await each.start()).target is each.target
+        t.stack.push_async_callback(each.close)
+    await service.start()
+    await t.until(lambda: instances.instances, "the instance")
+    await service.close()
+    await t.until(lambda: not instances.instances, "the deregistration")
+    for cache in (keys, instances):
+        await cache.close()
+        await t.until(cache.freshness.age, "the closed cache to age")
+    assert json.dumps(keys.values) == '{"limit": "1"}'
+    with pytest.raises(TypeError, match="read-only"):
+        keys.values["limit"] = "2"
+    await t.fault_ends()

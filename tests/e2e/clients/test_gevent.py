@@ -1,0 +1,230 @@
+"""`HttpClient` under real gevent, patched before or after the import. Each program has a process of its own."""
+
+import json
+import os
+import pickle
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from coordd.client import ServiceHealth
+from tests.e2e.clients.deployment import Deployment, deploy
+from tests.support.certificates import self_sign
+from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+pytestmark = [pytest.mark.xdist_group("gevent"), pytest.mark.timeout(900)]
+
+ROOT = Path(__file__).parents[3]
+PATCH = "from gevent import monkey; monkey.patch_all()\n"
+IMPORT = "from coordd.client import *\n"
+
+CONTRACT = """
+import asyncio, itertools, json, pickle, sys
+from urllib.request import ProxyHandler, Request, build_opener
+from tests.e2e.clients import faults, rounds, trial
+
+trial._numbers = itertools.count(int(sys.argv[2]))
+deployment = pickle.loads(bytes.fromhex(sys.argv[1]))
+request = Request(f"{deployment.agent.http}/v1/agent/services", headers={"X-Consul-Token": rounds.ROOT_TOKEN})
+deployment.agent.services = lambda: json.load(build_opener(ProxyHandler({})).open(request))
+trials = asyncio.run(rounds.run_round(deployment, faults.NO_FAULT, [trial.Variant("HttpClient")]))
+if failures := [each.failure for each in trials.values() if each.failure]:
+    raise BaseExceptionGroup("failed cases", failures)
+"""
+
+USED_BEFORE_PATCH = f"""
+import threading
+from coordd.client import request_types
+from coordd.client._sync.shell import sleep
+
+client = connect(timeout={TIMEOUT_S})
+with client.lock("app-early", ttl=3600):
+    pass
+for thread in set(threading.enumerate()) - {{threading.current_thread()}}:
+    thread.join()
+{PATCH}
+import gevent
+
+def lock():
+    with client.lock("app-early", ttl=3600):
+        pass
+
+read = request_types.read(KvGet("app-early"))
+for call in (lambda: client.ask(read), lambda: sleep(0.01), lock, lambda: client.start(read).result()):
+    other = gevent.spawn(int)
+    call()
+    assert other.dead, "the call has blocked other greenlets"
+"""
+
+FORK = f"""
+import gc, os, traceback
+from greenlet import greenlet
+from coordd.client import request_types
+from coordd.client.connections.http_exchange import Exchange
+from tests.support.waiting import wait_for
+
+def running_loops():
+    frames = [each.gr_frame for each in gc.get_objects() if isinstance(each, greenlet) and each.gr_frame]
+    files = {{os.path.basename(frame.f_code.co_filename) for top in frames for frame, _ in traceback.walk_stack(top)}}
+    return files & {{"ephemeral.py", "long_poll.py", "renewer.py"}}
+
+name, views, sent = f"app-{{os.getpid()}}", [], []
+client, locker = connect(timeout={TIMEOUT_S}), connect(timeout={TIMEOUT_S})
+with Service(client, name, ttl=3), locker.lock(name, ttl=3600), KvCache(client, name) as cache:
+    subscription = client.subscribe(KvGet(name), views.append)
+    wait_for(lambda: views, "the first view")
+    assert len(running_loops()) == 3
+    pending = [client.start(request_types.read(KvGet(name))) for _ in range(20)]
+    if not (child := os.fork()):
+        parts = Exchange.parts
+        Exchange.parts = lambda exchange: sent.append(exchange) or parts(exchange)
+        wait_for(lambda: not running_loops(), "the parent's loops to exit")
+        assert "parent" in str(subscription.error) and "parent" in str(pending[-1].exception())
+        assert not sent
+        client.kv_put(name, "child")
+        wait_for(lambda: cache.values, "the change in the child")
+        assert len(views) == 1
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    assert not any(each.exception() for each in pending)
+    wait_for(lambda: cache.values and len(views) == 2, "the change in the parent")
+"""
+
+LOCKING_APP = f"""
+import json
+client = connect(timeout={TIMEOUT_S})
+import coordd.client._sync.caches
+coordd.client._sync.caches.STALE_S = {TIMEOUT_S}  # the first read outlasts a stall
+cache = KvCache(client, "app-color").__enter__()
+
+def application(environ, start_response):
+    with client.lock("app-color", ttl=3600):
+        start_response("200 OK", [])
+    return [json.dumps(str(cache.error or cache.values[""])).encode()]
+"""
+
+
+@pytest.fixture(scope="module")
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    with deploy(tmp_path_factory.mktemp("gevent")) as deployment:
+        yield deployment
+
+
+@pytest.fixture(scope="module")
+def environments(deployment: Deployment) -> dict[str, dict[str, str]]:
+    """Return an application's variables, by URL scheme."""
+    agent, address = deployment.agent, f"127.0.0.1:{own_ports(1)[0]}"
+    self_sign(certificate := agent.directory / "tls.crt", key := agent.directory / "tls.key", "agent", "localhost")
+    agent.stop()
+    agent.configure(
+        f'token_file = "token"\nhttp.address = "{agent.http.removeprefix("http://")}"\n'
+        f'http.tls = {{address = "{address}", cert_file = "{certificate}", key_file = "{key}"}}'
+    )
+    agent.start()
+    http = os.environ | {"COORD_HTTP": agent.http, "COORD_TOKEN_FILE": str(deployment.token_file)}
+    tls = {
+        "COORD_HTTP": f"https://{address}",
+        "COORD_HTTP_CA_FILE": str(certificate),
+        "COORD_HTTP_SERVER_NAME": "localhost",
+    }
+    return {"http": http, "https": http | tls}
+
+
+@pytest.fixture
+def environment(environments: dict[str, dict[str, str]], request: pytest.FixtureRequest) -> dict[str, str]:
+    return environments[getattr(request, "param", "http")]
+
+
+both_schemes = pytest.mark.parametrize("environment", ["http", "https"], indirect=True)
+
+
+@contextmanager
+def python(environment: dict[str, str], *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, *arguments], cwd=ROOT, env=environment, start_new_session=True) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextmanager
+def gunicorn(environment: dict[str, str], directory: Path, source: str) -> Iterator[int]:
+    """Serve an application and yield its port. The server must then exit on SIGTERM."""
+    (directory / "app.py").write_text(source)
+    (port,) = own_ports(1)
+    options = "--preload", "-kgevent", "-t0", f"--bind=127.0.0.1:{port}", f"--chdir={directory}"
+    with python(environment | {"HOME": str(directory)}, "-m", "gunicorn", *options, "app") as master:
+        yield port
+        master.terminate()
+        assert master.wait(TIMEOUT_S) == 0
+
+
+def get(port: int) -> object:
+    with suppress(ConnectionRefusedError), closing(HTTPConnection("127.0.0.1", port, TIMEOUT_S)) as connection:
+        connection.request("GET", "/")
+        return json.load(connection.getresponse())
+    return None
+
+
+@pytest.mark.parametrize("prelude", [PATCH + IMPORT, IMPORT + PATCH], ids=["patch-first", "import-first"])
+def test_contract_holds(deployment: Deployment, environment: dict[str, str], prelude: str) -> None:
+    agent = deployment.agent
+    addresses = SimpleNamespace(
+        cluster=SimpleNamespace(
+            servers=[SimpleNamespace(address=each.address) for each in deployment.cluster.servers],
+            seeds=deployment.cluster.seeds,
+        ),
+        agent=SimpleNamespace(http=agent.http, socket=agent.socket, node=agent.node),
+        create_token=[deployment.create_token()].pop,
+        token_file=deployment.token_file,
+    )
+    first_trial = 1 if prelude.startswith(PATCH) else 1000  # the runs share a cluster
+    with python(environment, "-c", prelude + CONTRACT, pickle.dumps(addresses).hex(), str(first_trial)) as program:
+        assert program.wait(5 * TIMEOUT_S) == 0
+
+
+@both_schemes
+def test_client_from_before_the_patch_blocks_no_greenlet(environment: dict[str, str]) -> None:
+    with python(environment, "-c", IMPORT + USED_BEFORE_PATCH) as program:
+        assert program.wait(2 * TIMEOUT_S) == 0
+
+
+@both_schemes
+def test_forked_child_continues_no_background_work(
+    environment: dict[str, str], capfd: pytest.CaptureFixture[str]
+) -> None:
+    with python(environment, "-c", PATCH + IMPORT + FORK) as program:
+        assert program.wait(3 * TIMEOUT_S) == 0
+    assert "Traceback" not in capfd.readouterr().err
+
+
+@both_schemes
+def test_preloaded_worker_has_locks_and_caches(
+    deployment: Deployment, environment: dict[str, str], tmp_path: Path
+) -> None:
+    deployment.admin.kv_put("app-color", "red")
+    with gunicorn(environment, tmp_path, IMPORT + LOCKING_APP) as port:
+        assert wait_for(lambda: get(port), "the first response") == "red"
+        deployment.admin.kv_put("app-color", "green")
+        wait_for(lambda: get(port) == "green", "the change")
+
+
+def test_wsgi_example_registers_until_it_exits(
+    deployment: Deployment, environment: dict[str, str], tmp_path: Path
+) -> None:
+    (source,) = re.findall(r"```python\n(import atexit.*?)```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
+    with gunicorn(environment, tmp_path, source.replace('"web', '"app-web')) as port:
+        wait_for(lambda: deployment.admin.instances("app-web"), "the registration")
+        deployment.admin.kv_put("app-web/limit", "2")
+        wait_for(lambda: get(port) == {"limit": "2"}, "the setting")
+    wait_for(lambda: not deployment.admin.read(ServiceHealth("app-web")).value.entries, "the deregistration")
