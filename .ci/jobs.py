@@ -380,14 +380,14 @@ JOBS = (
     ),
     extended(
         "last-release",
-        "the last release's tests of the library and the CLI, and its manual's examples, on the new code",
+        "the last release's names, its tests of the library and the CLI, and its manual's examples, on the new code",
         "python -m tests.compat.last_release --jobs 3",
-        minutes=6,
+        minutes=7,
         paths=(
             "package_version.py",
             "cli",
-            *core("aliases.py client errors.py messages services settings state/schema.py testing"),
-            *agent("consul httpserver keys requests services"),
+            "coordd",
+            "agent",
             *tests("compat/last_release support/fork_server.py"),
         ),
     ),
