@@ -127,6 +127,7 @@ class AsyncWorkQueue:
         return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, backoff=self._backoff)
 
     async def put(self, value: bytes | str) -> None:
+        """Append a job with this value to the queue."""
         await self._client.kv_put(jobs.new_key(self.name, time.time_ns(), uuid.uuid4().hex), value, cas=0)
 
     async def take(self, wait: float | None = None) -> AsyncJob:
