@@ -14,7 +14,6 @@ Then no wake-up is lost, however many are coalesced.
 import math
 import os
 import select
-import sys
 from collections.abc import Sized
 from typing import Protocol, TypeAlias, runtime_checkable
 
@@ -49,15 +48,14 @@ class Receiver(Protocol):
 
 Source: TypeAlias = Pollable | int
 """An event source. An int is a file descriptor."""
-_INCREMENT = (1).to_bytes(8, sys.byteorder)
-"""Adds one to the counter of an eventfd."""
+_HAS_EVENTFD = hasattr(os, "eventfd")
 
 
 class Wakeup:
     """Interrupts a `Poller` from another thread. Other threads may only call `wake`."""
 
     def __init__(self) -> None:
-        if hasattr(os, "eventfd"):
+        if _HAS_EVENTFD:
             self._fd = self._write_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         else:  # macOS
             self._fd, self._write_fd = os.pipe()
@@ -73,13 +71,19 @@ class Wakeup:
         Has no effect after `close`."""
         if not self._pending and self._fd >= 0:
             self._pending = True
-            os.write(self._write_fd, _INCREMENT)
+            if _HAS_EVENTFD:
+                os.eventfd_write(self._fd, 1)
+            else:
+                os.write(self._write_fd, b"\0")
 
     def clear(self) -> None:
         """Reset the wake-up; call this before checking for work. The flag is reset last, or a
         wake-up between the two steps would be lost."""
         try:
-            os.read(self._fd, 256)
+            if _HAS_EVENTFD:
+                os.eventfd_read(self._fd)
+            else:
+                os.read(self._fd, 256)
         except BlockingIOError:
             return
         self._pending = False
