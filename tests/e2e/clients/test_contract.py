@@ -93,7 +93,7 @@ def list_public_names() -> dict[str, set[str]]:
     names: dict[str, set[str]] = {}
     for section in reference.page().split("\n## ")[1:]:
         module, (_, *definitions) = section.partition("\n")[0], section.split("\n### ")
-        for definition in definitions if module.startswith("coordd.client") else ():
+        for definition in definitions if module in ("coordd.client", "coordd.client.transactions") else ():
             name = definition.partition("\n")[0]
             if not is_data(getattr(import_module(module), name)):
                 members = re.findall(r"^- `([a-z]\w*)(?!\w|`:)", definition, re.MULTILINE)
@@ -105,7 +105,7 @@ def list_public_names() -> dict[str, set[str]]:
 def test_every_public_name_has_a_case(results: Results, variant: Variant) -> None:
     names = list_public_names()
     clients = {name: names.pop(name) for name in ("AnyClient", "Client", "HttpClient")}
-    names["Client"] = clients[variant.client.removeprefix("Async")]
+    names["Client"] = clients["AnyClient"] | clients[variant.client.removeprefix("Async")]
     names["Election"] -= names["Lock"]
     if variant.is_async:
         del names["Subscribed"]
