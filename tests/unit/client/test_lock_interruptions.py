@@ -14,9 +14,9 @@ from coordd.client import AsyncHttpClient, HttpClient
 from coordd.client._async import cleanup
 from coordd.client.request_types import ClientRequest
 from coordd.errors import ConflictError, DeniedError
-from coordd.messages.client import Write, Written
+from coordd.messages.client import RenewSession, Write, Written
 from coordd.messages.command import CreateSession, DestroySession, Done, KvPut, command_decoder
-from coordd.messages.lock import AcquiredLocks, AcquireLocks
+from coordd.messages.lock import AcquiredLocks, AcquireLocks, ReleaseLocks
 from tests.support.seeds import seeded_rng
 from tests.support.waiting import TIMEOUT_S
 
@@ -115,3 +115,38 @@ async def test_cancellation_does_not_wait_for_an_outage(
         assert task.cancelled()
     assert answered[-1] is DestroySession
     assert client.renewer.is_idle
+
+
+@pytest.mark.parametrize("cancelled_at", [AcquireLocks, KvPut])
+async def test_background_release_is_not_overtaken_in_a_shared_session(
+    cancelled_at: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    up, applied = asyncio.Event(), list[type]()
+
+    async def ask(client: AsyncHttpClient, request: ClientRequest[Any]) -> Any:
+        kind, task = kind_of(request), asyncio.current_task()
+        if kind is cancelled_at and task.get_name() == "first":
+            task.cancel()
+            await up.wait()
+        if kind is ReleaseLocks:
+            await up.wait()
+        applied.append(kind)
+        return TTL if kind is RenewSession else answer(request)
+
+    async def work() -> None:
+        async with client.lock("job", ttl=TTL, same_session_as=outer):
+            await client.kv_put("a", "1")
+
+    monkeypatch.setattr(AsyncHttpClient, "ask", ask)
+    monkeypatch.setattr(cleanup, "_CANCELLED_WAIT_S", 0.01)
+    async with AsyncHttpClient("unused") as client, client.lock("outer", ttl=TTL) as outer:
+        await asyncio.wait([asyncio.create_task(work(), name="first")], timeout=TIMEOUT_S)
+        applied.clear()
+        asyncio.get_running_loop().call_later(0.01, up.set)
+        await work()
+        assert [kind for kind in applied if kind is not RenewSession] == [
+            ReleaseLocks,
+            AcquireLocks,
+            KvPut,
+            ReleaseLocks,
+        ]

@@ -1,6 +1,7 @@
 """Cleanup that does not keep a cancelled task waiting for the end of an outage.
 
-The work may overlap with the caller's next steps, so it must be safe then. Releasing a lock is safe.
+The work may overlap with the caller's next steps, so it must be safe then. Releasing a lock is safe,
+since the next lock has a new session or calls `wait_for_cleanups`.
 Undoing an upgrade is not, because it could undo the next upgrade.
 """
 
@@ -8,7 +9,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from coordd.client._async.shell import IS_ASYNC, Event, Worker, has_ended, run_to_completion, start, wait
+from coordd.client._async.shell import IS_ASYNC, Event, Worker, has_ended, join, run_to_completion, start, wait
 from coordd.client.background import TaskStatus
 from coordd.client.settings import clock
 from coordd.errors import CoorddError
@@ -45,6 +46,13 @@ async def clean_up(client: object, work: Callable[[], Coroutine[Any, Any, None]]
     if not done.is_set():  # an eager task may have finished
         _pending[done] = client, worker
         await wait(done, _CANCELLED_WAIT_S)
+
+
+async def wait_for_cleanups(client: object) -> None:
+    """Wait for the current cleanups of a client, which the timeouts of their requests bound."""
+    for owner, worker in _pending.copy().values():
+        if owner is client:
+            await join(worker)
 
 
 async def drain(client: object) -> None:

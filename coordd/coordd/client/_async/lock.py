@@ -16,7 +16,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
-from coordd.client._async.cleanup import clean_up, is_cancelled
+from coordd.client._async.cleanup import clean_up, is_cancelled, wait_for_cleanups
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.retrying import Limit, for_seconds, for_timeout, retry
@@ -131,6 +131,8 @@ class AsyncLock(LockState):
         hold = self._hold = attempts.begin()
         may_be_queued = False
         try:
+            if hold.settings.session:  # a release in flight for the same session and name would free this lock
+                await wait_for_cleanups(self._client)
             await self._client.follow(lock_steps.create(hold, clock))
             self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
             may_be_queued = True
