@@ -263,7 +263,8 @@ class AsyncService(_AsyncEphemeral):
     async def close(self) -> None:
         """Deregister the instance, as leaving the block does. A second call does nothing, and a forked
         child leaves its parent's registration alone."""
-        await self.__aexit__(None, None, None)
+        for _ in range(len(self._blocks)):  # concurrent calls of `start` have each registered
+            await self.__aexit__(None, None, None)
 
     async def _begin(self, block: _Block) -> CoorddError | None:
         block.id = uuid.uuid4().hex
