@@ -21,6 +21,8 @@ from coordd.messages.command import AclBootstrap, Command, Done, KvPut, Register
 from coordd.messages.local import CheckSpec, LocalRequest, RegisterService, encode_local_request
 from coordd.messages.query import KvGet, KvPairs
 from coordd.services.check_kinds import KINDS, Kind
+from coordd_agent.httpserver.reply import await_reply, plain
+from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
@@ -308,3 +310,18 @@ async def test_locks_are_renewed_and_released_at_the_connection_limit(real_io: N
         assert await asyncio.wait_for(waiting, 60)
         assert waiter.error is None
         await waiter.release()
+
+
+async def test_consul_sessions_are_renewed_and_destroyed_at_the_connection_limit(consul: ConsulApi) -> None:
+    async def put(path: str) -> int:
+        incoming = Incoming("PUT", path.encode(), b"", {"host": "localhost"}, b"", crowded=plain(429, "full"))
+        reply = await await_reply(consul.application.answer(incoming))
+        assert not incoming.keep_alive
+        return reply.status
+
+    session = await consul.session(TTL="1h")
+    for _ in range(20):  # more than the reserve admits at once
+        assert await put(f"/v1/session/renew/{session}") == 200
+    assert await put("/v1/session/create") == await put("/v1/kv/a") == 429
+    assert await put(f"/v1/session/destroy/{session}") == 200
+    assert await put(f"/v1/session/renew/{session}") == 404
