@@ -58,7 +58,7 @@ _PUBLIC_MEMBERS = {
 
 _INTRODUCTION = """\
 The names on this page are the public API, and keep working in later releases. Every other module and name is
-internal, and may change in any release. The internal names that 0.4.0 had in `coordd.client`, `coordd.errors`,
+internal, and has no such guarantee. The internal names that 0.4.0 had in `coordd.client`, `coordd.errors`,
 `coordd.messages` and `coordd.testing` are kept too, as are [these of earlier releases](../../tests/compat/released_api.txt).
 [python.md](../python.md) is the tutorial.
 

@@ -94,6 +94,7 @@ if TYPE_CHECKING:
     from coordd.client.connecting import connect, connect_async
     from coordd.client.connections.http_base import Tls
     from coordd.client.http_client import HttpClient
+    from coordd.client.recipes.shards import ShardChange
 
 __all__ = [
     "AgentUnreachableError",
@@ -158,6 +159,7 @@ __all__ = [
     "Service",
     "ServiceCache",
     "ServiceHealth",
+    "ShardChange",
     "Shards",
     "Subscribed",
     "TimedOutError",
@@ -201,6 +203,7 @@ _LAZY_TOP = {
     "connecting": ("connect", "connect_async"),
     "connections.http_base": ("Tls",),
     "http_client": ("HttpClient",),
+    "recipes.shards": ("ShardChange",),
 }
 
 

@@ -12,7 +12,7 @@ for a moment. Therefore an owner also holds a lock for each of its shards, NAME/
 
 import hashlib
 from collections.abc import AsyncGenerator
-from typing import NamedTuple, Self
+from typing import Self
 
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
@@ -20,25 +20,13 @@ from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, step_policy
 from coordd.client._async.shell import sleep
 from coordd.client.arguments import as_count, as_name
+from coordd.client.recipes.shards import ShardChange
 from coordd.errors import ConflictError, CoorddError
 from coordd.types import Index
 
 _WATCH_S = 5.0
 _HAND_OVER_S = 0.5
 """Pause between attempts to take a shard that its old owner has not released yet."""
-
-
-class ShardChange(NamedTuple):
-    """A change of the shards that this process owns.
-
-    Start working on the `gained` shards, and stop all work on the `leaving` ones before asking for
-    the next change. They are released at that moment.
-    """
-
-    gained: dict[int, Index]
-    """The new shards, each with its generation: a number that is higher for each new owner."""
-    leaving: tuple[int, ...]
-    """Shards that go to another owner, or that were lost."""
 
 
 class AsyncShards:
