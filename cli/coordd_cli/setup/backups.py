@@ -82,10 +82,11 @@ def ensure_backups(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str
     After a restore, a failed verification is an error: the host may have the lost cluster's files and units."""
     if not copy_to and exists(COPY_ENV) and host.has_systemd() and not host.is_enabled(_COPY_TIMER):
         run.warn(f"off-site copies are off: `coordctl setup backups` turns them on, with the remote in {COPY_ENV}")
-    is_repeated = exists(plan.BACKUP_ENV) and exists(plan.BACKUP_TOKEN) and not copy_to
-    if is_repeated and backups_of(plan.BACKUPS, cluster_id) and _needs_token(ticket):
+    keeps_token = exists(plan.BACKUP_TOKEN) and not copy_to
+    if keeps_token and backups_of(plan.BACKUPS, cluster_id) and _needs_token(ticket):
         run.warn(f"the cluster rejects {plan.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`")
         return
+    is_repeated = keeps_token and exists(plan.BACKUP_ENV)
     only_warns = is_repeated and not run.result["changed"] and host.has_systemd() and host.is_enabled(_SAVE_TIMER)
     try:
         _start(run, ticket, cluster_id, copy_to)
