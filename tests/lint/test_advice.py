@@ -13,6 +13,7 @@ ALLOWED = {
     "coordctl {version()}",
     "coordctl {installed()}",
     "coordctl {here}",  # from a table
+    "coordctl {name}`",  # from a table
     # Digests cover these, and the state accepts only names that need no quotes.
     "coordctl acl token delete {holder.accessor}`",
     "coordctl nodes deregister {node}`",

@@ -23,12 +23,11 @@ from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
 from coordd.messages.client import AddServerRequest, BootstrapRequest, Info, InfoRequest, Ok, Servers, ServersRequest
 from coordd.messages.command import Done
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenInfo, TokenRules, Tokens
-from coordd.messages.timeline import ListTimeline, Timeline
+from coordd.messages.timeline import KEPT_EVENTS, MAX_ROWS, ListTimeline, Timeline
 from coordd.processes.advice import shell_command
 from coordd.resolver.host_address import advertise_address, source_towards
 from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
-from coordd.state.limits import Limits
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
 from coordd_cli.connect import Link
@@ -142,15 +141,15 @@ def may_have_been_member(link: Link, name: str, cluster_id: str) -> bool:
     """Return False if the timeline shows that no server of this name has joined since the cluster began.
     The id ends with that time. Earlier events belong to the lost cluster."""
     began, cursor, count = int(cluster_id[-10:], 16) * _NANOSECONDS, "", 0
-    while count < Limits().timeline:  # a full timeline has lost its oldest events
-        page = link.read(ListTimeline(after=cursor, limit=500), Timeline)
+    while count < KEPT_EVENTS:  # a full timeline has lost its oldest events
+        page = link.read(ListTimeline(after=cursor, limit=MAX_ROWS), Timeline)
         recent = [event for event in page.rows if event.index and event.time >= began]
         if any((event.kind, event.name) == ("server", name) and event.what != "left" for event in recent):
             return True
         count, cursor = count + len(recent), page.next
         if len(recent) < len(page.rows) or not cursor:
             break
-    return count >= Limits().timeline
+    return count >= KEPT_EVENTS
 
 
 def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:

@@ -10,6 +10,8 @@ from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, CommandOfLe
 from coordd.types import Index, Term
 
 MAX_ROWS = 500
+KEPT_EVENTS = 16_384
+"""How many events the state keeps. Changing it needs a feature level."""
 
 
 class NoteLeader(CommandOfLevel7, frozen=True, tag="nl"):

@@ -9,6 +9,7 @@ import msgspec
 from coordd import limits
 from coordd.messages.codec import MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
 from coordd.messages.refusals import Refused
+from coordd.messages.timeline import KEPT_EVENTS
 from coordd.messages.validation import NAME_LENGTH, TEXT_LENGTH, name_refusal, text_refusal
 
 MAX_TIME = (1 << 63) - 1
@@ -52,7 +53,7 @@ class Limits(msgspec.Struct, frozen=True):
     policies_for_one_token: int = 64
     prepared_queries: int = 4_096
     events: int = 256
-    timeline: int = 16_384
+    timeline: int = KEPT_EVENTS
 
 
 def check_name(what: str, name: str, strict: bool = False, length: int = NAME_LENGTH) -> None:
