@@ -135,7 +135,7 @@ SUBJECTS = (
     subject(
         "systemd",
         "the manual's installation, on hosts with systemd",
-        15,
+        20,
         (
             "systemd",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
