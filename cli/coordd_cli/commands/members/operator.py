@@ -58,11 +58,11 @@ Force = Annotated[bool, typer.Option("--force", help="Proceed even if the remain
 def autopilot(call: Call) -> None:
     """Show the health of the servers and Raft groups, what autopilot is about to do, and why it has moved leaders."""
     health = call.link.request(HealthRequest(), ClusterHealth)
-    if health.backup_warning:
-        call.render.note(health.backup_warning)
     if call.render.json:
         call.render.record(as_object(health))
         return
+    if health.backup_warning:
+        call.render.note(health.backup_warning)
     rows = [
         {
             "name": server_name(server.id),
