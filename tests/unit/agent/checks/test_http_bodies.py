@@ -77,7 +77,7 @@ async def test_host_in_brackets_need_not_be_ipv6(host: str) -> None:
     async with listening(answering("200 OK", b"fine")) as port:
         url = f"http://{host}:{port}/health"
         outcome = await http(CheckSpec(http=url), NETWORK)
-    assert outcome == ("passing", f"HTTP GET {url}: 200 OK Output: fine")
+    assert outcome == ("passing", f"HTTP GET {url.replace('secret', 'xxxxx')}: 200 OK Output: fine")
 
 
 async def test_redirect_to_a_host_in_brackets_is_followed() -> None:
