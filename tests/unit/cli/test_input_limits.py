@@ -333,6 +333,7 @@ READERS = {
     "template files": "template --once ZERO:-",
     "template more": "template --once --consul DIR/empty:DIR/out --also ZERO:-",
     "operator recover config": "operator recover --config ZERO",
+    "operator recover source": "operator recover --config DIR/server.toml --from ZERO",
     "backup check file": "backup check ZERO",
     "backup restore file": "backup restore ZERO",
     "backup show file": "backup show ZERO k",
@@ -380,7 +381,8 @@ def test_every_parameter_that_names_a_file_is_known() -> None:
         return conversion(parameter) is Path or bool(re.search(r"[@|]FILE|IN:OUT", text))
 
     named = {name for name, each in parameters() if names_a_file(each) and "--out" not in each.opts}
-    assert named - OUTPUTS - READERS.keys() == {" agent"}
+    # `--restore` needs a host's /etc/coordd, and shares its reader with `operator recover --from`.
+    assert named - OUTPUTS - READERS.keys() == {" agent", "setup cluster restore"}
     assert OUTPUTS | READERS.keys() <= dict(parameters()).keys()
 
 
@@ -390,6 +392,10 @@ def test_endless_file_is_refused(line: str, cli: Cli, tmp_path: Path) -> None:
     for name in ("zero.toml", "ca.pem", "ca-key.pem"):
         (tmp_path / name).symlink_to("/dev/zero")
     (tmp_path / "empty").touch()
+    (tmp_path / "server.toml").touch(0o600)
+    (tmp_path / "server.toml").write_text(
+        f'name = "a"\ncluster_name = "a"\ndata_dir = "data"\njoin = ["127.0.0.1"]\nsecret = "{bytes(range(32)).hex()}"'
+    )
     (tmp_path / "a.snap").write_bytes(consul_snapshot(b"\x80"))
     status, error = run(cli, tmp_path, line.replace("ZERO", "DIR/zero.toml"))
     assert status in (1, 2)
