@@ -88,14 +88,14 @@ with Service(client, name, ttl=3), locker.lock(name, ttl=3600), KvCache(client, 
         parts = Exchange.parts
         Exchange.parts = lambda exchange: sent.append(exchange) or parts(exchange)
         wait_for(lambda: not running_loops(), "the parent's loops to exit")
-        assert "parent" in str(subscription.error) and "parent" in str(pending[-1].exception())
+        assert "parent" in str(subscription.error) and "parent" in str(pending[-1].exception({TIMEOUT_S}))
         assert not sent
         client.kv_put(name, "child")
         wait_for(lambda: cache.values, "the change in the child")
         assert len(views) == 1
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
-    assert not any(each.exception() for each in pending)
+    assert not any(each.exception({TIMEOUT_S}) for each in pending)
     wait_for(lambda: cache.values and len(views) == 2, "the change in the parent")
 """
 
@@ -203,7 +203,8 @@ def test_client_from_before_the_patch_blocks_no_greenlet(environment: dict[str, 
 def test_forked_child_continues_no_background_work(
     environment: dict[str, str], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    with python(environment, "-c", PATCH + IMPORT + FORK) as program:
+    # gevent's default resolver uses native threads, so a greenlet that resolves at the fork never wakes in the child.
+    with python(environment | {"GEVENT_RESOLVER": "block"}, "-c", PATCH + IMPORT + FORK) as program:
         assert program.wait(3 * TIMEOUT_S) == 0
     assert "Traceback" not in capfd.readouterr().err
 
