@@ -30,7 +30,7 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
             "keys.txn.transact",
             "Change several things together, or nothing: coordctl txn 'if key limit 42' 'put limit 11' 'delete old'.",
         ),
-        "lock": Entry("locks.lock.app", "Run a command while holding a lock, or inspect locks."),
+        "lock": Entry("locks.lock.app", "Run a command while holding a lock. `lock list` shows the holders."),
         "elect": Entry(
             "locks.elect.elect",
             "Run a command while this host is the leader: coordctl elect NAME -- COMMAND. Without a command, print "

@@ -145,7 +145,7 @@ def why(
     verb: Annotated[Literal["read", "write"], typer.Argument(help="read or write.")],
 ) -> None:
     """Check whether a token has a permission, and show the policy and rule that decide. Exit code 4 if it is
-    denied."""
+    denied. Your own token needs acl:read."""
     from coordd.access.explain import explain, split_resource
 
     split_resource(resource)  # report an invalid resource before sending a request
