@@ -92,6 +92,7 @@ class Persistence:
         self.directory = directory
         self._unsaved: dict[str, bytes] = {}
         """The content of the files whose last write has failed."""
+        self._has_full_spare: set[str] = set()
         self._disk = threading.Lock()  # a write at shutdown may overlap one whose task was cancelled
         self._writing = asyncio.Lock()
         self._results_wanted = asyncio.Event()
@@ -261,9 +262,14 @@ class Persistence:
                     raise
                 _write_on_full_disk(self.directory / name, content)
             finally:
-                for spared in _FILES_WITH_SPARE:
-                    fill_spare(self.directory / spared, _size(self.directory / spared))
+                self._fill_spares(written=name)
                 fill_reserve(self.directory, _RESERVE_BYTES + _size(self.directory / _REGISTRATIONS_FILE))
+
+    def _fill_spares(self, written: str) -> None:
+        self._has_full_spare.discard(written)
+        for name in _FILES_WITH_SPARE:
+            if name not in self._has_full_spare and fill_spare(path := self.directory / name, _size(path)):
+                self._has_full_spare.add(name)
 
 
 def _write_on_full_disk(path: Path, content: bytes) -> None:

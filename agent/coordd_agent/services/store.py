@@ -93,12 +93,13 @@ def write_to_spare(path: Path, content: bytes) -> None:
             os.replace(replaced, spare)
 
 
-def fill_spare(path: Path, size: int) -> None:
-    """Grow the spare of a file of `size` bytes to one block more, or as far as the disk allows."""
+def fill_spare(path: Path, size: int) -> bool:
+    """Grow the spare of a file of `size` bytes to one block more, or as far as the disk allows.
+    Return whether it has that size."""
     spare, replaced = _spare_paths(path)
     with contextlib.suppress(OSError):
         replaced.unlink()  # left by a crash
-    _allocate(spare, size + _BLOCK_BYTES)
+    return _allocate(spare, size + _BLOCK_BYTES)
 
 
 def fill_reserve(directory: Path, size: int) -> None:
@@ -107,7 +108,7 @@ def fill_reserve(directory: Path, size: int) -> None:
     _allocate(directory / RESERVE_FILE, size)
 
 
-def _allocate(path: Path, size: int) -> None:
+def _allocate(path: Path, size: int) -> bool:
     with contextlib.suppress(OSError):
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -115,6 +116,8 @@ def _allocate(path: Path, size: int) -> None:
                 os.posix_fallocate(fd, offset, _BLOCK_BYTES)
         finally:
             os.close(fd)
+        return True
+    return False
 
 
 def release_reserve(directory: Path) -> None:

@@ -5,6 +5,7 @@ import errno
 import os
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -129,6 +130,19 @@ def test_spare_keeps_no_old_content_and_leaves_hard_links_intact(tmp_path: Path,
     contents = {file.name: file.read_bytes().strip(b"\0") for file in tmp_path.iterdir()}
     assert contents == {"file": b"new", "file.spare": b""} | ({link: b"secret"} if link == "backup" else {})
     assert path.read_bytes() == b"new"
+
+
+async def test_write_fills_only_its_own_spare_and_short_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    persistence = started(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        await persistence.save_registrations(b"1")
+    await persistence.save_registrations(b"2")
+    assert (tmp_path / "runs.spare").stat().st_size
+    monkeypatch.setattr(module, "fill_spare", spy := Mock(wraps=fill_spare))
+    await persistence.save_registrations(bytes(10_000))
+    assert spy.call_count == 1
+    assert (tmp_path / "services.json.spare").stat().st_size > 10_000
 
 
 def test_cancellation_during_an_urgent_save_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
