@@ -24,6 +24,8 @@ PARTS = {
         ),
         left_out=(
             "tests/e2e/clients/test_contract.py::*released_agent",  # It needs the release before the last.
+            # It races with a follower's lag, on the release's own code too. Today's version waits for the key.
+            "tests/e2e/clients/test_contract.py::*caches_follow_or_report_their_age",
             *_below(
                 "unit/testing",
                 # These test internals.

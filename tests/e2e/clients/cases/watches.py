@@ -132,6 +132,7 @@ async def close_ends_subscriptions_as_listed(t: Trial) -> None:
 async def caches_follow_or_report_their_age(t: Trial) -> None:
     await t.admin.kv_put(f"{t.name}/limit", "1")
     async with t.library.KvCache(t.client, f"{t.name}/") as keys, t.library.ServiceCache(t.client, t.name) as service:
+        await t.until(lambda: keys.values, "the key")  # the first result may come from a follower that lags
         await t.fault_begins()
         if t.fault.is_outage:
             await t.until(lambda: keys.freshness.age() and service.freshness.age(), "the caches to age")
