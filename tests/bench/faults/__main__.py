@@ -3,7 +3,8 @@
 Each trial has a new cluster of three servers and three client hosts, in network namespaces of its own. The exit code
 is 1 if coordd loses a lock, a session or a healthy instance, or if a trial fails to run. No time affects it.
 
-etcd 3.5.16 and Consul 1.8.7 come from Debian's packages. The faults need nftables and iproute2.
+etcd 3.5.16 and Consul 1.8.7 come from Debian's packages. `etcd` has its default election timeout of 1,000 ms, and
+`etcd-300ms` has coordd's. The faults need nftables and iproute2.
 """
 
 import argparse

@@ -1,4 +1,7 @@
-"""Starts coordd, etcd or Consul on the hosts of the network, with the timeouts that each advises for production."""
+"""Starts coordd, etcd or Consul on the hosts of the network, with the timeouts that each advises for production.
+
+etcd also runs with coordd's election timeout.
+"""
 
 import hashlib
 import json
@@ -22,6 +25,8 @@ from tests.support.cluster import request_once
 from tests.support.packages import debian_program
 from tests.support.waiting import TIMEOUT_S, wait_for, wait_until_ready
 
+_ELECTION_MS, _HEARTBEAT_MS = 300, 60
+"""coordd's defaults."""
 _MANAGEMENT_TOKEN, _AGENT_TOKEN = "management-secret", "agent-secret"
 _DISCOVERY = {"service_prefix": {"": "read"}, "service": {HEALTHY: "write", FAILING: "write"}}
 _RULES = {
@@ -62,6 +67,10 @@ class Product(ABC):
     @abstractmethod
     def start_lock(self, host: Host) -> Daemon:
         """Start the product's lock command. It prints the lock's name once it holds it, and exits if it loses it."""
+
+    def has_configured_timeout(self) -> bool:
+        """Return whether the election timeout has its configured value. coordd's grows on a busy host."""
+        return True
 
     def reported_problems(self) -> list[str]:
         """Return the problems that the product's agents report to an operator."""
@@ -117,6 +126,7 @@ class Coordd(ProductWithAgents):
     def start(self) -> None:
         ports = self.peer_port, self.client_port
         servers = [LocalServer(self.directory / host.name, host.name, ports, host.address) for host in SERVERS]
+        self._servers = servers
         for host, server in zip(SERVERS, servers, strict=True):
             server.configure("bench", {"servers": [each.entry for each in servers]})
             self._start(host, "server", daemon_command(server.command, server.config))
@@ -139,6 +149,10 @@ class Coordd(ProductWithAgents):
         lock = ["lock", f"--ttl={TTL_S}s", lock_name(host.name), "--", *_locked_command(host)]
         return self._start(host, "lock", [*program("coordctl"), *options, *lock])
 
+    def has_configured_timeout(self) -> bool:
+        timeouts = {_metrics(server, _MANAGEMENT_TOKEN).get("election_timeout_ms") for server in self._servers}
+        return timeouts == {_ELECTION_MS}
+
     def reported_problems(self) -> list[str]:
         def problem(host: Host) -> str:
             socket = f"ipc://{self.directory / host.name}/agent.sock"
@@ -151,8 +165,8 @@ class Coordd(ProductWithAgents):
         return clean_environment(self.directory, PYTHONPATH=python_path(self.source))
 
 
-def _metrics(server: LocalServer) -> Metrics:
-    reply = request_once(server, InfoRequest(), "", 2.0)
+def _metrics(server: LocalServer, token: str = "") -> Metrics:
+    reply = request_once(server, InfoRequest(), token, 2.0)
     return reply.figures if isinstance(reply, Info) else {}
 
 
@@ -218,6 +232,7 @@ class Consul(ProductWithAgents):
 
 class Etcd(Product):
     peer_port, client_port = 2380, ETCD_PORT
+    tuning: ClassVar[Mapping[str, int]] = {}
 
     @staticmethod
     def download() -> Mapping[str, Path]:
@@ -235,6 +250,7 @@ class Etcd(Product):
                 "listen-peer-urls": peer,
                 "listen-client-urls": f"http://{host.address}:{ETCD_PORT}",
                 "advertise-client-urls": f"http://{host.address}:{ETCD_PORT}",
+                **self.tuning,
             }
             self._start(host, "server", [self.download()["etcd"], *(f"--{k}={v}" for k, v in options.items())])
         wait_for(lambda: all(self._status(host).get("leader") for host in SERVERS), "a leader")
@@ -259,4 +275,10 @@ class Etcd(Product):
         return HttpApi(host.address, ETCD_PORT).try_call("POST", "/v3/maintenance/status", {}) or {}
 
 
-PRODUCTS: dict[str, type[Product]] = {"coordd": Coordd, "etcd": Etcd, "consul": Consul}
+class TunedEtcd(Etcd):
+    """etcd with coordd's election timeout and heartbeat interval."""
+
+    tuning: ClassVar[Mapping[str, int]] = {"election-timeout": _ELECTION_MS, "heartbeat-interval": _HEARTBEAT_MS}
+
+
+PRODUCTS: dict[str, type[Product]] = {"coordd": Coordd, "etcd-300ms": TunedEtcd, "etcd": Etcd, "consul": Consul}

@@ -93,4 +93,6 @@ class EtcdApi:
 
 def connect(product: str) -> HttpApi | EtcdApi:
     """Return a client for a program on a client host."""
-    return EtcdApi() if product == "etcd" else HttpApi("127.0.0.1", token=TOKEN if product == "coordd" else "")
+    if product.startswith("etcd"):
+        return EtcdApi()
+    return HttpApi("127.0.0.1", token=TOKEN if product == "coordd" else "")

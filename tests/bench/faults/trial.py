@@ -20,7 +20,7 @@ from tests.bench.faults.workload import FAILING, HEALTHY, lock_name, session_key
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
-_WARM_UP_S, _RECOVERY_S = 3.0, 30.0
+_WARM_UP_S, _RECOVERY_S, _SETTLE_S = 3.0, 30.0, 90.0
 
 
 class Trial(NamedTuple):
@@ -42,11 +42,22 @@ def run(trial: Trial, directory: Path, synchronize: Callable[[], None], delay_s:
         synchronize()
         load = _Load(trial, product)
         synchronize()
+        _wait_for_configured_timeout(trial, product)
+        synchronize()
         time.sleep(delay_s)
         result = _measure(trial, product, load)
         if trial.source == ROOT:  # an earlier commit is only measured
             _check_that_problems_end(product)
         return result
+
+
+def _wait_for_configured_timeout(trial: Trial, product: Product) -> None:
+    """Wait until the start of all these processes no longer affects the election timeout. A slow disk may raise it
+    for good, so the trial runs in any case."""
+    try:
+        wait_for(product.has_configured_timeout, timeout_s=_SETTLE_S)
+    except AssertionError:
+        print(f"{trial.product} {trial.fault}: the election timeout is above its setting", file=sys.stderr)
 
 
 def _check_that_problems_end(product: Product) -> None:
