@@ -5,6 +5,8 @@ its rounds. The table has the lowest and the highest value of the runs, and call
 CPU time is the median in µs per request, for the agent, the leader and each follower, without their idle usage.
 The last column has the cores that the load generator used, for coordd and for the peer. Near 1, it limits the rate.
 
+Before a row, coordd's servers have finished their first scrub, and its agent has dropped the replicas of earlier rows.
+
 With --against, another installation of coordd takes the place of etcd and Consul in every row. This checkout generates
 the load for both.
 
@@ -27,8 +29,11 @@ def _run(options: argparse.Namespace) -> Iterator[Result]:
     for suite in options.suites:
         idle: list[dict[str, float]] = []
         try:
-            for case in SUITES[suite](Sides(options.installation, options.against)):
+            for case in SUITES[suite](Sides(options.installation, options.against, options.settle)):
                 if options.only in case.name:
+                    if options.settle:
+                        case.ours.settle()
+                        case.peer.settle()
                     idle = idle or [idle_usage(case.ours), idle_usage(case.peer)]
                     yield compare(case, idle, options.rounds, options.seconds)
         except LeftOutError as error:
@@ -42,6 +47,12 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="length of one measurement")
+    parser.add_argument(
+        "--no-settle",
+        dest="settle",
+        action="store_false",
+        help="start each row at once, to check that the benchmark works; the figures are then skewed",
+    )
     add_installation_options(parser, "compare with this installation of coordd, in place of etcd and Consul")
     options = parser.parse_args()
     header, row = (table.AGAINST_HEADER, table.against_row) if options.against else (table.HEADER, table.row)

@@ -29,16 +29,39 @@ _KEYS_PER_TXN = 50
 _VALUE = b"v" * VALUE_BYTES
 
 # Without a seed, each run would repeat the writes of the last one, and a store may skip a write that changes nothing.
+# At its own deadline, wrk would abandon the requests in flight. So the script ends the round: it gives each connection
+# an empty request, and interrupts wrk when all have their last response.
 _WRK_SCRIPT = """
+local ffi = require("ffi")
+ffi.cdef("int clock_gettime(int, long *); int getpid(); int kill(int, int);")
+local CLOCK_MONOTONIC, SIGINT, timespec = 1, 2, ffi.new("long[2]")
+local function now()
+  ffi.C.clock_gettime(CLOCK_MONOTONIC, timespec)
+  return tonumber(timespec[0]) + tonumber(timespec[1]) / 1e9
+end
+
 math.randomseed({seed})
-wrong = 0
-function request() return wrk.format({request}) end
+wrong, rate = 0, 0
+local answered, finished, began = 0, 0, nil
+function request()
+  began = began or now()
+  if now() < began + {seconds} then return wrk.format({request}) end
+  finished = finished + 1
+  if finished == {connections} then
+    rate = answered / (now() - began)
+    wrk.thread:stop()
+    ffi.C.kill(ffi.C.getpid(), SIGINT)
+  end
+  return ""
+end
 function response(status, headers, body)
+  answered = answered + 1
   if status ~= 200 or not ({condition}) then wrong = wrong + 1 end
 end
 function setup(thread) only_thread = thread end
-function done() print("Wrong responses: " .. only_thread:get("wrong")) end
+function done() print("Wrong responses: " .. only_thread:get("wrong") .. ", rate: " .. only_thread:get("rate")) end
 """
+_RESPONSE_S = 10
 
 
 def _call(url: str, path: str, body: object = None) -> Any:
@@ -55,14 +78,16 @@ def _require(actual: object, expected: object) -> None:
 
 
 def _wrk(url: str, seconds: float, connections: int, request: str, condition: str) -> float:
-    """Run wrk for whole seconds. In Lua, `request` has the arguments of `wrk.format`, and `condition` checks a response."""
+    """Run wrk. In Lua, `request` has the arguments of `wrk.format`, and `condition` checks a response."""
+    fields = {"seconds": seconds, "connections": connections, "request": request, "condition": condition}
     with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
-        script.write(_WRK_SCRIPT.format(seed=random.getrandbits(31), request=request, condition=condition))
+        script.write(_WRK_SCRIPT.format(seed=random.getrandbits(31), **fields))
         script.flush()
-        options = ["-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout=10s", "-s", script.name]
-        output = subprocess.run(["wrk", *options, url], check=True, capture_output=True, text=True).stdout
-    rate = re.search(r"Requests/sec: +([\d.]+)", output)
-    if "Wrong responses: 0\n" not in output or "Socket errors" in output or rate is None or not float(rate[1]):
+        limits = [f"-d{round(seconds) + _RESPONSE_S}s", f"--timeout={_RESPONSE_S}s"]
+        command = ["wrk", "-t1", f"-c{connections}", *limits, "-s", script.name, url]
+        output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    rate = re.search(r"Wrong responses: 0, rate: ([\d.]+)", output)
+    if "Socket errors" in output or rate is None or not float(rate[1]):
         raise RuntimeError(output)
     return float(rate[1])
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-WARM_UP_S, IDLE_S = 0.5, 1.0
+IDLE_S = 1.0
 _MAX_EXTENDED_ROUND_S = 10.0
 _GENERATOR = "generator"
 
@@ -22,12 +22,16 @@ class Target(NamedTuple):
     run: Callable[[float], float]
     """Applies the load for about this many seconds, and returns the requests per second."""
     roles: Callable[[], Roles]
+    settle: Callable[[], None] = lambda: None
+    """Waits until neither the start nor an earlier load causes background work."""
 
 
 class Case(NamedTuple):
     name: str
     ours: Target
     peer: Target
+    warm_up: float = 0.5
+    """The time for which each side runs before the first round, as a multiple of a round."""
 
 
 class Sample(NamedTuple):
@@ -92,7 +96,7 @@ def compare(case: Case, idle: Sequence[Mapping[str, float]], rounds: int, second
     targets = case.ours, case.peer
     samples: tuple[list[Sample], list[Sample]] = [], []
     for target in targets:
-        target.run(min(WARM_UP_S, seconds))
+        target.run(case.warm_up * seconds)
     for number in range(rounds):
         for side in (1, 0) if number % 2 else (0, 1):
             samples[side].append(_sample(targets[side], idle[side], seconds))
