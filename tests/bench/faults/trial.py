@@ -53,7 +53,7 @@ def run(trial: Trial, directory: Path, synchronize: Callable[[], None], delay_s:
 
 def _wait_for_configured_timeout(trial: Trial, product: Product) -> None:
     """Wait until the start of all these processes no longer affects the election timeout. A slow disk may raise it
-    for good, so the trial runs in any case."""
+    permanently, so the trial runs in any case."""
     try:
         wait_for(product.has_configured_timeout, timeout_s=_SETTLE_S)
     except AssertionError:
