@@ -15,6 +15,8 @@ app = noun("Hold an upgrade open so that it can be rolled back, and finalize it.
 
 _RISE_S, _POLL_S = 30.0, 0.1
 _LEVEL_KEYS = ("feature_level", "feature_level_supported")
+_FIRST_RELEASES = {12: "0.2.0", 14: "0.3.0", 15: "0.4.0"}
+"""The releases that raised the highest supported feature level, by that level."""
 
 
 class Status(NamedTuple):
@@ -39,28 +41,36 @@ def _statuses(call: Call, servers: Sequence[ServerInfo]) -> list[Status]:
 
 
 def summary(statuses: Sequence[Status]) -> str:
-    """Describe the state of the upgrade in one or two sentences."""
+    """Describe the state of the upgrade, and how far the servers can be rolled back."""
     level = max((status.level or 0 for status in statuses), default=0)
     newest = max((status.supported or 0 for status in statuses), default=0)
     is_held = any(status.holds for status in statuses)
     if unreachable := _names([status for status in statuses if status.level is None]):
         return f"Unreachable: {unreachable}. The feature level does not rise without them."
+    oldest = _oldest_release_note(level)
     if newest <= level:
         then = "The next upgrade will be held." if is_held else "The next upgrade will be finalized automatically."
-        return f"The cluster is at feature level {level}, the highest that its servers support. {then}"
+        return f"The cluster is at feature level {level}, the highest that its servers support. {then}{oldest}"
     then = "It is held until you finalize it." if is_held else "It becomes final once all servers are upgraded."
-    return f"The upgrade from feature level {level} to {newest} can be rolled back. {then}"
+    return f"The upgrade from feature level {level} to {newest} can be rolled back. {then}{oldest}"
 
 
 def hold_summary(statuses: Sequence[Status], held_by: Sequence[str]) -> str:
     """Describe the effect of `hold`, which may have come too late."""
-    if not _is_final(statuses):
-        return f"The feature level is held by {', '.join(held_by)}."
     level = max(status.level or 0 for status in statuses)
+    oldest = _oldest_release_note(level)
+    if not _is_final(statuses):
+        return f"The feature level is held by {', '.join(held_by)}.{oldest}"
     return (
         f"The upgrade to feature level {level} is final, and can't be rolled back."
-        f" The next upgrade will be held by {', '.join(held_by)}."
+        f" The next upgrade will be held by {', '.join(held_by)}.{oldest}"
     )
+
+
+def _oldest_release_note(level: int) -> str:
+    """Return a sentence to append, or "" if the level is unknown or belongs to a newer version."""
+    releases = [release for supported, release in _FIRST_RELEASES.items() if levels.FIRST <= level <= supported]
+    return f" The oldest release that the servers can still run is {releases[0]}." if releases else ""
 
 
 def _is_final(statuses: Sequence[Status]) -> bool:
@@ -101,7 +111,7 @@ def hold(call: Call) -> None:
 @app.command("finalize")
 @command
 def finalize(call: Call) -> None:
-    """End the hold and raise the feature level. After this, no server can return to the previous version."""
+    """End the hold and raise the feature level. No server can then return to a version that lacks that level."""
     servers = call.link.request(ServersRequest(), Servers).servers
     statuses = _statuses(call, servers)
     if unreachable := _names([status for status in statuses if status.level is None]):
