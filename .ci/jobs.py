@@ -67,8 +67,9 @@ def subject(name: str, purpose: str, minutes: int, paths: tuple[str, ...], direc
     return extended(name, purpose, command, minutes=minutes, paths=own + paths)
 
 
-PACKAGES = """chromium chromium-driver curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 jq libc6-dev
-    mmdebstrap musl-tools nginx openssl postgresql prometheus python3-venv rclone systemd systemd-container unbound"""
+PACKAGES = """chromium chromium-driver cron curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 jq
+    libc6-dev mmdebstrap musl-tools nftables nginx openssl postgresql prometheus python3-venv rclone systemd
+    systemd-container unbound"""
 """The programs that tests need beyond Python (tests/support/runner/needs.py)."""
 ENGINES = "aardvark-dns conntrack containerd containernetworking-plugins iptables netavark podman podman-compose runc"
 
@@ -139,7 +140,7 @@ SUBJECTS = (
         (
             "systemd",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
-            *below("docs", "from-consul.md upgrade.md python.md agents.md dns.md"),
+            *below("docs", "from-consul.md upgrade.md python.md agents.md dns.md cron.md"),
             *cli("commands/host setup"),
             *STARTUP,
         ),
@@ -243,7 +244,7 @@ JOBS = (
             "e2e/clients e2e/keys e2e/locks e2e/services unit/cli/backups unit/cli/dev unit/cli/locks unit/testing"
         )
         + core("client processes testing")
-        + below("docs", "agents.md dns.md examples from-etcd.md watches.md")
+        + below("docs", "dns.md examples from-etcd.md reference/services.md watches.md")
         + agent("catalog cluster dns httpserver keys requests services")
         + cli("backups commands/keys commands/locks demo dev locks sync versions watching"),
     ),
@@ -464,7 +465,6 @@ JOBS = (
         f"{BENCH}.faults --products coordd --jobs 3",
         f"{BENCH}.faults --products etcd-300ms consul --faults killed download-20 --seconds 15",
         paths=CONSENSUS + PROTOCOL + tests("bench/faults"),
-        packages="nftables",
     ),
     extended(
         "benchmarks",

@@ -1,4 +1,4 @@
-"""Runs docs/production.md and the sections that it links, after both ways of docs/install.md, with a real Prometheus."""
+"""Runs docs/production.md, its linked sections and docs/cron.md, after both ways of docs/install.md, with a real Prometheus."""
 
 import json
 import re
@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd import setup_guide
+from tests.e2e.systemd import cron_guide, setup_guide
 from tests.e2e.systemd.guide import NUMBERS, blocks, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import installed_hosts
 from tests.support.waiting import wait_for
 
 pytestmark = [
-    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "prometheus", "promtool"),
+    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "prometheus", "promtool", "nft", "cron"),
     pytest.mark.timeout(900),
     pytest.mark.xdist_group("hosts"),
 ]
@@ -38,6 +38,30 @@ def series(host: Container, query: str) -> list[dict[str, str]]:
     return [sample["metric"] for sample in json.loads(output)]
 
 
+def open_ports(host: Container, source: str, server: Container) -> list[int]:
+    """Return the server's ports that accept a connection from one of the host's addresses."""
+    connect = (
+        f"import socket, sys; socket.create_connection(('{server.address}', int(sys.argv[1])), 30, ('{source}', 0))"
+    )
+    printed = host.shell(
+        f'for port in 8310 8311 8312; do python3 -c "{connect}" $port 2>/dev/null && echo $port; done; :'
+    )
+    return [int(port) for port in printed.split()]
+
+
+def assert_firewall_admits_only_listed_hosts(hosts: dict[str, Container]) -> None:
+    alpha, beta, h1, outside = hosts["alpha"], hosts["beta"], hosts["h1"], "10.0.1.21"
+    h1.shell(f"ip address add {outside}/32 dev host0")
+    alpha.shell(f"ip route add {outside} dev host0")
+    assert open_ports(h1, outside, alpha) == []
+    alpha.shell("nft flush ruleset")
+    assert open_ports(h1, outside, alpha) == [8310, 8311, 8312]
+    alpha.shell("systemctl is-enabled nftables; systemctl restart nftables")  # as at boot
+    assert open_ports(h1, outside, alpha) == []
+    assert open_ports(h1, h1.address, alpha) == [8311, 8312]
+    assert open_ports(beta, beta.address, alpha) == [8310, 8311, 8312]
+
+
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(
     by_hand: bool, programs: Path, tmp_path: Path
@@ -46,6 +70,8 @@ def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(
         (set_up_cluster if by_hand else setup_guide.set_up)(hosts)
         h1, saver = hosts["h1"], hosts["h1" if by_hand else "alpha"]
         assert "exit code 4 " in follow_checklist(hosts, by_hand=by_hand)
+        assert_firewall_admits_only_listed_hosts(hosts)
+        cron_guide.set_up(hosts["alpha"], h1)
         assert "coordd-backup.timer" in saver.shell("systemctl list-timers")
         wait_for(lambda: ".log" in saver.shell("ls /var/lib/coordd-backups"), "the archived log")
         wait_for(lambda: len(series(h1, "up == 1")) == 3, "all three scrapes")
@@ -54,3 +80,4 @@ def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(
 
         hosts["gamma"].shell("systemctl stop coordd")
         wait_for(lambda: series(h1, 'ALERTS{alertname="CoorddNoFailureTolerance"}'), "a pending alert", timeout_s=180)
+        cron_guide.assert_job_runs_once(h1)
