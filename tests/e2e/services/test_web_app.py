@@ -215,7 +215,7 @@ def test_instance_leaves_dns_while_it_still_accepts_requests(
     manual: ManualCluster, monkeypatch: pytest.MonkeyPatch, master_registers: bool
 ) -> None:
     config = manual.directory / "gunicorn.conf.py"
-    config.write_text(snippet("agents.md", "One instance in several processes") if master_registers else "")
+    config.write_text(snippet("reference/services.md", "Reloading gunicorn") if master_registers else "")
     monkeypatch.setenv("DRAIN_S", "600")
     with ExitStack() as stack, manual.client() as client:
         options = ("--config", str(config), "--graceful-timeout", "600")
