@@ -167,7 +167,12 @@ class HealthWatch:
         voters = [entry for entry in servers if entry.voter]
         tolerated = sum(entry.healthy for entry in voters) - (len(voters) // 2 + 1)
         advice = (*self._problems(now), *(entry.text for entry in self.advice(now)))
-        return ClusterHealth(all(entry.healthy for entry in servers), max(0, tolerated), servers, advice)
+        return ClusterHealth(
+            healthy=all(entry.healthy for entry in servers),
+            failure_tolerance=max(0, tolerated),
+            servers=servers,
+            advice=advice,
+        )
 
     def _problems(self, now: float) -> Iterator[str]:
         """Yield the problems of each member that this leader knows of."""
@@ -213,36 +218,36 @@ class HealthWatch:
         silent = self._seen(member, now).contact
         hello = self._levels.hello_of(member)
         return Server(
-            member.id,
-            member.voter,
-            bool(member.standby),
-            member.promote,
-            member.id == self._node.raft.replica.leader,
-            silent,
-            now - self._full.get(member.id, now),
-            self._stable(member.id, now),
-            any(since > now - silent for other, since in self._voters.items() if other != member.id),
-            hello.zone if hello else None,
-            self._levels.supported_by(member),
-            member.replaces if member.admitted else None,
+            id=member.id,
+            voter=member.voter,
+            standby=bool(member.standby),
+            joining=member.promote,
+            leads=member.id == self._node.raft.replica.leader,
+            silent=silent,
+            full=now - self._full.get(member.id, now),
+            stable=self._stable(member.id, now),
+            followed=any(since > now - silent for other, since in self._voters.items() if other != member.id),
+            zone=hello.zone if hello else None,
+            level=self._levels.supported_by(member),
+            admitted_for=member.replaces if member.admitted else None,
         )
 
     def _report_one(self, member: Member, address: str, settings: Autopilot, now: float) -> ServerHealth:
         replica, seen, hello = self._node.raft.replica, self._seen(member, now), self._levels.hello_of(member)
         problem = self._problem(member, settings, now)
         return ServerHealth(
-            member.id,
-            address,
-            member.voter,
-            member.id == replica.leader,
-            problem is None,
-            int(seen.contact * 1000),
-            replica.log.term(seen.match) or 0,
-            seen.match,
-            int(self._stable(member.id, now) * 1000),
-            bool(member.standby),
-            hello.zone if hello else "",
-            problem.value if problem else "",
+            id=member.id,
+            raft_address=address,
+            voter=member.voter,
+            leader=member.id == replica.leader,
+            healthy=problem is None,
+            contact_ms=int(seen.contact * 1000),
+            last_term=replica.log.term(seen.match) or 0,
+            last_index=seen.match,
+            stable_ms=int(self._stable(member.id, now) * 1000),
+            standby=bool(member.standby),
+            zone=hello.zone if hello else "",
+            problem=problem.value if problem else "",
         )
 
     def _is_healthy(self, member: Member, settings: Autopilot, now: float) -> bool:
