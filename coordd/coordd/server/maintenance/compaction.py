@@ -62,7 +62,39 @@ _SHRINK_S = 0.05
 
 
 class Compaction:
-    """Schedules one server's state checkpoints and log compactions."""
+    """Schedules one server's state checkpoints and log compactions.
+
+    **Phases.** `run_once` starts each job, and the job's callback ends it on the event loop.
+
+    1. *Between checkpoints* (`_passes` is 0, and `_running` is false). `run_once` commits applied
+       entries and runs steps of the vacuum, until `_due` calls for a checkpoint.
+    2. *Concurrent passes* (`_passes` is above 0). A thread copies the WAL into the state file while
+       entries are still applied. This phase ends after `_MAX_PASSES`, or once little was applied
+       during a pass. It is skipped if the WAL may have nothing new.
+    3. *Last pass* (`Node.holding` is true). Applying is paused while a thread copies the rest.
+    4. *Compaction* (`_checkpoint_done`). If the log is long, the node compacts it. If followers
+       still need some of the entries, `_deferred` records the intended index, and another
+       checkpoint becomes due once they no longer do.
+
+    A pass that fails, or that a reader blocks, leads back to phase 1 without a compaction.
+
+    A full disk adds two paths. If applied entries can't be committed, `_make_space` runs a deferred
+    compaction, or a last pass for the earlier commits. If no pass is due or fits, `_reclaim` also
+    compacts the trailing entries, or else vacuums the state file on a thread (`_shrink`).
+
+    **Invariants.**
+
+    - No compaction is requested beyond `_in_file`, and `_deferred` never exceeds it. Only a complete
+      last pass raises `_in_file`. So a crash that loses the WAL loses no compacted entry.
+    - At most one pass or `_shrink` runs at a time (`_running`), and no step of the vacuum runs
+      meanwhile. WAL writeback is independent of them (`_flushing`).
+    - `Node.holding` is true only during a last pass or `_shrink`, and is cleared even if they fail.
+    - A concurrent pass starts only if the applied index is above `_seen`. This avoids the SQLite
+      bug that `_run_pass` describes.
+    - A pass starts only if the disk has space for the state file's growth (`_fits`).
+    - If the state is replaced or lost during a pass, the result of the pass is ignored.
+      `_follow_state` resets `_in_file` and `_deferred` before the first pass on the new file.
+    """
 
     def __init__(self, node: Node, deps: Deps, snapshots: Callable[[], list[Index]]) -> None:
         """`snapshots` returns the indexes of the snapshots in use."""
@@ -74,21 +106,32 @@ class Compaction:
         self._storage = deps.settings.storage
         self._snapshots = snapshots
         self._report = deps.report
+
+        # The checkpoint in progress.
         self._state_file: str | None = None
         """Name of the state file in use, "" without a state, None before the start."""
         self._running = False
+        """Whether a pass or `_shrink` is running on a thread."""
         self._passes = 0
         """Number of concurrent passes in the current checkpoint."""
         self._seen: Index = node.machine.applied
         """Index up to which committed changes may already be in the file."""
         self._clock = deps.clock
+
+        # The last complete checkpoint.
         self._last_at = self._clock()
         self._last_index: Index = node.machine.applied
+        """With `_last_at`, the point from which `_due` counts entries and time."""
         self._in_file: Index = 0
         """Index up to which the state's file is known to hold everything without its WAL."""
+
+        # Retries after a failure, and on a full disk.
         self._not_before = self._shrink_at = 0.0
+        """The earliest times for the next pass, compaction or vacuum, and for the next `_shrink`."""
         self._min_unused = 0
         """Unused bytes required before the next `vacuum.drop_end`."""
+
+        # Sizes of the log and the WAL, which decide when to checkpoint and how much log to keep.
         self._checked_at: Index = 0
         """The applied index when the log's length was last checked."""
         self._bytes = 0
@@ -104,23 +147,41 @@ class Compaction:
         self._marks: deque[tuple[Index, int]] = deque([(node.machine.applied, 0)])
         """Sampled indexes, each with the value of `_all_bytes` there. The entries after the first
         sample total at most `_half_bytes`."""
+
+        # The pace of WAL writeback, passes and commits.
         self._flushing = False
+        """Whether a thread is starting WAL writeback."""
         self._all_bytes = 0
         """Bytes of all entries that were applied since the start."""
         self._flushed_at = self._pass_at = self._ticked_at = self._position()
         """Positions (`_position`) of the last WAL writeback, the last pass, and the last call of
         `run_once`."""
         self._committed_at = self._last_at
+        """When `run_once` last tried to commit the state."""
+
+        # Space that is still to be returned: log entries, and free pages of the state file.
         self._deferred: Index = 0
         """The index of a compaction that was deferred for a follower, or 0."""
         self._vacuum = VacuumSchedule()
         self._released = 0
-        """Bytes that the vacuum has released since the last checkpoint, at least 1 for each step."""
+        """Bytes that the vacuum has released since the last checkpoint, at least 1 for each step.
+
+        The count is also a trigger, because only a checkpoint shrinks the file: `_due` is true from
+        `CHECKPOINT_BYTES` while the vacuum is active, and from 1 otherwise. So a step that only
+        commits to shrink the WAL counts as 1. If a later step hits a full disk, it sets the count
+        to `CHECKPOINT_BYTES` to force a checkpoint."""
         self._rests_until = 0.0
+        """The earliest time for the vacuum's next step."""
         self.next_at = math.inf
         """When `run_once` has to be called for the vacuum's next step, besides on each tick."""
+
+        # Recent writes.
         self._written_at = self._last_at
+        """When entries were last applied."""
         self._long_entries = node.observed.long_entries
+        """The node's count of long entries at that time."""
+
+        # Metrics and logging.
         self.checkpoints = 0
         self._obstacle = ""
         """Why the last checkpoint failed, or "". Failure and recovery are each logged once."""
