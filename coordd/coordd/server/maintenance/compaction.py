@@ -68,13 +68,14 @@ class Compaction:
 
     1. *Between checkpoints* (`_passes` is 0, and `_running` is false). `run_once` commits applied
        entries and runs steps of the vacuum, until `_due` calls for a checkpoint.
-    2. *Concurrent passes* (`_passes` is above 0). A thread copies the WAL into the state file while
-       entries are still applied. This phase ends after `_MAX_PASSES`, or once little was applied
-       during a pass. It is skipped if the WAL may have nothing new.
+    2. *Concurrent passes* (`_passes` is above 0, and `Node.holding` is false). A thread copies the
+       WAL into the state file while entries are still applied. This phase ends after `_MAX_PASSES`,
+       or once little was applied during a pass. It is skipped if the WAL may have nothing new.
     3. *Last pass* (`Node.holding` is true). Applying is paused while a thread copies the rest.
-    4. *Compaction* (`_checkpoint_done`). If the log is long, the node compacts it. If followers
-       still need some of the entries, `_deferred` records the intended index, and another
-       checkpoint becomes due once they no longer do.
+    4. *Compaction* (`_checkpoint_done`). If the log is long, or a deferred compaction is due, the
+       node compacts the log. If followers that are not too far behind still need some of the
+       entries, `_deferred` records the intended index, and another checkpoint becomes due once they
+       no longer do.
 
     A pass that fails, or that a reader blocks, leads back to phase 1 without a compaction.
 
