@@ -60,7 +60,7 @@ def watch(
         Path | None, typer.Option(help="File that records progress, so that a restart resumes from there.")
     ] = None,
     changes: Annotated[
-        bool, typer.Option("--changes", help="For keys: deliver each change once and in order, from the key history.")
+        bool, typer.Option("--changes", help="For keys: deliver each change at least once and in order.")
     ] = False,
     since: Annotated[
         int | None, typer.Option(help="With --changes: begin after this index, unless --state has a later one.", min=0)
@@ -73,9 +73,10 @@ def watch(
     `changes` (each with `change`, `id` and `item`) and `items`, the full current state. Changes in quick succession
     may be coalesced.
 
-    With --changes, no change is skipped or repeated. The watch starts with the next change, and `items` is empty.
-    If the requested changes have been compacted (see `coordctl operator history`), the error names the index to
-    start from.
+    With --changes, the command runs at least once for each change, in order. It runs again if it fails, or if a watch
+    with --state is restarted before it has recorded the success. So make the command idempotent, or let it skip an
+    `index` that it has handled. The watch starts with the next change, and `items` is empty. If the key history no
+    longer has the requested changes (see `coordctl operator history`), the error names the index to start from.
     """
     from coordd_cli.watching.changes import QUERIES
 
@@ -155,7 +156,8 @@ class _Watch:
 
     def run_for_each(self, name: str, since: int | None) -> None:
         """Act on each write to the cluster, in order, with all its changes together. A write whose
-        action fails is tried again before the next one."""
+        action fails is tried again before the next one. The position is saved after the action, so a
+        restart can repeat a write but can't skip one."""
         from coordd_cli.watching.changes import Seen, changes_of
         from coordd_cli.watching.history import resume
 

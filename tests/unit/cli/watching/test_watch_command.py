@@ -27,7 +27,7 @@ def keys_until(last: str, environment: dict[str, str], directory: Path, *argumen
         return wait_for(printed, f"the change of {last}")
 
 
-def test_restart_neither_skips_nor_repeats_changes(
+def test_restart_resumes_after_the_last_completed_change(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     seen = tmp_path / "seen"
@@ -43,6 +43,13 @@ def test_restart_neither_skips_nor_repeats_changes(
     later = server.state.node.machine.applied
     server.seed(KvPut("orders/4", b"a"))
     assert keys_until("orders/4", environment, tmp_path, *watch, "--since", str(later)) == ["orders/4"]
+
+    # A watch that is stopped during its command delivers that change again.
+    server.seed(KvPut("orders/5", b"a"))
+    with running(environment, tmp_path, *watch, "--", "sh", "-c", "cat; while kill -0 $PPID; do sleep 0.1; done"):
+        wait_for(lambda: "orders/5" in (tmp_path / "out").read_text(), "the command")
+    server.seed(KvPut("orders/6", b"a"))
+    assert keys_until("orders/6", environment, tmp_path, *watch) == ["orders/5", "orders/6"]
 
 
 @pytest.mark.parametrize(
