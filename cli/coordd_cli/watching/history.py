@@ -13,7 +13,7 @@ from coordd_cli.watching.changes import Seen
 def resume(client: AnyClient, prefix: str, saved: Seen, since: int | None) -> Iterator[Changes]:
     """Yield the starting position, without events, and then every write after it.
 
-    The later of `saved` and `since` is the start, so a restart with the same options repeats nothing.
+    The later of `saved` and `since` is the start, so a restart with the same options continues from `saved`.
     `since` also replaces a saved position that the cluster rejects. Raises: as `Client.changes`.
     """
     if obstacle := client.agent_obstacle():
