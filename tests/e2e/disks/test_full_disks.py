@@ -176,6 +176,17 @@ def test_full_disk_accepts_deletions_and_regains_space(tmp_path: Path, servers: 
             wait_for(lambda each=each: (cluster.info(each) or {}).get("disk_full") is False, "free space")
 
 
+def test_emptying_the_key_history_regains_the_space_of_deleted_values(tmp_path: Path) -> None:
+    with small_disks(tmp_path, 1, 32) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
+        retry(lambda: client.write(SetHistory()))
+        with cluster.client(timeout=5.0) as writer:
+            write_until_refused(writer, (f"many/{number}" for number in range(1000)))
+        wait_for(lambda: client.write(KvDeleteTree("many/", in_parts=True)).ok, "all parts to be deleted")
+        for enabled in (False, True):
+            client.write(SetHistory(enabled))
+        wait_for(lambda: accepts_write(client), "a write")
+
+
 def test_disk_full_of_services_accepts_new_ones_once_half_are_removed(tmp_path: Path) -> None:
     with small_disks(tmp_path, 3, 32) as cluster, cluster.client(timeout=5.0) as client:
         meta = {f"m{number}": "x" * 500 for number in range(30)}
