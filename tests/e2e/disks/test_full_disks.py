@@ -176,14 +176,15 @@ def test_full_disk_accepts_deletions_and_regains_space(tmp_path: Path, servers: 
             wait_for(lambda each=each: (cluster.info(each) or {}).get("disk_full") is False, "free space")
 
 
-def test_emptying_the_key_history_regains_the_space_of_deleted_values(tmp_path: Path) -> None:
+def test_deletion_regains_space_once_the_key_history_is_off(tmp_path: Path) -> None:
+    """Follow docs/troubleshooting.md. With the history on, this deletion does not fit on the disk."""
     with small_disks(tmp_path, 1, 32) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
         retry(lambda: client.write(SetHistory()))
         with cluster.client(timeout=5.0) as writer:
             write_until_refused(writer, (f"many/{number}" for number in range(1000)))
+        client.write(SetHistory(enabled=False))
         wait_for(lambda: client.write(KvDeleteTree("many/", in_parts=True)).ok, "all parts to be deleted")
-        for enabled in (False, True):
-            client.write(SetHistory(enabled))
+        client.write(SetHistory())
         wait_for(lambda: accepts_write(client), "a write")
 
 
