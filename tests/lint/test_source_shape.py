@@ -254,7 +254,7 @@ FORBIDDEN: dict[str, list[Import]] = {
     "terminal": [Import(anywhere, library) for anywhere in (planted("server"), AGENT) for library in ("typer",)],
     "dns": [
         Import(anywhere, "dnslib")
-        for anywhere in (planted("server"), AGENT, "coordd_agent.checks.planted", "coordd_cli.planted")
+        for anywhere in (planted("server"), AGENT, "coordd_agent.dns.planted", "coordd_cli.planted")
     ],
     "test-layers": [
         Import(f"tests.{importer}.planted", f"tests.{imported}.planted")
@@ -291,7 +291,6 @@ PERMITTED = [
     Import(AGENT, "coordd.messages.planted"),
     Import(AGENT, "coordd.access.planted"),
     Import(AGENT, "coordd.transport"),
-    Import("coordd_agent.dns.planted", "dnslib"),
     Import("coordd_cli.planted", "coordd.transport.security"),
     Import("coordd_cli.commands.planted", "typer"),
     Import("coordd.resolver.dns_query", "dnslib"),
