@@ -254,7 +254,13 @@ FORBIDDEN: dict[str, list[Import]] = {
     "terminal": [Import(anywhere, library) for anywhere in (planted("server"), AGENT) for library in ("typer",)],
     "dns": [
         Import(anywhere, "dnslib")
-        for anywhere in (planted("server"), AGENT, "coordd_agent.dns.planted", "coordd_cli.planted")
+        for anywhere in (
+            planted("server"),
+            AGENT,
+            "coordd_agent.checks.planted",
+            "coordd_agent.dns.planted",
+            "coordd_cli.planted",
+        )
     ],
     "test-layers": [
         Import(f"tests.{importer}.planted", f"tests.{imported}.planted")
