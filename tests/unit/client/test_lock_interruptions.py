@@ -38,12 +38,14 @@ def interrupt(work: Callable[[], object], point: int) -> int:
     """Raise KeyboardInterrupt at the client's nth point where a signal handler can run. Return the points passed."""
     passed = 0
 
-    def profile(frame: FrameType, event: str, _: object) -> None:
+    def profile(frame: FrameType, event: str, function: Any) -> None:
         nonlocal passed
         if event not in ("call", "c_return") or not frame.f_globals["__name__"].startswith("coordd.client"):
             return
         if event == "call" and (frame.f_lasti > 8 or (frame.f_back and frame.f_back.f_globals is globals())):
             return  # a generator is resumed or closed, or the library has not run its first instruction
+        if event == "c_return" and function.__name__ == "__enter__":
+            return  # no handler runs as a `with` block begins, except by a bug of Python 3.14 (CPython issue 148874)
         if frame.f_code.co_name != "<genexpr>" and (passed := passed + 1) == point:
             raise KeyboardInterrupt
 
