@@ -8,6 +8,10 @@ order:
 3. the host that it last sent from, which finds a server that has moved.
 
 Each candidate is tried for one second, or up to three if the peer has been unreachable for longer.
+If a hello arrives from the peer's known host while another host is being tried, the known address is
+retried at once. That happens only once per outage, because the peer may send from one address and
+listen on another.
+
 An open connection is kept even if DNS changes. A peer that is unreachable for ten seconds is logged
 once, with advice.
 """
@@ -54,6 +58,10 @@ class _PeerAddress:
     refused_at: str = ""
     """The last candidate that closed the connection during the handshake."""
     reported: bool = False
+    has_greeted: bool = False
+    """Whether a hello has arrived since the last `run_once`."""
+    has_gone_back: bool = False
+    """Whether a hello has already caused a switch to the known address in this outage."""
 
     @property
     def timeout(self) -> float:
@@ -98,19 +106,22 @@ class PeerAddresses:
         return {key: peer.current for key, peer in self._peers.items()}
 
     def seen(self, key: str, host: str) -> None:
-        """Record the source host of a message from the peer with this public key."""
+        """Record the source host of a hello from the peer with this public key."""
         if host:
             self._seen_at[key] = host
+            if peer := self._peers.get(key):
+                peer.has_greeted = True
 
     def run_once(self, connected: Collection[str], refused: Collection[str], now: float) -> bool:
         """Advance each unreachable peer to its next candidate. Return whether `find` must be called
         again. `refused` has the keys of peers that just closed a connection."""
         moved = False
         for key, peer in self._peers.items():
+            has_greeted, peer.has_greeted = peer.has_greeted, False
             if key in connected:
                 peer.up_since = now if peer.up_since is None else peer.up_since
                 peer.tried_since = peer.lost_since = None
-                peer.refused_at, peer.reported = "", False
+                peer.refused_at, peer.reported, peer.has_gone_back = "", False, False
                 continue
             peer.up_since = None
             if key in refused:
@@ -124,6 +135,10 @@ class PeerAddresses:
                 if len(candidates) > 1:
                     position = candidates.index(peer.current) + 1 if peer.current in candidates else 0
                     peer.current, peer.tried_since, moved = candidates[position % len(candidates)], None, True
+            # A peer whose queue is full counts as disconnected, so give its connection time to recover.
+            is_lost = now - (peer.lost_since or 0.0) >= _MIN_TIMEOUT
+            if has_greeted and is_lost and self._go_back(peer, self._seen_at[key]):
+                moved = True
         return moved or self._resolver.changes != self._resolved
 
     def unreachable(self, now: float) -> list[UnreachablePeer]:
@@ -139,6 +154,16 @@ class PeerAddresses:
         """Return the numeric address at which this key has been reached for a second, or ""."""
         peer = self._peers.get(key)
         return peer.current if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_S else ""
+
+    def _go_back(self, peer: _PeerAddress, host: str) -> bool:
+        """Switch to the known address if the peer sent from there while another host is being tried.
+        Return whether the address has changed."""
+        source = with_port(host, int(peer.address.rpartition(":")[2]))
+        is_being_tried = source.rpartition(":")[0] == peer.current.rpartition(":")[0]
+        if peer.has_gone_back or is_being_tried or source not in self._resolver.addresses(peer.address):
+            return False
+        peer.current, peer.tried_since, peer.has_gone_back = source, None, True
+        return True
 
     def _candidates(self, key: str, peer: _PeerAddress) -> list[str]:
         candidates = list(self._resolver.addresses(peer.address))

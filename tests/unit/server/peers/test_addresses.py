@@ -1,5 +1,7 @@
 """Tests that peers are tried at every address of their names and at their observed address, and reported if unreachable."""
 
+import pytest
+
 from coordd.errors import ConfigError
 from coordd.resolver.hosts import Resolver
 from coordd.server.peers.addresses import PeerAddresses
@@ -97,6 +99,61 @@ def test_moved_server_is_tried_by_its_name_in_the_file() -> None:
     assert fixture.current["s2"] == "10.0.0.9:1"
     fixture.advance(1.5, up="s3")
     assert fixture.current == {"s2": "10.0.0.2:1", "s3": "10.0.0.3:1"}
+
+
+@pytest.mark.parametrize("outage_s", range(1, 20))
+def test_server_that_sends_from_its_known_host_is_tried_there_at_once(outage_s: int) -> None:
+    fixture = AddressFixture(s2=("10.0.0.2",), s3=("10.0.0.3",))
+    fixture.listed = {"s2": ["10.0.0.7:1", "10.0.0.8:1"]}  # an outdated `join`
+    fixture.addresses.find(fixture.contacts, fixture.up, fixture.listed)
+    for _ in range(2):
+        fixture.advance(outage_s, up="s3")
+        fixture.addresses.seen("s2", "10.0.0.2")
+        fixture.advance(0.1, up="s3")
+        assert fixture.current["s2"] == "10.0.0.2:1"
+        fixture.advance(1, up="s2 s3")
+
+
+def test_server_that_keeps_sending_is_still_tried_at_its_other_addresses() -> None:
+    """It sends from its known host, but listens elsewhere."""
+    fixture = AddressFixture(s2=("10.0.0.2",), s3=("10.0.0.3",))
+    fixture.listed = {"s2": ["10.0.0.7:1", "10.0.0.2:9"]}
+    fixture.addresses.find(fixture.contacts, fixture.up, fixture.listed)
+    tried = set()
+    for _ in range(10):
+        fixture.addresses.seen("s2", "10.0.0.2")
+        fixture.advance(0.5, up="s3")
+        tried.add(fixture.current["s2"])
+    assert tried == {"10.0.0.2:1", "10.0.0.7:1", "10.0.0.2:9"}
+
+
+def test_known_address_gets_a_whole_attempt_after_a_hello() -> None:
+    fixture = AddressFixture(s2=("[fd00::2]", "10.0.0.2"), s3=("10.0.0.3",))
+    fixture.advance(1.9, up="s3")
+    assert fixture.current["s2"] == "10.0.0.2:1"
+    fixture.addresses.seen("s2", "fd00::2")
+    fixture.advance(0.9, up="s3")
+    assert fixture.current["s2"] == "[fd00::2]:1"
+
+
+@pytest.mark.parametrize("source", ["10.0.0.2", "10.0.0.8"], ids=["the same host", "an unknown host"])
+def test_hello_does_not_interrupt_an_attempt_at_another_port(source: str) -> None:
+    fixture = AddressFixture(s2=("10.0.0.2",), s3=("10.0.0.3",))
+    fixture.listed = {"s2": ["10.0.0.2:9"]}
+    fixture.addresses.find(fixture.contacts, fixture.up, fixture.listed)
+    fixture.advance(1.5, up="s3")
+    fixture.addresses.seen("s2", source)
+    fixture.advance(0.1, up="s3")
+    assert fixture.current["s2"] == "10.0.0.2:9"
+
+
+def test_hello_does_not_close_a_briefly_congested_connection() -> None:
+    fixture = AddressFixture(s2=("10.0.0.2", "10.0.0.7"), s3=("10.0.0.3",))
+    fixture.advance(1.5, up="s3")
+    fixture.advance(5, up="s2 s3")
+    fixture.addresses.seen("s2", "10.0.0.2")
+    fixture.advance(0.5, up="s3")
+    assert fixture.current["s2"] == "10.0.0.7:1"
 
 
 def test_name_that_resolves_late_is_used() -> None:
