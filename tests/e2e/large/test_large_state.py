@@ -4,6 +4,9 @@
     COORDD_LARGE_KEYS=20000 pytest -s tests/e2e/large       # a tenth
 
 `-s` shows the duration of each phase, its longest write, and the disk space that it took.
+
+The servers have the default election timeout, so run this on a disk that nothing else uses. One fsync that takes
+longer than the timeout can cause an election, which fails the test.
 """
 
 import json
