@@ -114,9 +114,12 @@ def keys_in(host: Container) -> set[str]:
 
 
 def copied_keys(site: Site, cluster: str) -> set[str]:
-    """Search the remote logs for the application's keys, without any code of coordd."""
+    """Search the remote logs for the application's acknowledged keys, without any code of coordd.
+
+    A log also has rejected writes, such as one that a client of the lost cluster sends after a restore.
+    """
     command = f"{RCLONE} cat --include '*.log' offsite:prod/{cluster} | grep -ao 'report/w[0-9]*' || true"
-    return set(KEY.findall(site.hosts["alpha"].shell(command)))
+    return set(KEY.findall(site.hosts["alpha"].shell(command))) & {write.key for write in writes(site)}
 
 
 def wait_for_copy(site: Site) -> Write:
