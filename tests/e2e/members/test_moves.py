@@ -68,7 +68,7 @@ def test_servers_change_their_addresses_one_at_a_time(manual: ManualCluster) -> 
             manual.assert_works()
     manual.export_servers(*manual.servers)
     listed = manual.shell(snippet("cluster.md", "Change addresses", "list-peers"))
-    assert all(server.raft_address in listed for server in manual.servers)
+    assert all(server.raft_address in listed for server in manual.servers), listed
     manual.agents[0].restart()
     manual.assert_works()
 

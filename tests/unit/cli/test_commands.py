@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.access.rules import parse_rules
 from coordd.messages.acl import AclSetRole
@@ -34,6 +35,9 @@ from coordd.messages.client import (
     ReadResult,
     RemoveServersRequest,
     ServerHealth,
+    ServerInfo,
+    Servers,
+    ServersRequest,
     TransferRequest,
     Write,
 )
@@ -414,6 +418,28 @@ def test_list_peers_reports_a_missing_leader(cli: Cli, server: SmallCluster) -> 
     server.replies[InfoRequest] = Info({"role": "follower"})
     done = cli.run("operator", "raft", "list-peers")
     assert (done.returncode, "no server leads" in done.stderr, "s1" in done.stdout) == (5, True, True)
+
+
+def test_list_peers_prefers_the_leaders_list(
+    cli: Cli, agent_cli: Cli, server: SmallCluster, agent: SmallCluster
+) -> None:
+    command = ("operator", "raft", "list-peers", "--output", "json")
+    (peer,) = json.loads(cli.stdout(*command))
+    moved = ServerInfo(peer["id"], "127.0.0.2:8310", server.address, server.pair.public, voter=True, leader=True)
+    stale = replace(moved, raft_address="127.0.0.1:8310")
+    current = Servers(server.cluster_id, "prod", (moved,), term=TERM)
+    agent.replies[ServersRequest] = replace(current, servers=(stale,))
+    for reply, expected in (
+        (current, moved),
+        (replace(current, term=0), moved),  # an old release
+        (replace(current, term=TERM - 1), stale),
+        (replace(current, term=0, servers=(replace(moved, leader=False),)), stale),
+        (replace(current, cluster_id="another"), stale),
+        (Error("invalid", "no list"), stale),
+    ):
+        server.replies[ServersRequest] = reply
+        (peer,) = json.loads(agent_cli.stdout(*command))
+        assert (peer["raft_address"], peer["role"]) == (expected.raft_address, "leader"), reply
 
 
 def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:

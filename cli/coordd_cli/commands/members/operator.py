@@ -1,25 +1,28 @@
 """`coordctl operator`: manage the servers of the cluster."""
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from coordd import limits
-from coordd.errors import NoLeaderError
+from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.client import (
     AddServerRequest,
     BootstrapRequest,
     ChangeKeyRequest,
     ClusterHealth,
     HealthRequest,
+    Info,
     LogRequest,
     LogTail,
     MoveServerRequest,
     Ok,
     PeerInfo,
     RemoveServersRequest,
+    ServerInfo,
     Servers,
     ServersRequest,
     TransferRequest,
@@ -142,14 +145,39 @@ def bootstrap(
     call.render.done("the cluster is bootstrapped", index=reply.index)
 
 
+def _supersedes(current: Servers, known: Servers) -> bool:
+    """Return False if the supposed leader has been deposed, or belongs to another cluster."""
+    is_older = 0 < current.term < known.term  # old servers report no term
+    return current.cluster_id == known.cluster_id and not is_older and any(server.leader for server in current.servers)
+
+
+def _fetch_peers(call: Call) -> tuple[tuple[ServerInfo, ...], dict[str, Info]]:
+    """Return the leader's list of servers, and their statuses by public key. If no leader responds,
+    return the contacted server's list, which may be stale."""
+    from coordd_cli.connect import role_of
+
+    known = call.link.request(ServersRequest(), Servers)
+    answers = call.link.ask_servers(known.servers, probe=True)
+    terms = {
+        server: int(answers[server.public_key].figures.get("term", 0))
+        for server in known.servers
+        if server.public_key in answers and role_of(server, answers) == "leader"
+    }
+    if leader := max(terms, key=lambda server: terms[server], default=None):
+        with suppress(CoorddError):
+            current = call.link.ask_server(leader, ServersRequest(), Servers)
+            if current.servers != known.servers and _supersedes(current, known):
+                return current.servers, call.link.ask_servers(current.servers, probe=True)
+    return known.servers, answers
+
+
 @raft.command("list-peers")
 @command
 def list_peers(call: Call) -> None:
     """List the servers of the cluster as the leader sees them. Exit code 5 if there is no leader."""
     from coordd_cli.connect import role_of, version_of
 
-    servers = call.link.request(ServersRequest(), Servers).servers
-    answers = call.link.ask_servers(servers, probe=True)
+    servers, answers = _fetch_peers(call)
     roles = {server.id: role_of(server, answers) for server in servers}
     leader = next((answers.get(server.public_key) for server in servers if roles[server.id] == "leader"), None)
     peers: dict[str, PeerInfo] = {peer.id: peer for peer in leader.peers} if leader else {}
