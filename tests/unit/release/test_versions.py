@@ -30,9 +30,8 @@ def test_history_has_every_feature_level_in_order() -> None:
     listed = [level for level, _ in itertools.groupby(milestone.level for milestone in HISTORY)]
     assert listed == list(range(levels.FIRST, listed[-1] + 1))
     assert listed[-1] in (levels.SUPPORTED - 1, levels.SUPPORTED)  # a level in development has no commit yet
-    assert (
-        RELEASES.items() >= {"0.2.0": "44653a7d", "0.3.0": "a5af06c4", "0.4.0": "e58d4f01", "0.5.0": "08f928da"}.items()
-    )
+    commits = ("44653a7d", "a5af06c4", "e58d4f01", "08f928da", "05bfb58e")
+    assert RELEASES.items() >= {(f"0.{minor}.0", commit) for minor, commit in enumerate(commits, start=2)}
 
 
 @pytest.mark.needs("dpkg")
