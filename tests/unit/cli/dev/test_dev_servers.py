@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,6 +18,9 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import COORDCTL
 
+README = Path(__file__).parents[4] / "README.md"
+INDEX = re.compile(r"index \d+")
+
 
 @contextmanager
 def running(environment: dict[str, str], *options: str) -> Iterator["subprocess.Popen[str]"]:
@@ -29,17 +33,61 @@ def running(environment: dict[str, str], *options: str) -> Iterator["subprocess.
             process.kill()
 
 
+def read_instructions(process: "subprocess.Popen[str]") -> str:
+    assert process.stdout is not None
+    printed = ""
+    while "Ctrl-C" not in printed:
+        printed += process.stdout.readline() or pytest.fail(f"coordctl dev exited early: {printed}")
+    return printed
+
+
+def exported(printed: str) -> dict[str, str]:
+    (export,) = re.findall(r"export (COORD_AGENT=.*)", printed)
+    return dict(word.split("=", 1) for word in export.split())
+
+
+def readme_examples(heading: str) -> list[tuple[str, str]]:
+    """Return the commands in a section of the README, each with the output that is shown for it."""
+    section = README.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"^\$ (.*)\n((?:[^$`].*\n)*)", section, re.MULTILINE)
+
+
+def assert_prints(command: str, shown: str, shell: dict[str, str]) -> None:
+    """Run a command in a shell, and compare its output apart from Raft indexes."""
+
+    def output() -> str:
+        done = subprocess.run(
+            command, shell=True, env=shell, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=TIMEOUT_S
+        )
+        return INDEX.sub("index N", done.stdout.decode()).strip()
+
+    expected = INDEX.sub("index N", shown).strip()
+    if command.startswith("coordctl sql"):  # it reads the file of one server, which may lag
+        wait_for(lambda: output() == expected, command)
+    else:
+        assert output() == expected, command
+
+
+@pytest.mark.processes
+def test_examples_of_the_readme_print_what_it_shows(environment: dict[str, str], short_dir: Path) -> None:
+    jobs = [job for job in readme_examples("The main jobs") if job[0].startswith(("coordctl kv", "coordctl lock"))]
+    reasons = readme_examples("Why coordd")
+    assert jobs
+    assert any("$COORD_LOCK_TOKEN" in command for command, _ in reasons)
+    path = {"PATH": f"{Path(sys.executable).parent}:{environment['PATH']}"}
+    with running(environment, "--servers", "3", "--data-dir", str(short_dir), *dev_ports()) as process:
+        shell = environment | path | exported(read_instructions(process))
+        for command, shown in (*jobs, *reasons):
+            assert_prints(command, shown, shell)
+
+
 @pytest.mark.extended
 @pytest.mark.processes
 def test_servers_can_be_killed_and_restarted_as_printed(environment: dict[str, str], short_dir: Path) -> None:
     options = ["--data-dir", str(short_dir), *dev_ports()]
     with running(environment, "--servers", "3", *options) as process:
-        assert process.stdout is not None
-        printed = ""
-        while "Ctrl-C" not in printed:
-            printed += process.stdout.readline() or pytest.fail(f"coordctl dev exited early: {printed}")
-        (export,) = re.findall(r"export (COORD_AGENT=.*)", printed)
-        shell = environment | dict(word.split("=", 1) for word in export.split())
+        printed = read_instructions(process)
+        shell = environment | exported(printed)
 
         def run(*arguments: str) -> str:
             return wait_for(
