@@ -16,7 +16,6 @@ SCENARIOS = ROOT / "tests" / "correctness" / "scenarios"
 PAGES = [SCENARIOS / "README.md", ROOT / "docs" / "dev" / "tests.md"]
 
 DESIGN = [ROOT / "ARCHITECTURE.md", *sorted(ROOT.glob("docs/dev/*.md"))]
-DESIGN.remove(ROOT / "docs/dev/early-versions.md")  # it names settings and permissions, and no code
 DESIGN += [page for part in ("coordd", "agent", "cli") for page in sorted((ROOT / part).rglob("DESIGN.md"))]
 TEST = re.compile(r"`(tests/[^`]+)`")
 
@@ -171,3 +170,10 @@ def test_reference_index_lists_every_page() -> None:
     index = ROOT / "docs" / "reference" / "README.md"
     linked = {path for path, _ in LINK.findall(text_of(index))}
     assert linked == {page.name for page in index.parent.glob("*.md")} - {index.name}
+
+
+def test_measurements_of_the_readme_occur_in_the_benchmarks() -> None:
+    cell = re.compile(r"\| \**(\d[^ *]*)(?: %| m?s)?\** (?=\|)")
+    cited, measured = (set(cell.findall(text_of(ROOT / page))) for page in ("README.md", "docs/benchmarks.md"))
+    assert cited
+    assert cited - measured == set()

@@ -37,7 +37,12 @@ DELETE = "a recursive delete that spans clusters"
 ETCD = "an etcd request that spans clusters"
 HELD = "keys that a session or lease holds"
 REFUSALS = (WATCH, DELETE, ETCD, HELD)
-DIFFERENCES = (*REFUSALS, "indexes and revisions", "the history of a key", "large or busy lists that span clusters")
+DIFFERENCES = (
+    *REFUSALS,
+    "indexes and revisions",
+    "the watch history of a key",
+    "large or busy lists that span clusters",
+)
 """The table in docs/groups.md. Indexes are not compared, and no request has the last two kinds."""
 
 GROUPS = ("a", "b")

@@ -439,7 +439,7 @@ LIMITS = {
         "A range between two writes to it in one transaction": _limit((1,), read_between_writes),
         "Response to a transaction, or to a range that is not sorted by key": _limit((), sort_largest_range),
         "Leases": _limit((65_536, 8192), grant_all_leases),
-        "History": _limit((5, 64, 512), overrun_history),
+        "Watch history": _limit((5, 64, 512), overrun_history),
         "Memory of an agent for open calls and unsent responses": _limit(
             (256, 192, 5, 9, 256), fill_memory_with_calls, fill_memory_with_keepalives
         ),
