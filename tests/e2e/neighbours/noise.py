@@ -454,10 +454,12 @@ LIMITS = {
         "Request headers": _limit((16,), send_largest_headers),
         "Requests per second": _limit((), write_without_pause, read_without_pause),
     },
-    "kv.md": {
+    "reference/views.md": {
         "Reads of a directory with one token that start a replica": _limit((32, 10), fill_replicas),
         "Memory": _limit((32, 64, 0, 5), fill_replicas),
         "Replicas": _limit((64,), fill_replicas),
+    },
+    "kv.md": {
         "Key": _limit((2048,), put_largest_keys_and_values),
         "Value": _limit((512,), put_largest_keys_and_values),
         "Steps of a transaction": _limit((256,), run_longest_transactions),
