@@ -21,10 +21,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, TypeAlias
 
 import typer
+from typer.core import TyperGroup
 
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError, RequestError
 from coordd.processes.platforms import require_linux
 from coordd_cli.exits import ExitCode, exit_code
+from coordd_cli.parsing.repeated_options import warn_of_overridden_options
 from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import Renderer
 from coordd_cli.settings import Resolved, resolve, system_file, user_file
@@ -77,6 +79,10 @@ SHARED: dict[str, Any] = {
 }
 """The options of every command, by the names of their parameters."""
 _LINUX_ONLY = ("dev", "demo", "setup", "install-units")
+_STREAMING = ("template", "watch")
+"""Commands whose warnings can't wait for the exit."""
+_LOCKING = ("elect", "lock")
+"""Commands that handle a rate limit themselves, within their own deadlines."""
 _CONTEXT = "typer_context"
 _HOW_TO_BE_ALLOWED = (
     "--token-file or COORD_TOKEN_FILE names the file with a token's secret. "
@@ -95,10 +101,11 @@ class UsageError(ConfigError):
 class Call:
     """One run of a command, with its settings."""
 
-    def __init__(self, resolved: Resolved) -> None:
+    def __init__(self, resolved: Resolved, *, retries_rate_limited: bool = False) -> None:
         self.resolved = resolved
         self.settings = resolved.settings
         self.render = Renderer(resolved.settings.output)
+        self._retries_rate_limited = retries_rate_limited
         self._link: Link | None = None
 
     @property
@@ -115,7 +122,9 @@ class Call:
         if self._link is None:
             from coordd_cli.connect import Link
 
-            self._link = Link(self.resolved, lasting=lasting)
+            self._link = Link(
+                self.resolved, lasting=lasting, retries_rate_limited=self._retries_rate_limited and not lasting
+            )
         return self._link
 
     @property
@@ -169,9 +178,15 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
         render = Renderer(context.obj.get("output", os.environ.get("COORD_OUTPUT", "")))
         call: Call | None = None
         try:
-            call = Call(resolve(context.obj, os.environ, user_file(os.environ), system_file()))
+            name = context.find_root().invoked_subcommand
+            resolved = resolve(context.obj, os.environ, user_file(os.environ), system_file())
+            call = Call(resolved, retries_rate_limited=name not in _LOCKING)
             render = call.render
-            if (name := context.find_root().invoked_subcommand) in _LINUX_ONLY:
+            if name not in _STREAMING:
+                render.defer_warnings()
+            if not isinstance(context.command, TyperGroup):  # a noun without a verb runs its listing, which warns
+                warn_of_overridden_options(context, render)
+            if name in _LINUX_ONLY:
                 require_linux(f"`coordctl {name}`")
             function(call, *args, **kwargs)
             if call.left_out:
@@ -183,6 +198,7 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
         finally:
             if call is not None:
                 call.close()
+            render.flush_warnings()
 
     _add_parameters(run, function)
     return run

@@ -51,11 +51,11 @@ SERVER_TIMEOUT_S = 1.5
 class Link:
     """The connection of one command. Raises: ConfigError, TransportError if no agent is reached."""
 
-    def __init__(self, resolved: Resolved, *, lasting: bool = False) -> None:
+    def __init__(self, resolved: Resolved, *, lasting: bool = False, retries_rate_limited: bool = False) -> None:
         """Connect. With `lasting`, an unavailable agent is not an error, because it may come
         back."""
         self._resolved = _reachable(resolved, lasting)
-        self.client = _client(self._resolved)
+        self.client = _client(self._resolved, retries_rate_limited=retries_rate_limited)
         self._local: Link | None = None
         self.filtered = False
         """Whether ACLs filtered any result."""
@@ -217,14 +217,16 @@ def tls_of(given: CliSettings) -> "Tls":
     )
 
 
-def _client(resolved: Resolved) -> "Client | HttpClient":
+def _client(resolved: Resolved, *, retries_rate_limited: bool = False) -> "Client | HttpClient":
     settings = resolved.settings
     shared: dict[str, Any] = {"timeout": settings.timeout_s, "datacenter": settings.datacenter}
     shared |= resolved.token_arguments()
     if resolved.over_http:
         from coordd.client.http_client import HttpClient
+        from coordd_cli.retrying_client import RetryingHttpClient
 
-        return HttpClient(settings.http, tls=tls_of(settings), auth=settings.http_auth, **shared)
+        client_class = RetryingHttpClient if retries_rate_limited else HttpClient
+        return client_class(settings.http, tls=tls_of(settings), auth=settings.http_auth, **shared)
     if resolved.direct:
         servers = [(server.address, server.public_key) for server in resolved.servers]
         return Client(servers, name="coordctl", **shared)

@@ -19,6 +19,7 @@ import msgspec
 
 from coordd.processes.terminal import print_bytes, print_styled
 from coordd_cli import progress
+from coordd_cli.interactive import is_interactive_job
 
 Row = Mapping[str, Any]
 
@@ -27,6 +28,8 @@ _GAP = 2
 """Blanks between two columns of a table."""
 _MIN_WRAPPED = 20
 """Text is not wrapped into a narrower column than this, where each word would take a line."""
+_WARNING = "warning: "
+_MAX_DEFERRED = 100
 _WORST_FIRST = ("critical", "warning")
 _BOLD, _GREEN, _YELLOW, _RED = "1", "32", "33", "1;31"
 _COLOURS = {
@@ -93,8 +96,8 @@ def shortened(value: Any) -> str:
 
 
 def print_value(value: bytes) -> None:
-    """Print a key's value. In a terminal, end the line so that the prompt starts on a new one."""
-    print_bytes(value.removesuffix(b"\n") + b"\n" if sys.stdout.isatty() else value)
+    """Print a key's value. In an interactive shell, end the line so that the prompt starts on a new one."""
+    print_bytes(value.removesuffix(b"\n") + b"\n" if is_interactive_job(sys.stdout) else value)
 
 
 def _severity_rank(row: Row) -> int:
@@ -102,11 +105,33 @@ def _severity_rank(row: Row) -> int:
     return _WORST_FIRST.index(status) if status in _WORST_FIRST else len(_WORST_FIRST)
 
 
+def _print_note(sentence: str, advice: str) -> None:
+    progress.erase()
+    for line in filter(None, (sentence, advice)):
+        print(visible(line), file=sys.stderr)
+
+
+def _with_advice(sentence: str, advice: str) -> str:
+    return f"{sentence}; {advice}" if advice else sentence
+
+
 class Renderer:
     """Prints results to stdout, in the user's format, and remarks for people to stderr."""
 
     def __init__(self, output: str) -> None:
         self.json = output == "json"
+        self._defers_warnings = False
+        self._deferred: list[tuple[str, str]] = []
+
+    def defer_warnings(self) -> None:
+        """With JSON output, hold back notes that begin with "warning: ", so that a failed command's
+        stderr is one JSON object. The caller must call `flush_warnings` when the command exits."""
+        self._defers_warnings = self.json
+
+    def flush_warnings(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        for sentence, advice in deferred:
+            _print_note(sentence, advice)
 
     def rows(self, rows: Iterable[Row], columns: Sequence[str]) -> None:
         """Print a list. JSON shows all fields of each row. A table shows only the named columns,
@@ -133,15 +158,20 @@ class Renderer:
 
     def note(self, sentence: str, advice: str = "") -> None:
         """Print a note for the user, with any advice on a separate line."""
-        progress.erase()
-        for line in filter(None, (sentence, advice)):
-            print(visible(line), file=sys.stderr)
+        if self._defers_warnings and sentence.startswith(_WARNING) and len(self._deferred) < _MAX_DEFERRED:
+            self._deferred.append((sentence, advice))
+            return
+        if sentence or advice:  # the note may announce a wait, for which the user needs the warnings
+            self.flush_warnings()
+        _print_note(sentence, advice)
 
     def error(self, sentence: str, code: str, status: int, advice: str = "") -> None:
         """Print the error of a failed command. `status` is its exit code. `advice` says what to do."""
         if self.json:
-            text = f"{sentence}; {advice}" if advice else sentence
-            print(as_json({"error": code, "text": text, "exit": status}), file=sys.stderr)
+            error = {"error": code, "text": _with_advice(sentence, advice), "exit": status}
+            warnings = [_with_advice(*note).removeprefix(_WARNING) for note in self._deferred]
+            self._deferred.clear()
+            print(as_json(error | ({"warnings": warnings} if warnings else {})), file=sys.stderr)
         else:
             self.note(f"coordctl: {sentence}", advice)
 
@@ -150,13 +180,17 @@ class Renderer:
 
     def _print_table(self, head: Sequence[str] | None, rows: Sequence[Sequence[Any]]) -> None:
         """Print a table. Words, which may be ids, stay whole; long cells take several lines.
-        If the terminal is too narrow even for that, print each row as a block of names and values."""
+        If an interactive shell's terminal is too narrow even for that, print each row as a block of
+        names and values."""
         shown = [list(head)] if head else []
         shown += [[visible(cell) for cell in row] for row in rows]
         columns = list(zip(*shown, strict=True))
         widths = [max(map(_width, column)) for column in columns]
         at_terminal = sys.stdout.isatty()
-        if at_terminal and rows and len(columns) > 1:
+        if at_terminal and not is_interactive_job(sys.stdout):  # scripts parse this layout, so it must not change
+            room = shutil.get_terminal_size().columns - _GAP * len(columns)
+            widths = _fitted(widths, [*map(_longest_word, columns)], room)
+        elif at_terminal and rows and len(columns) > 1:
             room = shutil.get_terminal_size().columns - _GAP * (len(columns) - 1)
             widths = _fitted(widths, [*map(_min_width, columns)], room)
             if not head:
@@ -178,9 +212,12 @@ class Renderer:
             self._print_table(None, list(zip(head, row, strict=True)))
 
 
+def _longest_word(column: Sequence[str]) -> int:
+    return max(_width(word) for cell in column for word in cell.split(" "))
+
+
 def _min_width(column: Sequence[str]) -> int:
-    longest_word = max(_width(word) for cell in column for word in cell.split(" "))
-    return max(longest_word, min(_MIN_WRAPPED, max(map(_width, column))))
+    return max(_longest_word(column), min(_MIN_WRAPPED, max(map(_width, column))))
 
 
 def _width(text: str) -> int:

@@ -20,7 +20,7 @@ from coordd.processes.advice import command_line, shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions, typer_compat
-from coordd_cli.parsing.repeated_options import record_options, warn_of_overridden_options
+from coordd_cli.parsing.repeated_options import record_options
 from coordd_cli.parsing.values import in_range
 
 _MAXIMA = ("rows", "limit", "keep")
@@ -190,7 +190,7 @@ def _accept_all_spellings(option: TyperOption) -> None:
 
 
 def explain_options(command: typer_compat.Command) -> None:
-    """Accept long options with one dash, warn of repeated ones, and suggest another one for an unknown option."""
+    """Accept long options with one dash, record repeated ones, and suggest another one for an unknown option."""
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
             _accept_all_spellings(parameter)
@@ -207,7 +207,7 @@ def explain_options(command: typer_compat.Command) -> None:
         if not isinstance(command, TyperGroup) and (hint := suggestions.about_server(typed, _words(ctx))):
             ctx.fail(hint)
         try:
-            rest = parse(ctx, args)
+            return parse(ctx, args)
         except typer_compat.UsageError as error:
             if not isinstance(command, TyperGroup) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
@@ -225,9 +225,6 @@ def explain_options(command: typer_compat.Command) -> None:
                 hint = f"Put -- before a value that begins with -, as in: {line}"
             text = f"No such option: {shown}. {hint}".rstrip()
             raise typer_compat.NoSuchOption(shown, text, error.possibilities, ctx) from None
-        if not isinstance(command, TyperGroup) and not ctx.resilient_parsing:
-            warn_of_overridden_options(ctx)
-        return rest
 
     command.parse_args = parse_args  # type: ignore[method-assign]
 

@@ -32,7 +32,8 @@ def with_registration_options(function: Callable[..., None]) -> Callable[..., No
     @functools.wraps(function)
     def advised(call: Call, *args: Any, **options: Any) -> None:
         for sentence in _check_advice(given_options(typer_compat.get_current_context())):
-            call.render.note(sentence)
+            if sentence.startswith("warning: ") or not call.render.json:
+                call.render.note(sentence)
         function(call, *args, **options)
 
     signature = inspect.signature(function)

@@ -75,7 +75,7 @@ def given_options(ctx: typer_compat.Context) -> list[Given]:
     return list(ctx.meta.get(_GIVEN, {}).values())
 
 
-def warn_of_overridden_options(ctx: typer_compat.Context) -> None:
+def warn_of_overridden_options(ctx: typer_compat.Context, render: Renderer | None = None) -> None:
     for given in given_options(ctx):
         if given.warning:
-            Renderer("table").note(f"warning: {given.warning}")
+            (render or Renderer("table")).note(f"warning: {given.warning}")

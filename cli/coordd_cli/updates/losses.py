@@ -4,16 +4,36 @@ import json
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import TypeVar
 
 from coordd.client import request_types
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, TimedOutError
 from coordd.messages.keyspace import HistoryInfo, SetHistory
-from coordd.messages.query import KvGet, KvPairs, ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
+from coordd.messages.query import KvGet, KvPairs, ListPolicies, ListTokens, Policies, PolicyInfo, Query, Tokens
 from coordd.processes.advice import command_line, shell_command
 from coordd_cli.call import Call
 
+T = TypeVar("T")
+
+MAX_KEYS = 3
+"""A write of more keys does not read their flags first, because each key costs a request."""
 READ_TIMEOUT_S = 1.0
 """How long a read that serves only a warning may delay the write."""
+
+
+class OptionalReader:
+    """Reads what only a warning needs. Its reads share one short deadline, and never mark the
+    command's results as filtered by ACLs."""
+
+    def __init__(self, call: Call) -> None:
+        self._client = call.link.client
+        self._deadline = time.monotonic() + min(READ_TIMEOUT_S, call.settings.timeout_s)
+
+    def read(self, query: Query, kind: type[T]) -> T:
+        """Run a query. Raises: CoorddError, which the caller must suppress."""
+        if (remaining := self._deadline - time.monotonic()) <= 0:
+            raise TimedOutError("deadline exceeded")
+        return request_types.expect(self._client.read(query, timeout=remaining).value, kind)
 
 
 def warn(call: Call, subject: str, lost: Sequence[str], advice: str) -> None:
@@ -46,19 +66,23 @@ def connection_options(call: Call, *, with_token: bool = True) -> list[str]:
 def of_keys(call: Call, keys: Iterable[str], advice: str) -> Iterator[None]:
     """Warn after the block, which writes these keys without flags, of the flags that they had.
 
-    `advice` has {} for the old flags. Keys that can't be read within `READ_TIMEOUT_S` in total are skipped.
+    `advice` has {} for the old flags. Unreadable keys are skipped, and more than `MAX_KEYS` are not read.
     """
-    client, old = call.link.client, dict[str, int]()
-    deadline = time.monotonic() + min(READ_TIMEOUT_S, call.settings.timeout_s)
-    for key in keys:
-        if (remaining := deadline - time.monotonic()) <= 0:
-            break
+    reader, distinct, old = OptionalReader(call), dict.fromkeys(keys), dict[str, int]()
+    for key in distinct if len(distinct) <= MAX_KEYS else ():
         with suppress(CoorddError):  # a token may be allowed to write a key that it can't read
-            reply = client.ask(request_types.read(KvGet(key), timeout=remaining))
-            old |= {pair.key: pair.flags for pair in request_types.expect(reply.value, KvPairs).pairs if pair.flags}
+            old |= {pair.key: pair.flags for pair in reader.read(KvGet(key), KvPairs).pairs if pair.flags}
     yield
     for key, flags in old.items():
         warn(call, f"key {key}", [f"its flags {flags}"], advice.format(flags))
+
+
+def read_policy(call: Call, name: str) -> PolicyInfo | None:
+    """Return a policy without its rules, or None if it does not exist or can't be read."""
+    with suppress(CoorddError):
+        policies = OptionalReader(call).read(ListPolicies(name, brief=True), Policies).policies
+        return next((info for info in policies if info.name == name), None)
+    return None
 
 
 def of_policy(call: Call, old: PolicyInfo | None, description: str | None, *, keeps_datacenters: bool) -> None:
@@ -77,11 +101,11 @@ def of_offer(call: Call, datacenter: str, rules: str) -> Iterator[None]:
     """Warn after the block of the rules that a joined datacenter had, and that `rules` lacks."""
     from coordd.access.policy_text import read_policies
 
-    policies: list[PolicyInfo] = []
+    reader, policies = OptionalReader(call), list[PolicyInfo]()
     with suppress(CoorddError):
-        for info in call.link.read(ListPolicies(brief=True), Policies).policies:
-            if info.name.startswith("datacenter-") and _belongs_to(call, info, datacenter):
-                policies += read_policies(call.link.read, info.name)
+        for info in reader.read(ListPolicies(brief=True), Policies).policies:
+            if info.name.startswith("datacenter-") and _belongs_to(reader, info, datacenter):
+                policies += read_policies(reader.read, info.name)
     yield
     for old in policies:
         restore = shell_command(
@@ -93,12 +117,12 @@ def of_offer(call: Call, datacenter: str, rules: str) -> Iterator[None]:
         warn(call, f"datacenter {datacenter}", sorted(_rules(old.rules) - _rules(rules)), f"to restore, run: {restore}")
 
 
-def _belongs_to(call: Call, policy: PolicyInfo, datacenter: str) -> bool:
+def _belongs_to(reader: OptionalReader, policy: PolicyInfo, datacenter: str) -> bool:
     """Return whether a join created this policy. Its id is the accessor of the datacenter's token,
     and no query links the two to the datacenter except by their descriptions."""
     return policy.description == f"What datacenter {datacenter} may do" or any(
         token.description == f"For datacenter {datacenter}"
-        for token in call.link.read(ListTokens(policy.id), Tokens).tokens
+        for token in reader.read(ListTokens(policy.id), Tokens).tokens
     )
 
 

@@ -4,12 +4,13 @@ As in Consul, management counts as the policy `global-management`.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from coordd.access.builtin import GLOBAL_MANAGEMENT
-from coordd.errors import ConflictError, NotFoundError
+from coordd.errors import ConflictError, CoorddError, NotFoundError
 from coordd.messages.acl import AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.command import Done
 from coordd.messages.query import ListTokens, ResolveToken, TokenInfo, TokenRules, Tokens
@@ -17,7 +18,7 @@ from coordd.processes.advice import command_line
 from coordd_cli import grace_period
 from coordd_cli.call import Call
 from coordd_cli.parsing.token_options import write_token
-from coordd_cli.updates.losses import connection_options, warn
+from coordd_cli.updates.losses import OptionalReader, connection_options, warn
 
 _MAX_ATTEMPTS = 10
 
@@ -70,7 +71,9 @@ def update_token(call: Call, accessor: str, change: TokenChange, *, yes: bool) -
             if not change.keeps_policies:
                 call.render.note("the token's policies are replaced unless you give --keep-policies or --add-policy")
             grace_period.wait(call, f"remove {', '.join(lost)} from token {accessor}")
-    is_own = call.link.read(ResolveToken(), TokenRules).accessor == accessor != "anonymous"
+    is_own = False
+    with suppress(CoorddError):
+        is_own = OptionalReader(call).read(ResolveToken(), TokenRules).accessor == accessor != "anonymous"
     for _attempt in range(_MAX_ATTEMPTS):
         old = _read(call, accessor)
         new = change.applied_to(old)

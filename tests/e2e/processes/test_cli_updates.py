@@ -198,3 +198,16 @@ def test_token_update_waits_in_a_terminal_before_an_unnamed_loss(site: Site, opt
 )
 def test_acl_mistake_is_explained(site: Site, line: str, status: int, message: str) -> None:
     assert message in site.run(f"acl {line}", status)
+
+
+def test_writes_succeed_at_an_agent_with_a_rate_limit(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, count=1) as cluster, AgentProcess(cluster, "h") as agent:
+        cluster.bootstrap()
+        agent.configure(f'[http]\naddress = "{agent.http.removeprefix("http://")}"\nrequests_per_s = 2')
+        agent.start()
+        over_http = {"COORD_SERVERS": "", "COORD_HTTP": agent.http, "COORD_TOKEN": "any", "COORD_TIMEOUT_S": "60"}
+        cli = Cli({**cluster.environment, **over_http})
+        cli("txn", *(f"put many/{number} v" for number in range(64)))
+        cli("txn", "put a v", "put b v", "put c v")
+        cli("kv", "import", json.dumps([{"key": f"imported/{number}", "value": ""} for number in range(5)]))
+        assert cli.stdout("kv", "list", "--keys").count("imported/") == 5

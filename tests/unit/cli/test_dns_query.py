@@ -1,7 +1,10 @@
 """The DNS client and `coordctl resolve`: retries, TCP fallback, and spoofed or malformed responses."""
 
+import shlex
 import struct
+from contextlib import closing
 from itertools import count
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import dns.flags
@@ -21,9 +24,10 @@ from coordd.resolver.dns_query import query
 from tests.support.name_server import name_server, reply
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.cli.locks.shell import Shell
 from tests.unit.cli.screen import on_screen
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
-from tests.unit.cli.support import Cli
+from tests.unit.cli.support import COORDCTL, Cli
 
 
 def test_query_returns_records() -> None:
@@ -179,7 +183,7 @@ def test_invalid_name_or_type_is_refused(name: str, kind: str) -> None:
 
 
 @pytest.mark.processes
-def test_resolve_command(environment: dict[str, str]) -> None:
+def test_resolve_command(environment: dict[str, str], tmp_path: Path) -> None:
     questions = []
 
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
@@ -196,7 +200,10 @@ def test_resolve_command(environment: dict[str, str]) -> None:
         none = coordctl("resolve", "none.service.coord", "--dns-port", str(port), environment=environment)
         assert (none.returncode, none.stderr) == (3, "coordctl: none.service.coord: no such name\n")
         screen = on_screen(environment, "resolve", "none.service.coord")
-        assert "`coordctl resolve none.service.coord --trace`" in screen.written
+        assert screen.lines == ["coordctl: none.service.coord: no such name"]
+        with closing(Shell(tmp_path / "shell", [], environment)) as shell:
+            shown = shell.run(shlex.join([*COORDCTL, "resolve", "none.service.coord"]))
+        assert "`coordctl resolve none.service.coord --trace`" in shown
         empty = coordctl("resolve", "h1.node.coord", "--type", "aaaa", environment=environment)
         assert (empty.returncode, empty.stderr) == (3, "coordctl: h1.node.coord: no AAAA record\n")
     # A query may be retried, so duplicates are dropped.

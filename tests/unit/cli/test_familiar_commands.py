@@ -231,7 +231,7 @@ def test_narrow_terminal_keeps_words_whole_and_shows_critical_rows_first(
     os.close(descriptor)
     text = shown.decode()
     assert name in text
-    assert text.splitlines()[0].endswith(" db")
+    assert text.splitlines()[1].startswith("db ")
     assert "\x1b[1;31mcritical" in text
 
 

@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from coordd_cli import render
 from coordd_cli.render import Renderer, _fitted, _joined, _width, _wrapped
 
 ROWS = [{"name": "web", "status": "passing", "note": "fine"}, {"name": "db", "status": "critical", "note": "no answer"}]
@@ -44,7 +45,8 @@ HOLDER = {"state": "holds it", "by": "nobody on vm, process 10720", "since": "20
 CHECK = {"node": "日本", "check": SESSION, "output": "HTTP GET http://app-05.prod.example:8080/health: 200 OK " * 2}
 
 
-def set_terminal(monkeypatch: pytest.MonkeyPatch, columns: int) -> None:
+def set_terminal(monkeypatch: pytest.MonkeyPatch, columns: int, *, interactive: bool = True) -> None:
+    monkeypatch.setattr(render, "is_interactive_job", lambda _: interactive)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", str(columns))
     monkeypatch.setenv("NO_COLOR", "1")
@@ -77,3 +79,11 @@ def test_rows_become_blocks_only_in_a_narrow_terminal(
     assert printed([HOLDER], "id") == f"ID\n{SESSION}\n"
     assert printed([], "name", "status", "note") == "NAME  STATUS  NOTE\n"
     assert printed([HOLDER] * 2, "state", "id") == "\n".join([f"STATE  holds it\nID     {SESSION}\n"] * 2)
+
+
+def test_forced_terminal_gets_a_table_of_any_width(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_terminal(monkeypatch, 40, interactive=False)
+    Renderer("table").rows([HOLDER], ["state", "id"])
+    assert capsys.readouterr().out == f"STATE  ID\nholds  {SESSION}\nit\n"

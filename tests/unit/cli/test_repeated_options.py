@@ -68,3 +68,20 @@ def test_servers_after_the_command_replace_those_before_it(cli: Cli) -> None:
 def test_registration_advises_on_options_that_miss_the_check(agent_cli: Cli, options: str, advice: str) -> None:
     stderr = agent_cli.run("services", "register", "web", *options.split()).stderr
     assert advice in stderr if advice else not stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "warning"),
+    [
+        ("kv get missing --timeout 50 --timeout 60", "--timeout is repeated"),
+        ("kv put missing v --cas 5 --modify-index 6", "--cas and --modify-index"),
+        ("services register web --http http://127.0.0.1/a --http http://127.0.0.1/b", "--http is repeated"),
+    ],
+)
+def test_json_error_contains_the_warnings(cli: Cli, line: str, warning: str) -> None:
+    (reported,) = json.loads(cli.run("-o", "json", *line.split()).stderr)["warnings"]
+    assert reported.startswith(warning)
+
+
+def test_successful_command_with_json_output_still_warns(cli: Cli) -> None:
+    assert cli.run("-o", "json", "--timeout", "50", "--timeout", "60", "kv").stderr.count("warning: --timeout") == 1

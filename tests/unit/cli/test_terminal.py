@@ -1,11 +1,12 @@
-"""Control characters are escaped on a terminal, and values reach a pipe unchanged."""
+"""Control characters are escaped on a terminal, and only an interactive shell's job gets output for people."""
 
 import os
 import pty
 import select
+import shlex
 import tty
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,9 @@ from coordd.processes.terminal import escape_controls
 from coordd.state.machine import Machine
 from tests.support import fork_server
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.cli.locks.shell import Shell
 from tests.unit.cli.small_cluster import PATIENT, SmallCluster
-from tests.unit.cli.support import Cli
+from tests.unit.cli.support import COORDCTL, Cli
 
 pytestmark = pytest.mark.slow
 
@@ -50,15 +52,37 @@ def test_value_is_escaped_only_on_a_terminal(cli: Cli, server: SmallCluster, tmp
     (tmp_path / "in").write_text('{{key "text"}}')
     cli("backup", "save", str(tmp_path / "backup"))
     for arguments, raw, shown in (
-        (("kv", "get", "k"), f"{TITLE}\né\udc9b", f"{ESCAPED}\né\\x9b\n"),
+        (("kv", "get", "k"), f"{TITLE}\né\udc9b", f"{ESCAPED}\né\\x9b"),
         (("kv", "get", "line"), "a\n", "a\n"),
-        (("backup", "show", str(tmp_path / "backup"), "text"), TITLE, f"{ESCAPED}\n"),
+        (("backup", "show", str(tmp_path / "backup"), "text"), TITLE, ESCAPED),
         (("template", "--once", "--consul", f"{tmp_path}/in:-"), TITLE, ESCAPED),
         (("template", "--once", "--consul", f"{tmp_path}/in:/dev/stdout"), TITLE, ESCAPED),
     ):
         assert cli.stdout(*arguments) == raw
         after_progress = on_terminal(cli.environment, "coordctl", *cli.options, *arguments).rpartition(" \r")[2]
         assert after_progress == shown
+
+
+def test_only_the_foreground_job_of_an_interactive_shell_gets_a_newline(
+    cli: Cli, server: SmallCluster, tmp_path: Path
+) -> None:
+    server.seed(KvPut("k", b"on"))
+    server.seed(KvPut("line", b"on\n"))
+    get = shlex.join([*COORDCTL, *cli.options, "kv", "get"])
+    (tmp_path / "script").write_text(f"{get} k; true")
+    with closing(Shell(tmp_path / "shell", [], cli.environment)) as shell:
+        assert shell.run(f"{get} k") == shell.run(f"{get} line") == "on\n"
+        for line in (
+            f"{get} k | cat",
+            f"({get} k; true)",
+            f"timeout 60 {get} k",
+            f"setsid -w {get} k",
+            "bash ../script",
+            "bash -m ../script",
+            "bash --norc -ic '. ../script'",
+        ):
+            assert shell.run(line) == "on", line
+        assert "on\n" not in shell.run(f"{get} k & wait")
 
 
 def test_file_names_and_arguments_are_escaped_on_a_terminal(environment: dict[str, str], tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, NotFoundError, RequestError
+from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError, RequestError
 from coordd.messages import reasons
 from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, AclStart
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
@@ -100,7 +100,7 @@ def _was_reset(call: Call, secret: str) -> bool:
     request = replace(request_types.read(ListTokens()), token=secret)
     try:
         tokens = request_types.expect(call.link.client.ask(request).value, Tokens).tokens
-    except RequestError:  # the bootstrap has succeeded, and only a note depends on this
+    except CoorddError:  # the bootstrap has succeeded, and only a note depends on this
         return False
     return sum(info.management for info in tokens) > 1
 
@@ -320,7 +320,7 @@ def put_policy(
 ) -> None:
     """Create or replace a policy, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'."""
     from coordd.access.rules import parse_rules
-    from coordd_cli.updates.losses import of_policy
+    from coordd_cli.updates.losses import of_policy, read_policy
 
     text = read_document(rules)
     try:
@@ -329,7 +329,7 @@ def put_policy(
         hint = "" if text.lstrip().startswith("{") else _file_hint(rules) or " (`policy write` takes Consul's HCL)"
         raise InvalidError(error.text + hint) from error
     _note_wildcards(call, text)
-    old = _stored_policy(call, name)
+    old = read_policy(call, name)
     done = call.link.write(AclPutPolicy(name, text, description or ""), Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
     of_policy(call, old, description, keeps_datacenters=True)
@@ -395,7 +395,9 @@ def _note_wildcards(call: Call, rules: str) -> None:
         names = levels if isinstance(levels, dict) and resource != "key_range" else ()
         if name := next((name for name in names if name.endswith("*")), ""):
             prefix_rule = f'{resource.removesuffix("_prefix")}_prefix "{name.rstrip("*")}"'
-            call.render.note(f'the * in {resource} "{name}" is not a wildcard; to match a prefix, write {prefix_rule}')
+            call.render.note(
+                f'warning: the * in {resource} "{name}" is not a wildcard; to match a prefix, write {prefix_rule}'
+            )
 
 
 @policy.command("list")

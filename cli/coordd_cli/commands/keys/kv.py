@@ -46,7 +46,7 @@ FenceOption = Annotated[
 def get(call: Call, key: Key) -> None:
     """Print the value of a key, byte for byte. Exit code 3 if the key does not exist.
 
-    On a terminal, control characters are escaped and a final newline is added if missing.
+    On a terminal, control characters are escaped. In an interactive shell, a final newline is added if missing.
     As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
     """
     pairs = call.link.read(KvGet(key), KvPairs).pairs
@@ -323,7 +323,8 @@ def import_(
     }
     writes = [KvPut(names[pair.key], pair.value or b"", pair.flags or 0) for pair in pairs if pair.key not in held]
     without_flags = (names[pair.key] for pair in pairs if pair.flags is msgspec.UNSET and pair.key not in held)
-    with losses.of_keys(call, without_flags, "to restore, set the flags of its entry to {} and import it again"):
+    keys_to_read = without_flags if len(writes) <= losses.MAX_KEYS else ()
+    with losses.of_keys(call, keys_to_read, "to restore, set the flags of its entry to {} and import it again"):
         write_keys(call.link, writes)
     call.render.done(f"keys imported: {len(writes)}", keys=len(writes))
     if held:

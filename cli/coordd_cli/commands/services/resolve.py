@@ -16,6 +16,7 @@ from coordd.processes.advice import shell_command
 from coordd.settings.config import split_address
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.explanations import explain
+from coordd_cli.interactive import is_interactive_job
 from coordd_cli.parsing import completion
 from coordd_cli.render import as_object
 
@@ -61,7 +62,7 @@ def resolve(
     if not answer.answers:
         reason = "no such name" if answer.status == "NXDOMAIN" else f"no {record_type.upper()} record"
         can_trace = answer.status == "NXDOMAIN" and {"service", "query"} & set(full.lower().split(".")[1:])
-        if can_trace and sys.stderr.isatty():  # a script that polls for a name gets only the error
+        if can_trace and is_interactive_job(sys.stderr):  # a script that polls for a name gets only the error
             explain(call, [f"`{shell_command('coordctl resolve {} --trace', full)}` shows why no instance is in DNS"])
         raise NotFoundError(f"{full}: {reason}")
     if call.render.json:
