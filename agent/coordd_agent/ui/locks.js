@@ -12,8 +12,8 @@ export function locks(main, _, report, signal) {
     columns: ["Lock", "Held by", "Waiting", "Action"],
     sorts: { Lock: (one) => one.name, "Held by": (one) => one.holder, Waiting: (one) => one.waiters.length },
     id: (one) => `${one.name}${one.key ? " (key)" : ""}`,
-    row: (one) => [one.key ? withReason(link(one.name, "keys", ...one.name.split("/")), "a key") : one.name, one.holder || "nobody", one.waiters.length ? h("ol", {}, one.waiters.map((name) => h("li", {}, name))) : "nobody", one.holder ? h("button", { type: "button", onclick: () => free(one) }, "Release…") : ""],
-    words: (one) => [one.name, one.holder, ...one.waiters].join(" "),
+    row: (one) => [one.key ? withReason(link(one.name, "keys", ...one.name.split("/")), "a key") : one.name, withReason(one.holder || "nobody", one.purpose), one.waiters.length ? h("ol", {}, one.waiters.map((name) => h("li", {}, name))) : "nobody", one.holder ? h("button", { type: "button", onclick: () => free(one) }, "Release…") : ""],
+    words: (one) => [one.name, one.holder, one.purpose, ...one.waiters].join(" "),
     empty: ["Nobody holds a lock or waits for one, or this token may not see it. Hold one while a command runs: ", command("coordctl lock NAME COMMAND")],
   });
   const living = new List({
@@ -42,7 +42,7 @@ export function locks(main, _, report, signal) {
     const text = `This takes the lock ${name} from its holder: ${who(Holder)}. ${effect}`;
     propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Release the lock", danger: true, act, signal });
   }
-  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), waiters: one.Waiters.map(who) })));
+  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose, waiters: one.Waiters.map(who) })));
   const takeSessions = (found) => {
     sessions = new Map((found ?? []).map((one) => [one.ID, one.Name]));
     living.show(found ?? []);

@@ -18,7 +18,7 @@ export function servers(main, _, report, signal) {
   const plots = h("section", { class: "plots" });
   main.append(h("h1", {}, "Servers"), tolerance, advice, rows.element, datacenterSection(report, signal), plots);
   const take = ({ Servers, Leader, FailureTolerance, Advice, History }) => {
-    tolerance.classList.remove("loading");
+    tolerance.className = FailureTolerance ? "facts" : "warning";
     const newest = Math.max(...Servers.map((one) => one.Match ?? 0));
     rows.show(Servers.map((one) => described(one, newest)));
     tolerance.textContent = Leader.term ? tolerated(FailureTolerance, Servers.filter((one) => one.Voter).length) : "";

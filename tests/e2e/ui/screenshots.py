@@ -2,7 +2,6 @@
 
 import tempfile
 import time
-from itertools import product
 from pathlib import Path
 
 from coordd.client import Client
@@ -18,7 +17,7 @@ VIEWS = {
     "key": "keys/config/web/limits",
     "happened": "happened",
 }
-SIZES = {"": (1280, 640), "-phone": (390, 640)}
+WIDTH, HEIGHT = 1280, 640
 WRITING_S = 60
 DRAWN_S = 2
 
@@ -50,12 +49,12 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory, dev(Path(directory)) as cluster, browser() as driver:
         fill(cluster)
         _write(cluster.agent)
-        for (name, view), (kind, (width, height)) in product(VIEWS.items(), SIZES.items()):
-            resize(driver, width, height, phone=bool(kind))
+        resize(driver, WIDTH, HEIGHT, phone=False)
+        for name, view in VIEWS.items():
             driver.get("about:blank")
             driver.get(f"{cluster.page}#/{view}")
             time.sleep(DRAWN_S)
-            driver.save_screenshot(str(DIRECTORY / f"{name}{kind}.png"))
+            driver.save_screenshot(str(DIRECTORY / f"{name}.png"))
 
 
 def _write(agent: str) -> None:

@@ -11,7 +11,7 @@ from selenium.webdriver.common.by import By
 
 from coordd.client import Client
 from tests.e2e.ui.browser import Page, browser, dev, resize
-from tests.e2e.ui.screenshots import SIZES, fill
+from tests.e2e.ui.screenshots import HEIGHT, WIDTH, fill
 from tests.support.packages import npm_packages
 from tests.support.waiting import TIMEOUT_S
 
@@ -66,8 +66,8 @@ def findings(driver: webdriver.Chrome, axe: str) -> set[str]:
     """Run axe-core at each size and colour scheme. The result includes items that need manual review."""
     driver.execute_script(axe)
     problems = set()
-    for (kind, (width, height)), scheme in product(SIZES.items(), ("light", "dark")):
-        resize(driver, width, height, phone=bool(kind))
+    for width, scheme in product((WIDTH, 390), ("light", "dark")):
+        resize(driver, width, HEIGHT, phone=width < WIDTH)
         media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
         driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
         seen = run_axe(driver) and run_axe(driver)  # a re-render during one run can cause false findings

@@ -46,6 +46,11 @@ def test_each_view(page: Page) -> None:
     page.wait_for_text("leader", "healthy", "Writes per second", "Write latency", "Elections")
 
 
+def test_lack_of_fault_tolerance_is_shown_as_a_warning(page: Page) -> None:
+    page.open("servers")
+    page.wait_for_text("no fault tolerance", where="p.warning")
+
+
 def test_joined_datacenters_are_listed_below_the_servers(page: Page, cluster: DevCluster, tmp_path: Path) -> None:
     invitation, prefix = tmp_path / "invitation", f"{HOSTILE}joined/"
     page.open("servers")
@@ -300,9 +305,9 @@ def test_narrow_screen_has_name_and_status_in_one_line(page: Page) -> None:
 
 
 def test_lock_table_does_not_break_buttons_or_waste_its_first_column(page: Page, cluster: DevCluster) -> None:
-    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client, client.lock("a", ttl=3600):
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client, client.lock("a", ttl=3600, purpose=HOSTILE):
         page.open("locks")
-        page.wait_for_text("Release…")
+        page.wait_for_text("Release…", HOSTILE)
         lines, share = page.driver.execute_script(
             """const button = [...document.querySelectorAll("td button")].find((b) => b.textContent == "Release…");
             const row = button.closest("tr"), text = document.createRange();

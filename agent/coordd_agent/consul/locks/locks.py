@@ -39,6 +39,7 @@ def _lock(lock: LockInfo) -> Json:
         "HolderNode": lock.session_node,
         "Token": lock.token,
         "Waiters": [waiter.session for waiter in lock.waiters],
+        "Purpose": lock.holders[0].user.purpose if lock.holders else "",
     }
 
 
