@@ -1,9 +1,15 @@
-"""Only `coordd.processes.advice` puts values into a command that a message prints."""
+"""The commands that messages print can run, and only `coordd.processes.advice` puts values into them."""
 
 import ast
 import re
+import shlex
 from collections.abc import Iterator
 
+import typer
+from typer.core import TyperGroup
+
+from coordd_cli.parsing.typer_compat import Context, UsageError
+from coordd_cli.program import app
 from tests.lint.definitions import ROOT, modules
 
 PROGRAMS = "coordctl|etcdctl|systemctl|journalctl|chmod|chown|curl|dig|kill|rm|mv|cp|mkdir|sudo|export|install -"
@@ -38,3 +44,41 @@ def test_no_message_formats_a_command_itself() -> None:
     assert {command for file in sources for command in commands_in(file.read_text(encoding="utf-8"))} == ALLOWED
     assert list(commands_in('f"see `coordctl kv get {name}`"')) == ["coordctl kv get {name}`"]
     assert list(commands_in('f"see `coordctl members` for {name}"')) == []
+
+
+def advised_lines(source: str) -> Iterator[str]:
+    """Yield the commands in backquotes, and the templates for `shell_command`, that name a subcommand."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield from re.findall(r"`coordctl ([a-z][^`]*)`", node.value)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "shell_command":
+            template = node.args[0]
+            if isinstance(template, ast.Constant):
+                yield from re.findall(r"^coordctl ([a-z][^>|]*)", str(template.value))
+
+
+def usage_error(line: str) -> str:
+    """Return why coordctl would refuse a line, whatever its values are. A command's name alone is a mere mention."""
+    command, words = typer.main.get_command(app), shlex.split(line)
+    context = Context(command)
+    try:
+        while isinstance(command, TyperGroup) and words and words[0][0].isalpha():
+            name = words.pop(0) if words[0] in command.commands or command.name != "lock" else "run"
+            if (subcommand := command.get_command(context, name)) is None:
+                return f"no command {name}"
+            command = subcommand
+        if isinstance(command, TyperGroup) or not words:
+            return ""
+        given, _, _ = command.make_parser(Context(command)).parse_args([*words, "VALUE"])
+    except UsageError as error:
+        return error.format_message()
+    required = (option for option in command.params if option.required and option.param_type_name == "option")
+    return " ".join(f"missing {option.opts[0]}" for option in required if option.name not in given)
+
+
+def test_advised_commands_have_known_options_and_all_required_ones() -> None:
+    sources = [file for file in modules() if not file.is_relative_to(ROOT / "tests")]
+    lines = {line for file in sources for line in advised_lines(file.read_text(encoding="utf-8"))}
+    lines.discard("services web")  # a docstring's example of a mistake
+    assert {line: error for line in lines if (error := usage_error(line))} == {}
+    assert all(map(usage_error, ("kv gte a", "kv get a --nothing", "lock release a")))

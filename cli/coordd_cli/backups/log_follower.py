@@ -132,7 +132,7 @@ class LogFollower:
                 yield backup
 
     def _wait(self, reason: str) -> bool:
-        """Report why archiving is stalled, once per reason. Return False, for `turn`."""
+        """Report why archiving is stalled, once per reason. Return False, for `run_once`."""
         if reason != self.trouble:
             self.trouble = reason
             self._render.note(reason)

@@ -335,7 +335,7 @@ def test_members_reports_a_server_that_lost_its_data(cli: Cli, server: SmallClus
     server.replies[InfoRequest] = Info({"server": "s1#2"})
     done = cli.run("members")
     assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "data", "lost", "leader"]
-    assert "add-peer s1 --replaces s1" in done.stderr
+    assert "add s1 again with the add-peer command from its log" in done.stderr
 
 
 def test_ttl_check_updates(agent_cli: Cli, agent: SmallCluster) -> None:

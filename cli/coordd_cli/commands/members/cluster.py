@@ -10,7 +10,6 @@ from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, Serve
 from coordd.messages.command import Deregister, Done
 from coordd.messages.diagnosis import problems_of
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
-from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.call import Call, command
@@ -105,8 +104,9 @@ def members(call: Call) -> None:
         rows, columns = [row | {"group": row.get("group", "")} for row in rows], [*columns, "group"]
     call.render.rows(rows, columns)
     for name in [row["name"] for row in rows if row["state"] == _DATA_LOST and not row.get("group")]:
-        add = shell_command("coordctl operator raft add-peer {} --replaces {}", name, name)
-        call.render.note(f"{name} runs without the data that it had: if it is lost, add {name} again with `{add}`")
+        call.render.note(
+            f"{name} is running without its data: if the data is lost, add {name} again with the add-peer command from its log"
+        )
     for server in servers:
         if server.public_key in answers:
             for sentence in problems_of(server_name(server.id), answers[server.public_key].figures):
