@@ -24,7 +24,9 @@ from coordd.limits.reader import read_file
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, own_descriptor
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.explanations import explain
 from coordd_cli.files import is_output, replace_file, require_writable
+from coordd_cli.likely_mistakes import literal_star
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.parsing.values import duration
@@ -89,6 +91,7 @@ def watch(
     arguments = arguments or []
     if name and arguments_before_separator() < 2:
         name, arguments = _name_and_command(kind, [name, *arguments], call.render.note)
+    explain(call, _prefix_notes(kind, name))
     exit_on_sigterm()
     reload = reload_on_sighup()
     watched = _Watch(call, arguments, as_json or call.render.json, state, command_timeout / 1000)
@@ -96,6 +99,16 @@ def watch(
         watched.run_for_each(name, since)
     else:
         watched.run(kind, name, reload)
+
+
+def _prefix_notes(kind: str, name: str) -> list[str]:
+    """Return a note if the name looks like a prefix, but is watched as a single name."""
+    if kind != "kv":
+        return literal_star(name)
+    if not name.endswith("/"):
+        return []
+    example = shell_command("coordctl watch kv {}", f"{name}*")
+    return [f"watching only the key {name!r}; to watch all keys with this prefix, use: {example}"]
 
 
 def _name_and_command(kind: str, words: list[str], note: Callable[[str], None]) -> tuple[str, list[str]]:

@@ -16,9 +16,10 @@ import pytest
 
 from coordd.errors import InvalidError, TimedOutError, TransportError
 from coordd.messages.client import DnsTrace, InstanceTrace, Read, ReadResult
-from coordd.messages.command import ServiceDefinition
+from coordd.messages.command import CheckDefinition, ServiceDefinition
 from coordd.messages.local import ListLocalServices, TraceQuestion
 from coordd.messages.query import Health, HealthEntry, NodeInfo, Registered, RegisteredService, ServiceInfo
+from coordd.messages.results import CheckInfo
 from coordd.resolver import dns_query
 from coordd.resolver.dns_query import query
 from tests.support.name_server import name_server, reply
@@ -217,8 +218,10 @@ def test_resolve_command(environment: dict[str, str], tmp_path: Path) -> None:
 @pytest.mark.processes
 def test_trace_names_instances_hidden_from_the_agents_token(agent_cli: Cli, agent: SmallCluster) -> None:
     node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 1, 1)
+    check = CheckInfo("h1", CheckDefinition("c1", "c1", "critical", output="refused", service_id="a"), "web", (), 1, 1)
     entries = tuple(
-        HealthEntry(node, ServiceInfo("h1", ServiceDefinition(name, "web", port=80), 1, 1), ()) for name in ("a", "b")
+        HealthEntry(node, ServiceInfo("h1", ServiceDefinition(name, "web", port=80), 1, 1), checks)
+        for name, checks in (("a", (check,)), ("b", ()))
     )
     refused = RegisteredService(ServiceDefinition("a", "web", port=81), refused="denied")
     seen = InstanceTrace("a", "h1", "10.0.0.1", 80, "critical", False, "critical: c1")
@@ -234,7 +237,10 @@ def test_trace_names_instances_hidden_from_the_agents_token(agent_cli: Cli, agen
     assert second[:4] == ["b", "h1", "10.0.0.1", "80"]
     assert "the agent's token may not see it" in second[5]
     assert (third[:2], "the catalog refuses it: denied" in " ".join(third)) == (["a", "81"], True)
-    assert done.stderr == "NXDOMAIN, 90 of at most 1232 bytes; the agent's view is 5 ms old\n"
+    assert done.stderr.splitlines() == [
+        "h1: the check c1 is critical, so a on this node is not in DNS: refused",
+        "NXDOMAIN, 90 of at most 1232 bytes; the agent's view is 5 ms old",
+    ]
     request = next(body for body in agent.seen if isinstance(body, TraceQuestion))
     assert dns.message.from_wire(request.message).question[0].to_text() == "web.service.coord. IN A"
 

@@ -28,6 +28,7 @@ from coordd.processes.terminal import print_bytes
 from coordd_cli import grace_period
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.exits import ExitCode
+from coordd_cli.explanations import optional_read
 from coordd_cli.files import give_to_service, require_new, write_new
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
@@ -200,6 +201,7 @@ def join_token(
     method = JOIN if reusable else JOIN_ONCE
     call.link.write(AclSetToken(accessor, _hash(secret), "Join token", expires=expires, method=method), Done)
     _hand_over(call, accessor, secret, out)
+    _note_if_access_control_is_off(call)
 
 
 @token.command("create")
@@ -222,6 +224,13 @@ def create(
     accessor, secret = _generate_token()
     write_token(call, AclSetToken(accessor, _hash(secret), description, management, grants, roles, expires=expires))
     _hand_over(call, accessor, secret, out)
+    _note_if_access_control_is_off(call)
+
+
+def _note_if_access_control_is_off(call: Call) -> None:
+    explained = optional_read(call, ExplainTokens("anonymous", compact=True), ExplainedTokens)
+    if explained is not None and not explained.enabled:
+        call.render.note("access control is off, so all requests are allowed until you run `coordctl acl bootstrap`")
 
 
 @token.command("update")

@@ -18,6 +18,8 @@ from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLock
 from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
+from coordd_cli.explanations import explain
+from coordd_cli.likely_mistakes import literal_star
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import about_file, parse_fence, read_bytes, read_text
@@ -134,6 +136,8 @@ def delete(
     call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed, **counts)
     if recurse and existed and sys.stderr.isatty():  # scripts parse stdout, and cron mails stderr
         call.render.note(f"keys deleted: {count}")
+    if recurse and not existed:
+        explain(call, literal_star(key))
 
 
 def _announce_deleting_all(call: Call) -> None:
@@ -201,7 +205,8 @@ def list_(
     prefix = _own_prefix(call, prefix)
     if keys or separator:
         names = call.link.read(KvList(prefix, keys_only=True, separator=separator), Keys).keys
-        call.render.rows([{"key": name} for name in names], ["key"])
+        rows = [{"key": name} for name in names]
+        call.render.rows(rows, ["key"])
     else:
         pairs = call.link.read(KvList(prefix), KvPairs).pairs
         rows = [
@@ -209,6 +214,8 @@ def list_(
             for pair in pairs
         ]
         call.render.rows(rows, ["key", "value", "version", "modify_index"])
+    if not rows:
+        explain(call, literal_star(prefix))
 
 
 def _require(done: Done, key: str, cas: int | None) -> None:
@@ -283,6 +290,8 @@ def export(call: Call, prefix: Prefix = "") -> None:
         if not records_holders(pair.flags)
     ]
     print(escaped(json.dumps(pairs, indent="\t", ensure_ascii=False)))
+    if not stored:
+        explain(call, literal_star(prefix))
 
 
 @app.command("import")

@@ -7,6 +7,7 @@ A name such as `list` may be a verb or a lock. If the line has a `--`, the word 
 """
 
 import posixpath
+import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
@@ -22,6 +23,8 @@ from coordd.processes.advice import shell_command
 from coordd.processes.platforms import require_linux
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
+from coordd_cli.explanations import explain
+from coordd_cli.likely_mistakes import comma_lists, literal_star
 from coordd_cli.parsing import completion, typer_compat
 from coordd_cli.parsing.command_groups import Noun, is_separator_omitted, without_verb
 from coordd_cli.parsing.values import duration
@@ -53,7 +56,8 @@ _ConflictExitCode: TypeAlias = Annotated[
         min=0,
         max=255,
         metavar="CODE",
-        help="With --wait: exit with this code instead of 1 or 124 if others hold the lock, as flock does.",
+        help="With --wait: exit with this code instead of 1 or 124 if others hold the lock, as flock does. "
+        "With 0, no error is printed.",
     ),
 ]
 _Fenced: TypeAlias = Annotated[
@@ -95,6 +99,27 @@ def warn_if_consul_differs(call: Call, *names: str) -> None:
                 f"which does not exclude a holder of {name!r}",
                 f"to share the lock, change the name to {cleaned!r} on all hosts at once",
             )
+
+
+def _validate_options(once: str | None, also: list[str] | None, limit: int, *, fenced: bool, shared: bool) -> None:
+    if also and (limit > 1 or fenced):
+        raise UsageError("--also can't be combined with --limit or --fenced")
+    if once == "":
+        raise UsageError("--once needs a RUN_ID, such as a date, but it is empty: is a variable not set?")
+    if once and (also or shared or limit > 1):
+        raise UsageError("--once can't be combined with --also, --shared or --limit")
+
+
+def _warn_of_doubtful_options(call: Call, once: str, also: list[str]) -> None:
+    """Warn if --once has taken the next word for lack of a RUN_ID, or if --also has a list.
+    Neither is an error, because a job that is to run only once gets the right result."""
+    if once.startswith("--") or (once and is_separator_omitted() and shutil.which(once)):
+        call.render.note(
+            f"warning: the RUN_ID of --once is {once!r}, so after one success the command is skipped on every later run",
+            'to run it once a day, use: --once "$(date +%F)"',
+        )
+    for warning in comma_lists("--also", also):
+        call.render.note(warning)
 
 
 class _Locks(Noun):
@@ -173,17 +198,13 @@ def run(
     if not arguments:
         example = shell_command("coordctl lock {} -- COMMAND", name)
         raise UsageError(f"missing command to run while {name!r} is held: {example}")
-    if also and (limit > 1 or fenced):
-        raise UsageError("--also can't be combined with --limit or --fenced")
-    if once == "":
-        raise UsageError("--once needs a RUN_ID, such as a date, but it is empty: is a variable not set?")
-    if once and (also or shared or limit > 1):
-        raise UsageError("--once can't be combined with --also, --shared or --limit")
+    _validate_options(once, also, limit, fenced=fenced, shared=shared)
     require_linux("running a command under `coordctl lock`")
     from coordd_cli.locks.locked_run import run_locked
 
     warn_if_like_verb(call, "lock", name, arguments[0])
     warn_if_consul_differs(call, name, *(also or ()))
+    _warn_of_doubtful_options(call, once or "", also or [])
     purpose = purpose or (once or "")[:512]
 
     def create(left: float | None) -> "Lock":
@@ -201,7 +222,8 @@ def run(
         is_held = isinstance(error, LockTakenError) or error.reason == Conflict.LOCK_HELD.name
         if conflict_exit_code is None or not is_held:
             raise
-        call.render.error(str(error), error.code, conflict_exit_code)
+        if conflict_exit_code or call.render.json:  # 0 makes this a success, and cron mails any output
+            call.render.error(str(error), error.code, conflict_exit_code)
         raise typer.Exit(conflict_exit_code) from error
     if status:
         raise typer.Exit(status if pass_exit else 1)
@@ -217,6 +239,8 @@ def list_(call: Call, prefix: Prefix = "") -> None:
     rows = [lock_document(entry, sessions.get(entry.holder)) for entry in locks]
     kind = ["kind"] if any(entry.key for entry in locks) else []
     call.render.rows(rows, ["name", "holder", "token", "waiting", "held_by", "purpose", *kind])
+    if not rows:
+        explain(call, literal_star(prefix))
 
 
 @app.command("info")

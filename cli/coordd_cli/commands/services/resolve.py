@@ -15,7 +15,7 @@ from coordd.messages.query import Health, HealthEntry, RegisteredService, Servic
 from coordd.processes.advice import shell_command
 from coordd.settings.config import split_address
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.explanations import explain
+from coordd_cli.explanations import check_notes, explain
 from coordd_cli.interactive import is_interactive_job
 from coordd_cli.parsing import completion
 from coordd_cli.render import as_object
@@ -78,11 +78,8 @@ def _trace(call: Call, question: bytes) -> None:
         raise InvalidError("only names of services and prepared queries have instances to show")
     rows = [as_object(instance) for instance in trace.instances]
     known = {(instance.node, instance.id) for instance in trace.instances}
-    rows += [
-        _hidden(entry)
-        for entry in _visible(call, trace.service)
-        if (entry.node.node, entry.service.service.id) not in known
-    ]
+    entries = {(entry.node.node, entry.service.service.id): entry for entry in _visible(call, trace.service)}
+    rows += [_hidden(entry) for key, entry in entries.items() if key not in known]
     seen = {row["id"] for row in rows}
     rows += [
         _local_only(entry)
@@ -96,6 +93,8 @@ def _trace(call: Call, question: bytes) -> None:
         call.render.rows(rows, ["id", "node", "address", "port", "status", "answered", "reason"])
     else:
         call.render.note(f"no service {trace.service!r} is known; `coordctl services list` shows those that are")
+    left_out = {(instance.node, instance.id) for instance in trace.instances if not instance.answered}
+    explain(call, check_notes(check for key, entry in entries.items() if key in left_out for check in entry.checks))
     call.render.note(
         f"{trace.rcode}, {trace.size} of at most {trace.most} bytes; "
         + (

@@ -33,6 +33,7 @@ from coordd.services.service import with_defaults
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import check_document, instance_document
 from coordd_cli.explanations import check_notes, explain, host_notes, optional_read, service_notes
+from coordd_cli.likely_mistakes import comma_lists
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.registration_options import described_service, registered_checks, with_registration_options
@@ -68,6 +69,8 @@ def register(call: Call, name: Annotated[str, typer.Argument(help="The service's
     _print_result(call, f"service {service.id} is registered", service.id, reply)
     if fault := dns_fault(name):
         call.render.note(fault)
+    for warning in comma_lists("--tag", service.tags):
+        call.render.note(warning)
     if not checks and given["check_interval_ms"] != SETTINGS["interval_ms"].setting.default:
         call.render.note("--interval has no effect: there is nothing to check, for example by --http")
 

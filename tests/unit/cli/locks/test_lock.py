@@ -154,7 +154,12 @@ def test_conflict_exit_code_is_only_for_a_lock_that_others_hold(cli: Cli, start:
         ("free --wait 0 --conflict-exit-code 75 -- false", 1),
         ("free --conflict-exit-code 256 -- true", 2),
     ):
-        assert cli.run("lock", *line.split()).returncode == status, line
+        done = cli.run("lock", *line.split())
+        assert done.returncode == status, line
+        if status in (0, 75):
+            assert bool(done.stderr) == bool(status), line  # cron mails any output
+    skipped = cli.run("lock", *f"a -o json --limit {limit} --wait 0 --conflict-exit-code 0 -- true".split())
+    assert json.loads(skipped.stderr)["exit"] == 0
 
 
 def test_denied_lock_is_reported_once_and_leaves_no_session(agent_cli: Cli, agent: SmallCluster) -> None:

@@ -1,0 +1,86 @@
+"""Input that is valid, but probably a mistake, gets a message on standard error and keeps its result."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from coordd.messages.client import Error, Ok, Read
+from coordd.messages.command import KvPut
+from coordd.messages.local import RegisterService
+from tests.support.waiting import wait_for
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import Cli, running
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.mark.parametrize("words", ["-- echo", "--wait=1h -- echo", "--today -- echo", "env echo"])
+def test_once_without_a_run_id_warns_on_every_run(cli: Cli, words: str) -> None:
+    for output in ("ran\n", ""):
+        done = cli.run("lock", "job", "--once", *words.split(), "ran")
+        assert (done.returncode, done.stdout) == (0, output)
+        assert "warning: the RUN_ID" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [
+        ("lock a --purpose -- true", ["--purpose"]),
+        ("lock a --also --shared -- true", ["--also"]),
+        ("elect a --value -wait=1h -- true", ["--value"]),
+        ("services register web --tag --meta=a=secret", ["--tag"]),
+        ("services register web --tag v1,blue", ["--tag"]),
+        ("lock a --also b,c -- true", ["--also"]),
+        ("services register web --tag v1 --tag traefik.http.routers.web.entrypoints=web,websecure", []),
+        ("lock a --once env --purpose --secret -- true --purpose --", []),
+    ],
+)
+def test_doubtful_value_of_an_option_gets_a_warning(
+    agent_cli: Cli, agent: SmallCluster, line: str, options: list[str]
+) -> None:
+    agent.replies[RegisterService] = Ok()
+    done = agent_cli.run(*line.split())
+    assert done.returncode == 0, done.stderr
+    assert re.findall(r"warning: (\S+)", done.stderr) == options
+    assert "secret" not in done.stderr
+
+
+@pytest.mark.parametrize("line", ["kv list", "kv list --keys", "kv export", "kv delete --recurse", "lock list"])
+def test_star_in_a_prefix_gets_a_note_if_nothing_matches(cli: Cli, server: SmallCluster, line: str) -> None:
+    server.seed(KvPut("app/limit", b"10"))
+    server.seed(KvPut("odd/*", b"1"))
+    done = cli.run(*line.split(), "app/*")
+    assert (done.returncode, "limit" in done.stdout, "is not a wildcard" in done.stderr) == (0, False, True)
+    assert cli.run(*line.split(), "app/*", "-o", "json").stderr == ""
+    assert cli.run(*line.split(), "none/").stderr == ""
+    if line.startswith("kv"):
+        assert cli.run(*line.split(), "odd/*").stderr == ""
+
+
+@pytest.mark.parametrize(
+    ("line", "note"),
+    [
+        ("kv app/", "coordctl watch kv 'app/*'"),
+        ("kv app/ --changes", "coordctl watch kv 'app/*'"),
+        ("lock app/*", "is not a wildcard"),
+    ],
+)
+def test_watch_of_a_name_that_looks_like_a_prefix_gets_a_note(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path, line: str, note: str
+) -> None:
+    with running(environment, tmp_path, *server.option, "watch", *line.split()) as (stderr, _):
+        wait_for(lambda: note in stderr.read_text(), "the note")
+
+
+@pytest.mark.parametrize("line", ["acl token create", "acl join-token"])
+def test_new_token_gets_a_note_while_access_control_is_off(
+    cli: Cli, server: SmallCluster, tmp_path: Path, line: str
+) -> None:
+    assert "access control is off" in cli.run(*line.split()).stderr
+    assert cli.run(*line.split(), "-o", "json").stderr == ""
+    server.errors[Read] = Error("denied", "no reads")
+    assert "access control" not in cli(*line.split())
+    server.errors.clear()
+    cli("acl", "bootstrap", "--out", str(tmp_path / "root"))
+    assert "access control" not in cli(*line.split(), "--token-file", str(tmp_path / "root"))
