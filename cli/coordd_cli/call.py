@@ -25,8 +25,8 @@ from typer.core import TyperGroup
 
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError, RequestError
 from coordd.processes.platforms import require_linux
+from coordd_cli import likely_mistakes
 from coordd_cli.exits import ExitCode, exit_code
-from coordd_cli.likely_mistakes import missing_values
 from coordd_cli.parsing.repeated_options import warn_of_overridden_options
 from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import Renderer
@@ -187,10 +187,10 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
                 render.defer_warnings()
             if not isinstance(context.command, TyperGroup):  # a noun without a verb runs its listing, which warns
                 warn_of_overridden_options(context, render)
-            for warning in missing_values(context):
-                render.note(warning)
             if name in _LINUX_ONLY:
                 require_linux(f"`coordctl {name}`")
+            for warning in likely_mistakes.missing_values(context):
+                render.note(warning)
             function(call, *args, **kwargs)
             if call.left_out:
                 render.note(call.left_out, call.advice)
