@@ -42,7 +42,7 @@ export function locks(main, _, report, signal) {
     const text = `This takes the lock ${name} from its holder: ${who(Holder)}. ${effect}`;
     propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Release the lock", danger: true, act, signal });
   }
-  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose, waiters: one.Waiters.map(who) })));
+  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose ?? "", waiters: one.Waiters.map(who) })));
   const takeSessions = (found) => {
     sessions = new Map((found ?? []).map((one) => [one.ID, one.Name]));
     living.show(found ?? []);

@@ -31,6 +31,7 @@ def _shown(result: Locks) -> Json:
 
 
 def _lock(lock: LockInfo) -> Json:
+    purpose = lock.holders[0].user.purpose if lock.holders else ""
     return {
         "Name": lock.name,
         "Key": lock.key,
@@ -39,7 +40,7 @@ def _lock(lock: LockInfo) -> Json:
         "HolderNode": lock.session_node,
         "Token": lock.token,
         "Waiters": [waiter.session for waiter in lock.waiters],
-        "Purpose": lock.holders[0].user.purpose if lock.holders else "",
+        **({"Purpose": purpose} if purpose else {}),
     }
 
 

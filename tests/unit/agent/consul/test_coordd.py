@@ -230,12 +230,11 @@ async def test_lock_list_includes_consul_key_locks(consul: ConsulApi) -> None:
     job, key = (await consul.get("/v1/coordd/locks")).json
     assert job.pop("Token") > 0
     assert job == {
-        **{"Name": "job", "Key": False, "Holder": "ours", "HolderName": "job (h2)", "HolderNode": "", "Waiters": []},
-        "Purpose": "",
+        **{"Name": "job", "Key": False, "Holder": "ours", "HolderName": "job (h2)", "HolderNode": "", "Waiters": []}
     }
     assert key == {
         **{"Name": "app/leader", "Key": True, "Holder": "consul", "HolderName": "web-1", "HolderNode": "n1"},
-        **{"Token": 0, "Waiters": [], "Purpose": ""},
+        **{"Token": 0, "Waiters": []},
     }
 
 
