@@ -169,6 +169,8 @@ def status_of(error: Exception, method: str = "") -> EtcdError:
         return ReconnectError(f"coordd: {error.text}")
     if isinstance(error, TimedOutError) and method == _AUTHENTICATE:
         return ReconnectError("coordd: request timed out")
+    if isinstance(error, NoLeaderError | NotLeaderError) and method == _AUTHENTICATE:
+        return ReconnectError("coordd: no leader")
     return error if isinstance(error, EtcdError) else to_etcd_error(to_client_error(error))
 
 

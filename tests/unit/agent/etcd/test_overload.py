@@ -7,7 +7,7 @@ import pytest
 from h2.errors import ErrorCodes
 from h2.events import StreamReset
 
-from coordd.errors import BusyError, RequestError, TimedOutError
+from coordd.errors import BusyError, NoLeaderError, RequestError, TimedOutError
 from coordd_agent.etcd import auth, passwords
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.server import METHODS
@@ -89,7 +89,9 @@ async def test_rate_limit_delays_a_reconnect(etcd: EtcdApi, path: str) -> None:
         assert [await outcome(etcd, path) for _ in range(3)] == ["answered", "answered", third]
 
 
-@pytest.mark.parametrize(("path", "error"), [(LOGIN, BusyError), (LOGIN, TimedOutError), (KEEP_ALIVE, BusyError)])
+@pytest.mark.parametrize(
+    ("path", "error"), [(LOGIN, BusyError), (LOGIN, TimedOutError), (LOGIN, NoLeaderError), (KEEP_ALIVE, BusyError)]
+)
 async def test_overloaded_server_is_retried(etcd: EtcdApi, path: str, error: type[RequestError]) -> None:
     token = await enable_auth(etcd)
     etcd.proxy.error = error("overloaded")
