@@ -17,7 +17,7 @@ from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 from coordd.messages.check import CheckSpec
-from coordd.settings.passwords import MASK, mask_invalid_url, mask_url
+from coordd.settings.passwords import MASK, mask_invalid_url, mask_url, query_secrets
 from coordd_agent.checks.network import Network
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome
 
@@ -41,6 +41,8 @@ _URL_SAFE = "/%:@!$&'()*+,;=~?"
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _MIN_ECHO_LENGTH = 4
 """A shorter password occurs in responses by chance, and masking it there would reveal it."""
+_MIN_QUERY_ECHO_LENGTH = 8
+"""A shorter value of a query parameter is likely an ordinary word, as in `auth=true`."""
 
 
 class _Request(NamedTuple):
@@ -106,10 +108,14 @@ def _basic_credentials(url: SplitResult) -> str:
 
 
 def _without_echo(text: str, url: SplitResult) -> str:
-    """Mask the URL's password in a response that repeats the request, as debug pages do."""
+    """Mask the URL's secrets in a response that repeats the request, as debug pages do."""
     if url.password:
         for secret in (_basic_credentials(url), url.password, unquote(url.password)):
             if len(secret) >= _MIN_ECHO_LENGTH:
+                text = text.replace(secret, MASK)
+    for value in query_secrets(url.query):
+        for secret in (quote(value, safe=_URL_SAFE), value, unquote(value)):
+            if len(secret) >= _MIN_QUERY_ECHO_LENGTH:
                 text = text.replace(secret, MASK)
     return text
 

@@ -2,6 +2,7 @@
 
 import base64
 import time
+from urllib.parse import unquote
 
 import pytest
 
@@ -24,7 +25,9 @@ async def output_of(url: str) -> str:
     return (await _try(spec, lambda: http(spec, Network(allow_link_local=False)))).output
 
 
-@pytest.mark.parametrize("middle", ["", *"@:/?# \"'[\u2100", "%2F", "[hunter2]", pytest.param("x" * 5000, id="long")])
+@pytest.mark.parametrize(
+    "middle", ["", *"@:/?# \"'[\u2100", "%2F", ";a=", "@sha256:", "[hunter2]", pytest.param("x" * 5000, id="long")]
+)
 async def test_password_is_masked_whatever_its_characters(middle: str) -> None:
     async with listening(answering("200 OK")) as port:
         rest = f"ann:hunter2{middle}hunter2@127.0.0.1:{port}/"
@@ -49,6 +52,20 @@ async def test_password_is_sent_but_not_repeated_from_a_response() -> None:
     assert BASIC in seen[0]
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["token", "access_token", "X-Vault-Token", "client_secret", "key", "apiKey", "api-key", "sig", "X-Amz-Signature"],
+)
+@pytest.mark.parametrize("secret", ["hunter2hunter2", 'hunter2 "<hunter2', "hunter2%2Bhunter2"])
+async def test_secret_query_parameter_is_sent_but_not_shown(name: str, secret: str) -> None:
+    seen: list[str] = []
+    async with listening(answering("401 No", f"invalid: {unquote(secret)}".encode(), seen=seen)) as port:
+        url = f"http://127.0.0.1:{port}/?a=1&{name}={secret}&b=2"
+        assert await output_of(url) == f"HTTP GET {url.replace(secret, 'xxxxx')}: 401 No Output: invalid: xxxxx"
+    assert f"{name}=hunter2" in seen[0]
+    assert "hunter2" not in (find_error(CheckSpec(http=f"htp://h/?{name}={secret}")) or "hunter2")
+
+
 async def test_url_without_a_password_is_unchanged() -> None:
     async with listening(answering("200 OK")) as port:
         url = f"http://127.0.0.1:{port}/a:b@c"
@@ -60,6 +77,17 @@ async def test_url_without_a_password_is_unchanged() -> None:
     [
         ("no postgres://a@b:p@w@db/x, redis://:pw@r", "no postgres://a@b:xxxxx@db/x, redis://:xxxxx@r"),
         ('{"url":"http://h:80","to":"a@b"} http://[::1]:80/@a ssh://git@h:22', None),
+        (f"pulled docker://nginx:1.25@sha256:{'0a' * 32}", None),
+        ("docker://ann:pw@nginx:1.25@sha256:0a0a", "docker://ann:xxxxx@nginx:1.25@sha256:0a0a"),
+        ("http://db:5432;owner=ops@example.com is up", None),
+        ("sqlserver://db:1433;password=p@w.example", "sqlserver://db:1433;password=xxxxx"),
+        (
+            "pg://a:12;b=c@db.example:5432 pg://a:12;b=c@db.example/x",
+            "pg://a:xxxxx@db.example:5432 pg://a:xxxxx@db.example/x",
+        ),
+        ("pg://a:12;b@db.example pg://a:p;b=c@db.example", "pg://a:xxxxx@db.example pg://a:xxxxx@db.example"),
+        ("GET /?a=1&amp;token=t&b=2: 200", "GET /?a=1&amp;token=xxxxx&b=2: 200"),
+        ("GET /?tokens=3&monkey=1&author=ann&bypass=1 a=1;key=2", None),
     ],
 )
 def test_reported_and_saved_outputs_are_masked(output: str, masked: str | None) -> None:
