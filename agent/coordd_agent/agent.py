@@ -31,6 +31,7 @@ from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.access.tokens import OwnToken, Tokens
+from coordd_agent.access.unwritable import UnwritableServices
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.heartbeats import Heartbeats
@@ -133,6 +134,7 @@ class Agent:
         self._anti_entropy.can_number_writes = lambda: self._client.is_registered
         self._anti_entropy.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
+        self._unwritable = UnwritableServices(self._registry, self._authorizers)
         self._open_cache()
         self._heartbeats = self._make_heartbeats(AgentBeat(node.name, node.node_id, run.id))
         self._here = here = local_location(node.name, settings, settings.dns.zone_key)
@@ -268,6 +270,7 @@ class Agent:
             replicas=self._replicas,
             subscriptions=self._subscriptions,
             started_at=time.monotonic(),
+            unwritable=self._unwritable,
         )
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
@@ -426,6 +429,7 @@ class Agent:
         for forever in (
             self._send_heartbeats(),
             self._permissions.run(),
+            self._unwritable.run(),
             self._anti_entropy.run(),
             self._host.watch_duplicates(self._client, rename.former_id if rename else ""),
         ):
@@ -532,6 +536,7 @@ class Agent:
     def _token_validated(self) -> None:
         self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
         self._cache.renew_hidden()
+        self._unwritable.set_rules(self._permissions.rules)
 
     async def _permissions_changed(self) -> None:
         if self._authorizers.enabled:

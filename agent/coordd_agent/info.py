@@ -12,6 +12,7 @@ from coordd.processes.resource_usage import ResourceUsage
 from coordd.version import version
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.tokens import OwnToken
+from coordd_agent.access.unwritable import UnwritableServices
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
@@ -59,6 +60,7 @@ class Metrics:
     """None if etcd's API is off."""
     started_at: float = field(default_factory=time.monotonic)
     usage: ResourceUsage = field(default_factory=ResourceUsage)
+    unwritable: UnwritableServices | None = None
 
     @property
     def dns_address(self) -> str:
@@ -82,7 +84,8 @@ class Metrics:
     def _problem(self) -> str:
         """Return the problem that is most likely the cause of any others, or ""."""
         admission = self.guard.problem or self._enrolment_problem
-        return admission or self.anti_entropy.problem or self.cache.problem or self._detour or self.join_check.problem
+        catalog = self.anti_entropy.problem or (self.unwritable.problem if self.unwritable is not None else "")
+        return admission or catalog or self.cache.problem or self._detour or self.join_check.problem
 
     def info(self) -> Info:
         now = time.monotonic()

@@ -49,6 +49,8 @@ class OwnToken:
         """Set once the cluster has shown whether access control is on."""
         self.default_policy = "allow"
         """The policy that applies if no rule of a token matches."""
+        self.rules: TokenRules | None = None
+        """The token's permissions, or None while it is not known to be valid."""
         self.refused = asyncio.Event()
         """Set while the cluster says that the token is not valid."""
         self.on_unknown: Callable[[], None] = lambda: None
@@ -114,6 +116,7 @@ class OwnToken:
             if self.state != "denied":
                 log.warning("the agent's token is not valid: %s; answers continue from the cache", error)
             self.state, self.acl_enabled = "denied", True  # without access control, no token is denied
+            self.rules = None
             self.acl_known.set()
             self.refused.set()
             self.on_unknown()
@@ -126,6 +129,7 @@ class OwnToken:
 
     def _take(self, rules: TokenRules) -> None:
         self.refused.clear()
+        self.rules = rules
         self._fingerprint = fingerprint(rules.accessor)
         was = (self.acl_enabled, self.state)
         self.acl_enabled = rules.enabled

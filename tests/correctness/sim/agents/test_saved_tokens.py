@@ -82,3 +82,35 @@ async def test_refusal_names_a_deleted_token_until_the_service_is_registered_aga
     await client.request(WEB)
     await asyncio.sleep(20)
     assert (await client.info()).figures["problem"] == ""
+
+
+async def problem_of(host: SimulatedHost) -> str:
+    await asyncio.sleep(2)
+    return str((await host.client(MANAGEMENT_TOKEN).info()).figures["problem"])
+
+
+@pytest.mark.parametrize("change", ["rules", "token"])
+async def test_narrowed_token_reports_the_services_that_it_can_no_longer_write(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture, change: str
+) -> None:
+    host = await start_host(cluster, {"service_prefix": {"": "write"}})
+    await cluster.put_token("gone", {"service": {"mail": "write"}})
+    tokens = {"db": MANAGEMENT_TOKEN, "cache": MANAGEMENT_TOKEN, "web": "deployer", "mail": "gone"}
+    for name, token in tokens.items():
+        await host.client(token).request(RegisterService(ServiceDefinition(name, name)))
+    await cluster.client().write(AclDeleteToken(accessor_of("gone")))
+    assert await problem_of(host) == ""
+
+    narrow = {"node": {"h1": "write"}, "service_prefix": {"": "read"}, "service": {"cache": "write"}}
+    await cluster.put_token("own" if change == "rules" else "narrow", narrow)
+    if change == "token":
+        await host.http("PUT", "/v1/agent/token/agent", {"Token": "narrow"}, token=MANAGEMENT_TOKEN)
+    problem = await problem_of(host)
+    assert ": db, mail;" in problem
+    await asyncio.sleep(130)
+    assert caplog.text.count(problem) == 1
+
+    await host.client(MANAGEMENT_TOKEN).request(RegisterService(ServiceDefinition("db", "db")))
+    assert ": mail;" in await problem_of(host)
+    await cluster.put_token("own" if change == "rules" else "narrow", narrow | {"service_prefix": {"": "write"}})
+    assert await problem_of(host) == ""
