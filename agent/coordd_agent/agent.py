@@ -162,7 +162,11 @@ class Agent:
         )
         saved = self._persistence.identity(with_token=configured.enrols)
         self._saved_members = self._persistence.members()
-        saved = replace(saved, raft_addresses=tuple(member.raft_address for member in self._saved_members))
+        saved = replace(
+            saved,
+            raft_addresses=tuple(member.raft_address for member in self._saved_members),
+            join_ports=frozenset(member.join_port for member in self._saved_members) - {0},
+        )
         identity = decide(configured, saved, fresh_values())
         self._is_renamed = saved.name not in ("", identity.saved.name)
         if identity.servers.join_ports:

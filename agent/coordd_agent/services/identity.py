@@ -73,6 +73,8 @@ class Saved:
     """The seeds at the time when `servers` were learned. Early versions did not save them."""
     raft_addresses: tuple[str, ...] = ()
     """The Raft addresses of `servers`. By default, a join port is on the same interface."""
+    join_ports: frozenset[int] = frozenset()
+    """The join ports that `servers` have reported."""
 
 
 @dataclass(frozen=True)
@@ -190,11 +192,13 @@ def _known_servers(configured: Configured, saved: Saved) -> KnownServers:
 
 
 def _join_ports(configured: Configured, saved: Saved) -> dict[str, str]:
-    """Combine the hosts of the saved servers with the ports and the key of `join`. Server lists have no join ports."""
+    """Combine the hosts of the saved servers with the key of `join`, and with all known join ports.
+    A server list may lack a server's own port, or have an outdated one."""
     hosts = [address.rpartition(":")[0] for address in (*saved.servers, *saved.raft_addresses) if is_numeric(address)]
     ports = {seed: seed.rpartition(":")[2] for seed in sorted(configured.join)}  # an SRV name has none
     return {
-        f"{host}:{port if port.isdigit() else JOIN_PORT}": configured.seeds[seed]
+        f"{host}:{port}": configured.seeds[seed]
         for host in hosts
-        for seed, port in ports.items()
+        for seed, named in ports.items()
+        for port in (named if named.isdigit() else JOIN_PORT, *sorted(saved.join_ports))
     }

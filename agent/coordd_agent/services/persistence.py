@@ -53,7 +53,7 @@ _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `join` and `[[servers]]` contained when the known servers were learned."""
 _MEMBERS_FILE = "server-list.json"
-"""The last server list, with names and roles. Monitoring and DNS use it until a server responds."""
+"""The last server list, with names, roles and join ports. Monitoring and DNS use it until a server responds."""
 _CLUSTER_FILE = "cluster.json"
 _RUNS_FILE = "runs"
 _FILES_WITH_SPARE = (_REGISTRATIONS_FILE, _RUNS_FILE, _CLUSTER_FILE, _SERVERS_FILE, _CONFIGURED_FILE)

@@ -443,6 +443,8 @@ class ServerInfo(Row, frozen=True):
     """The client address with a host name, if it was set so."""
     status: str = ""
     """Its `server_health.Status`, or "" below feature level 15."""
+    join_port: int = 0
+    """The number of its join port as the answering server last heard it, or 0."""
 
 
 class ServerState(Row, frozen=True):

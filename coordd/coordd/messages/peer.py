@@ -238,6 +238,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     """Whether the sender would bootstrap a cluster by itself if its data directory were empty."""
     accepts_forwarded: bool = False
     """Whether the sender reads `ForwardedRequest`. An older server would drop it silently."""
+    join_port: int = 0
+    """The number of the sender's join port; 0 if it has none, and from older servers."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):

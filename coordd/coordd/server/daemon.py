@@ -262,7 +262,7 @@ class Daemon:
         answer_cache = AnswerCache()
         return Deps(
             settings=settings,
-            hello=introduction(settings, self._me, identity.boot),
+            hello=introduction(settings, self._me, identity.boot, self._listeners.join_port),
             raft=Raft(core_settings(settings.raft), random.Random()),  # noqa: S311  # timers are no secret
             writer=self._small_writes,
             links=PeerLinks(

@@ -68,6 +68,11 @@ class Listeners:
             self.close()
             raise
 
+    @property
+    def join_port(self) -> int:
+        """The number of the join port, or 0 if the server has none."""
+        return int(self.meeting.address.rpartition(":")[2]) if self.meeting is not None else 0
+
     def _log_refused_key(self, listener: str, key: str) -> None:
         """Log a refused key. The gate calls this on its own thread."""
         self.has_refused_peer |= listener == "raft"

@@ -4,9 +4,11 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from coordd.client import Client
+from coordd.messages.client import ServerInfo
 from coordd.transport.security import ClusterSecret
 from tests.e2e.manual import steps
 from tests.e2e.manual.cluster import ManualCluster
@@ -86,6 +88,46 @@ def test_agent_outlives_a_move_and_a_rotation_and_reports_its_outdated_join(manu
     steps.restart_empty(lost)  # it has only `join` to find the others
     steps.change_members(manual, steps.logged_add_peer(lost))
     steps.wait_for_voter(manual, lost)
+
+
+def move_join_ports(manual: ManualCluster) -> None:
+    """Give each server a join port of its own, which no agent has in its settings."""
+    ports = {server: JOIN_PORT + number for number, server in enumerate(manual.servers, start=1)}
+    for server, port in ports.items():
+        join = [f"{other.name}={other.host}:{ports[other]}" for other in ports]
+        server.edit(join=join, join_listen_address=f"{server.host}:{port}")
+    restart_servers(manual)
+
+
+def restart_servers(manual: ManualCluster) -> None:
+    for server in manual.servers:
+        server.restart()
+        wait_for_write(manual)
+
+
+def wait_for_write(manual: ManualCluster) -> None:
+    put = f"coordctl --token-file {manual.report_token} --timeout 2s kv put report/a 1"
+    wait_for(lambda: manual.run(put, manual.agents[0]).returncode == 0, "a write through the agent")
+
+
+def saved_join_ports(agent: AgentHost) -> set[int]:
+    servers = msgspec.json.decode((agent.data / "server-list.json").read_bytes(), type=list[ServerInfo])
+    return {server.join_port for server in servers}
+
+
+def test_agent_finds_moved_join_ports_after_a_rotation(manual: ManualCluster) -> None:
+    (agent,) = manual.agents
+    move_join_ports(manual)
+    manual.use_secret(manual.shell(snippet(*ROTATE, "keygen")))
+    for server in manual.servers:
+        (server.directory / server.settings["secret_file"]).write_text(manual.placeholders["SECRET OF THE CLUSTER"])
+    restart_servers(manual)
+    wait_for(lambda: len(saved_join_ports(agent) - {0, JOIN_PORT}) >= 2, "the join ports of a follower and the leader")
+    agent.stop()
+    manual.servers[0].stop()
+    agent.edit(cluster_key=manual.cluster_key)
+    agent.restart()
+    wait_for_write(manual)
 
 
 @pytest.fixture

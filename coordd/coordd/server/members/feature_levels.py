@@ -84,6 +84,13 @@ class Levels:
         term, hello = self._heard_in.get(replica.leader or replica.me, (0, None))
         return hello if term == replica.term else None
 
+    def last_hello(self, member: Member) -> Hello | None:
+        """Return a member's last hello, or None. It may be from an earlier boot, because followers
+        rarely greet each other."""
+        if member.id == self._node.raft.replica.me:
+            return self._me
+        return self._heard_in.get(member.id, (0, None))[1]
+
     # --- raising the level--------------------------------------------------------------------------------------------
 
     def supported_by(self, member: Member) -> int | None:

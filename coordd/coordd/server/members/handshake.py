@@ -35,7 +35,7 @@ _EVERY_S = 0.25
 _HOLD_S = 1.0
 
 
-def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
+def introduction(settings: ServerSettings, me: ServerId, boot: int, join_port: int = 0) -> Hello:
     """Return this server's hello. Only its cluster and log fields change later."""
     return Hello(
         name=settings.name,
@@ -50,6 +50,7 @@ def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
         client_address=settings.client_advertised,
         bootstraps_alone=settings.bootstraps_alone,
         accepts_forwarded=True,
+        join_port=join_port,
     )
 
 

@@ -144,6 +144,7 @@ class Overview:
                 m.next_key or "",
                 self._name(m),
                 self._published.statuses.get(m.id, ""),
+                hello.join_port if (hello := self._levels.last_hello(m)) else 0,
             )
             for m in known
         )

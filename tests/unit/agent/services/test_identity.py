@@ -110,3 +110,11 @@ def test_new_key_is_tried_at_the_raft_addresses_too() -> None:
     configured = replace(HOST, seeds={"a:2": "k2"}, join=frozenset({"a:2"}))
     saved = Saved(servers=LEARNED, seeds={"a:2": "k"}, raft_addresses=("[fd00::1]:3", "unresolved:3"))
     assert decide(configured, saved, FRESH).servers.join_ports == {"10.0.0.1:2": "k2", "[fd00::1]:2": "k2"}
+
+
+def test_new_key_is_tried_at_the_learned_join_ports_too() -> None:
+    configured = replace(HOST, seeds={"a:2": "k2"}, join=frozenset({"a:2"}))
+    saved = Saved(servers=LEARNED, seeds={"a:2": "k"}, join_ports=frozenset({7}))
+    assert decide(configured, saved, FRESH).servers == KnownServers(
+        {}, {}, False, {"10.0.0.1:2": "k2", "10.0.0.1:7": "k2"}
+    )
