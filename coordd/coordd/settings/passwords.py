@@ -4,7 +4,7 @@ as `http://ann:xxxxx@host/?token=xxxxx`."""
 import re
 
 MASK = "xxxxx"
-_PORT_AND_EMAIL = r"(?<!/:)\d{1,5}(?:;[A-Za-z][\w.-]*=[\w.+-]*)+@[\w-]+(?:\.[\w-]+)++(?![:/?@])"
+_PORT_AND_EMAIL = r"(?<!/:)\d{1,5}(?:;[A-Za-z][\w.-]*=[\w.+-]*)+@[\w-]+(?:\.[\w-]+)+(?![\w:/?@-]|\.[\w-])"
 """What follows the host in `db:5432;owner=ops@example.com`."""
 _DIGEST = r"sha(?:256|384|512):"
 """What follows the `@` in `nginx:1.25@sha256:…`."""
