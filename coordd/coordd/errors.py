@@ -159,7 +159,7 @@ class FutureRevisionError(RequestError):
 
 
 class HistoryOffError(RequestError):
-    """The cluster keeps no history of keys."""
+    """The cluster keeps no watch history."""
 
     code = "no-history"
 

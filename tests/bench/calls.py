@@ -5,7 +5,7 @@ periodic runs between writes, and the counts don't depend on the machine's load.
 built-in functions, loop iterations, and the coordd modules that a write enters.
 
 - `--clients N` sends N concurrent writes, which arrive together.
-- `--history` enables the key history.
+- `--history` enables the watch history.
 - `--kubernetes` writes transactions and watches the changes, like Kubernetes' API server.
 - `--functions M` lists the M most frequently called functions.
 

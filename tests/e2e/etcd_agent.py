@@ -80,7 +80,7 @@ class EtcdAgent:
         return True
 
     def wait_until_serving(self) -> None:
-        wait_for(self.is_serving, "the key history to be enabled")
+        wait_for(self.is_serving, "the watch history to be enabled")
 
     def close(self) -> None:
         self.channel.close()

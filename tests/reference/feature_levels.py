@@ -12,7 +12,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "feature-levels.md"
 FEATURES = {name: row for name, row in vars(levels).items() if isinstance(row, levels.Feature)}
 _NEW_COMMANDS = {
     1: "The first version.",
-    5: "Adds the key history and etcd's API.",
+    5: "Adds the watch history and etcd's API.",
     7: "Adds automatic address changes, the timeline and joined datacenters.",
     8: "Adds Raft groups.",
 }

@@ -17,7 +17,7 @@
 | `audit.py` | the audit log fields of a request |
 | `probes.py` | `/health`, `/livez` and `/readyz` |
 | `health.py` | detects whether there is a leader |
-| `history.py` | enables the key history when the agent starts |
+| `history.py` | enables the watch history when the agent starts |
 | `endpoints.py` | finds other agents' endpoints for the member list |
 | `connection/` | HTTP/2, gRPC and its health service, the JSON gateway, protobuf classes, and the server that assembles them |
 

@@ -262,7 +262,7 @@ class Backend:
         return (await self.read_history("stale", LEADER_TIMEOUT_S)).revision
 
     async def read_history(self, consistency: Consistency, timeout_s: float) -> HistoryInfo:
-        """Read the state of the key history with the agent's token. Raises: CoorddError."""
+        """Read the state of the watch history with the agent's token. Raises: CoorddError."""
         reply = await self.requests.ask(Read(GetHistory(), consistency), self.own_token(), timeout_s)
         return request_types.expect(request_types.expect(reply, ReadResult).value, HistoryInfo)
 

@@ -20,7 +20,7 @@ class Health:
 
     def __init__(self, requests: Requests) -> None:
         self.is_starting = False
-        """True until the cluster has enabled the key history (`history.py`)."""
+        """True until the cluster has enabled the watch history (`history.py`)."""
         self._requests = requests
         self._probe_task: asyncio.Task[bool] | None = None
         self._probed_at = float("-inf")

@@ -1,4 +1,4 @@
-"""Enables the key history when the agent starts. Without it, the cluster refuses etcd's key operations."""
+"""Enables the watch history when the agent starts. Without it, the cluster refuses etcd's key operations."""
 
 import asyncio
 from collections.abc import Callable
@@ -15,7 +15,7 @@ _POLL_S = 0.5
 
 
 async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> None:
-    """Enable the key history, retrying until all servers support it.
+    """Enable the watch history, retrying until all servers support it.
 
     An operator's explicit setting is not overridden. Nothing is sent while the agent waits for its
     first token. Until the history is enabled, readiness probes fail, and requests wait during the

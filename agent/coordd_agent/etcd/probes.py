@@ -67,7 +67,7 @@ class Probes:
             return "" if self.cluster.connected() else "the agent reaches no server"
         if not await self.cluster.health.has_leader():
             return "the agent reaches no leader"
-        return "the cluster has not enabled the key history yet" if self.cluster.health.is_starting else ""
+        return "the cluster has not enabled the watch history yet" if self.cluster.health.is_starting else ""
 
     def body_limit(self, incoming: Incoming) -> int:
         return self.fallback.body_limit(incoming) if self.fallback is not None else 0

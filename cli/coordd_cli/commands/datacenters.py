@@ -297,7 +297,7 @@ def _offer(services: list[str] | None, prefixes: list[str] | None, written: list
 
 
 def _prepare(call: Call, prefixes: list[str] | None, written: list[str] | None) -> None:
-    """Enable key history if prefixes are offered, since mirrors need it. Warn if access is
+    """Enable the watch history if prefixes are offered, since mirrors need it. Warn if access is
     unrestricted."""
     if prefixes or written:
         call.link.write(SetHistory(first_use=True), Done)

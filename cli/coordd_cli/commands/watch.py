@@ -77,7 +77,7 @@ def watch(
 
     With --changes, the command runs at least once for each change, in order. It runs again if it fails, or if a watch
     with --state is restarted before it has recorded the success. So make the command idempotent, or let it skip an
-    `index` that it has handled. The watch starts with the next change, and `items` is empty. If the key history no
+    `index` that it has handled. The watch starts with the next change, and `items` is empty. If the watch history no
     longer has the requested changes (see `coordctl operator history`), the error names the index to start from.
     """
     from coordd_cli.watching.changes import QUERIES

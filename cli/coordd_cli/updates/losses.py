@@ -1,4 +1,4 @@
-"""Find and report what a write removes from a key, a policy or the key history's settings."""
+"""Find and report what a write removes from a key, a policy or the watch history's settings."""
 
 import json
 import time
@@ -142,4 +142,4 @@ def of_history(call: Call, old: HistoryInfo) -> None:
     if old.enabled and (old.keep_ms, old.keep_bytes) != (default.keep_ms, default.keep_bytes):
         limits = ["--keep", f"{old.keep_ms}ms", "--keep-mib", str(max(1, old.keep_bytes >> 20))]
         restore = command_line(["coordctl", "operator", "history", "on", *limits, *connection_options(call)])
-        warn(call, "the key history", ["its limits"], f"to enable it with these limits again, run: {restore}")
+        warn(call, "the watch history", ["its limits"], f"to enable it with these limits again, run: {restore}")

@@ -1,4 +1,4 @@
-"""Follow the key history for `coordctl watch --changes`, from a saved position or `--since`."""
+"""Follow the watch history for `coordctl watch --changes`, from a saved position or `--since`."""
 
 from collections.abc import Iterator
 from contextlib import suppress

@@ -189,7 +189,7 @@ def _warnings(settings: ServerSettings, backup: Backup, acl: InitialAcl | None) 
             " decrease, so restart their watchers"
         )
     if not meta.others:
-        yield "this kind of backup lacks locks and the settings of the key history: check `coordctl operator history`"
+        yield "this kind of backup lacks locks and the settings of the watch history: check `coordctl operator history`"
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------

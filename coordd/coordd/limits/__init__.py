@@ -20,7 +20,7 @@ ETCD_TRANSACTION = Limit(
     "an etcd transaction", 1024, "operations and comparisons", depth=64, note="etcd's API allows 49 levels."
 )
 ETCD_TRANSACTION_LIST = Limit("one list of an etcd transaction", 128, "operations or comparisons", note="As in etcd.")
-KEY_VERSIONS = Limit("the history of a key", 1000, "versions")
+KEY_VERSIONS = Limit("the versions of a key", 1000, "versions")
 VERSIONED_PREFIXES = Limit("a cluster", 64, "prefixes with versions")
 LOCKS_PER_REQUEST = Limit("a request for locks", 32, "locks")
 LOCK_PURPOSE = Limit("the purpose of a lock", 512, CHARACTERS)

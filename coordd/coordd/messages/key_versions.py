@@ -9,7 +9,7 @@
 - A full restore brings back the backup's versions, and adds a marker. Indexes from before the
   marker may be those of another cluster.
 
-etcd's history (`keyspace.py`) is separate: it is a short buffer for watches.
+The watch history (`keyspace.py`) is separate: it is a short buffer for watches.
 """
 
 from typing import Annotated, Literal, TypeAlias

@@ -209,7 +209,7 @@ class KvChange(CommandOfLevel5, frozen=True, tag="kc"):
 
 
 class SetHistory(CommandOfLevel5, frozen=True, tag="kh"):
-    """Enable or disable the MVCC key history, and set its retention. Permission: operator:write."""
+    """Enable or disable the MVCC watch history, and set its retention. Permission: operator:write."""
 
     enabled: bool = True
     keep_ms: _Count = 300_000

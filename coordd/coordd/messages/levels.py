@@ -84,7 +84,7 @@ STORED_PASSWORD_SALT = Feature(7, "The salt of etcd passwords survives a new clu
 AUTH_METHOD_LOCKOUT = Feature(7, "Deleting an auth method can't delete the last management token.")
 
 DATACENTER_TOKENS = Feature(9, "Each joined datacenter has its own token, and joining is idempotent.")
-HISTORY_OF_MOVES = Feature(9, "The key history tells moved keys from deleted keys, and starts with a promotion.")
+HISTORY_OF_MOVES = Feature(9, "The watch history tells moved keys from deleted keys, and starts with a promotion.")
 ENROLMENT_PROOFS = Feature(9, "An agent can enrol again by proving that it runs on the same host.")
 WALL_CLOCK_EXPIRY = Feature(9, "Expiry dates are compared with wall-clock time.")
 

@@ -54,7 +54,7 @@ class BringPast(CommandOfLevel9, frozen=True, tag="bp"):
     """Number of the first row, counted over all commands of one backup."""
     rows: Annotated[tuple[Before, ...], msgspec.Meta(max_length=MAX_ROWS)] = ()
     history: SetHistory | None = None
-    """The other cluster's retention setting for key history."""
+    """The other cluster's retention setting for the watch history."""
 
 
 class ListTimeline(Wire, frozen=True, tag="qtl"):
@@ -67,7 +67,7 @@ class ListTimeline(Wire, frozen=True, tag="qtl"):
     lock: str | None = None
     """Only holders, past and present, of locks with this name prefix."""
     key: str | None = None
-    """Only changes of keys with this prefix. Requires key history."""
+    """Only changes of keys with this prefix. Requires the watch history."""
     after: str = ""
     """The `next` cursor of the previous page."""
     limit: int = 100

@@ -165,7 +165,7 @@ class LeaderQueries:
 
     def lock_deadlines(self) -> int | None:
         """Return the state time at which the next lock delay, waiter deadline, deferred session
-        invalidation or cleanup of the key history or versions is due. An `ExpireClients` processes it."""
+        invalidation or cleanup of the watch history or versions is due. An `ExpireClients` processes it."""
         if self.has_ending_sessions:
             return self.state_time
         times = (

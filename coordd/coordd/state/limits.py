@@ -35,7 +35,7 @@ class Limits(msgspec.Struct, frozen=True):
     topics: int = 65_536
     """How many topic rows are kept, also of deleted keys (`topics.py`)."""
     deleted_bytes: int = 512 << 20
-    """By how much recent deletions may enlarge the key history (`keys/retention.py`)."""
+    """By how much recent deletions may enlarge the watch history (`keys/retention.py`)."""
     deleted_ranges: int = 4_096
     """How many ranges describe the deletions that the history has dropped (`keys/deleted_ranges.py`)."""
     clients: int = 65_536

@@ -120,7 +120,7 @@ class Watch:
 
 
 async def _wait_for_history(store: Store) -> None:
-    """Wait until the agent has enabled the key history. Until then it is unavailable, like etcd without a leader."""
+    """Wait until the agent has enabled the watch history. Until then it is unavailable, like etcd without a leader."""
     until = time.monotonic() + TIMEOUT_S
     while True:
         try:

@@ -19,7 +19,7 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
-    """Yield two joined datacenters with the key history enabled."""
+    """Yield two joined datacenters with the watch history enabled."""
     with ExitStack() as stack:
         dc1, dc2 = (stack.enter_context(datacenter(name)) for name in ("dc1", "dc2"))
         coordctl_output(dc1, "operator", "history", "on")

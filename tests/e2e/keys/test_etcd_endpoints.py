@@ -34,7 +34,7 @@ def client_urls(api: EtcdAgent) -> set[str]:
 
 
 def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> None:
-    """A bootstrap with an older server begins at a feature level without the key history. Here that lasts until the
+    """A bootstrap with an older server begins at a feature level without the watch history. Here that lasts until the
     restart."""
     with ServerCluster(tmp_path, 1) as cluster, ExitStack() as stack:
         cluster.bootstrap(

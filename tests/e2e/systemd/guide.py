@@ -16,10 +16,14 @@ def blocks(page: str = "install.md") -> list[tuple[list[str], str]]:
     return [(names.split(), lines) for names, lines in matches]
 
 
+def blocks_after(page: str, heading: str) -> list[str]:
+    section = (DOCS / page).read_text().split(f"# {heading}\n")[1]
+    return re.findall(r"^```sh\n((?:.*\n)*?)```$", section, re.MULTILINE)
+
+
 def first_block(page: str, heading: str) -> str:
     """Return the first commands after a heading."""
-    section = (DOCS / page).read_text().split(f"# {heading}\n")[1]
-    return str(re.findall(r"^```sh\n((?:.*\n)*?)```$", section, re.MULTILINE)[0])
+    return blocks_after(page, heading)[0]
 
 
 def set_up_cluster(hosts: dict[str, Container]) -> None:

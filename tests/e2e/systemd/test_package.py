@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.systemd import setup_guide
 from tests.e2e.systemd.debian import NEW, OLD, apt, build_package, install_debian
-from tests.e2e.systemd.guide import NUMBERS, blocks, first_block, public_key_in, secret_in, set_up_cluster
+from tests.e2e.systemd.guide import NUMBERS, blocks, blocks_after, first_block, public_key_in, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container, hosts
 from tests.e2e.systemd.installed import copy_sources, installed_hosts
 from tests.support.waiting import wait_for
@@ -121,7 +121,7 @@ def test_running_server_starts_children_of_its_own_version(site: Hosts) -> None:
 
 
 def test_restart_runs_the_new_version(site: Hosts) -> None:
-    _, server, agent = first_block("upgrade.md", "Upgrade").splitlines()
+    server, agent = (block.splitlines()[1] for block in blocks_after("upgrade.md", "Upgrade")[:2])
     for name, host in site.items():
         host.shell(server if UNITS[name] == "coordd" else agent)
         assert set(running(host)) == {NEW}

@@ -279,7 +279,7 @@ def test_leader_proclaims_again_after_its_key_is_deleted(client: Client, value: 
 @pytest.fixture
 def lease(client: Client) -> str:
     """Return the session of an etcd lease."""
-    client.follow(begin("", None))  # etcd's locks need the key history
+    client.follow(begin("", None))  # etcd's locks need the watch history
     session = lease_session("5")
     client.write(CreateSession(session, "", "etcd", int(TTL * 1000), 0, "delete", node_checks=()))
     return session

@@ -64,7 +64,7 @@ ENDPOINTS = (
             Parameter("service", "Only events of this service and the nodes on which it runs"),
             Parameter("node", "Only events of this node"),
             Parameter("lock", "Only holders of locks with this prefix"),
-            Parameter("key", "Only changes of keys with this prefix, if the key history is enabled"),
+            Parameter("key", "Only changes of keys with this prefix, if the watch history is enabled"),
             Parameter("last", "Only events within this duration", "duration"),
             Parameter("after", "The `Next` cursor of the previous page"),
             Parameter("limit", f"Maximum number of rows; default {_ROWS}, up to {MAX_ROWS}", "integer"),

@@ -171,7 +171,7 @@ async def _ready(request: Request) -> Answer[str]:
     if metrics.get("cache_expired"):
         return Answer("this agent's DNS views are older than cache.max_stale_ms", status=503)
     if syncer.was_claimed and metrics.get("etcd_ready") is False:
-        return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
+        return Answer("the cluster has not enabled the watch history for etcd's API yet", status=503)
     return Answer("ready")
 
 

@@ -39,7 +39,7 @@ def timeline(
     ] = None,
     key: Annotated[
         str | None,
-        typer.Option(metavar="PREFIX", help="Show changes of keys with this prefix, if key history is enabled."),
+        typer.Option(metavar="PREFIX", help="Show changes of keys with this prefix, if the watch history is enabled."),
     ] = None,
     last: Annotated[int | None, duration("Only what has happened within this time.", is_maximum=True)] = None,
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of rows.")] = 100,

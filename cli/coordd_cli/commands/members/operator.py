@@ -99,13 +99,13 @@ def autopilot(call: Call) -> None:
 @command
 def history(
     call: Call,
-    switch: Annotated[str, typer.Argument(metavar="[on|off]", help="Enable or disable the history.")] = "",
+    switch: Annotated[str, typer.Argument(metavar="[on|off]", help="Enable or disable the watch history.")] = "",
     keep: Annotated[float | None, duration_in("s", "How long changes are kept, such as 1h or 7d.")] = None,
     keep_mib: Annotated[
         int | None, typer.Option(help="Maximum size of the history's keys and values, in MiB.", min=1)
     ] = None,
 ) -> None:
-    """Show or configure the key history, which `coordctl watch --changes` and etcd's API need. Writes are slightly
+    """Show or configure the watch history, which `coordctl watch --changes` and etcd's API need. Writes are slightly
     faster without it."""
     current = call.link.read(GetHistory(), HistoryInfo)
     if switch not in ("", "on", "off"):
@@ -114,7 +114,7 @@ def history(
         call.render.record(as_object(current))
         return
     if not switch and not current.enabled:
-        raise UsageError("key history is off; enable it with `coordctl operator history on`")
+        raise UsageError("the watch history is off; enable it with `coordctl operator history on`")
     before = current if current.enabled else SetHistory()
     wanted = SetHistory(
         switch != "off",
@@ -122,7 +122,7 @@ def history(
         before.keep_bytes if keep_mib is None else keep_mib << 20,
     )
     done = call.link.write(wanted, Done)
-    call.render.done("the history of keys is off" if switch == "off" else "the history of keys is on", index=done.index)
+    call.render.done("the watch history is off" if switch == "off" else "the watch history is on", index=done.index)
     if switch == "off":
         from coordd_cli.updates import losses
 

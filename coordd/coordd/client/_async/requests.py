@@ -212,7 +212,7 @@ class AsyncRequests(ABC):
 
         Raises: CompactedError if the changes have been compacted, the keys have moved to their own
         cluster, or the cluster was bootstrapped again. Reread the keys, and resume from the index
-        in the error's `hint`. HistoryOffError if an operator has disabled key history.
+        in the error's `hint`. HistoryOffError if an operator has disabled the watch history.
         """
         prefix, previous = as_str("prefix", prefix), as_bool("previous", previous)
         since = since if isinstance(since, Changes) else optional(as_int, "since", since)

@@ -1,6 +1,6 @@
 """Watching keys: every change exactly once and in order, from any index. No I/O.
 
-`begin` returns the start index. `Following` then pages through the key history, and uses blocking
+`begin` returns the start index. `Following` then pages through the watch history, and uses blocking
 queries once it has caught up.
 """
 
@@ -35,14 +35,16 @@ class Changes:
 
 
 def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
-    """Return the start position. Enable key history unless an operator has already configured it.
+    """Return the start position. Enable the watch history unless an operator has already configured it.
     Raises: HistoryOffError if an operator has disabled it."""
     try:
         result = yield request_types.read(ListKvEvents(prefix, prefix_end(prefix), AFTER_ALL_REVISIONS))
     except HistoryOffError:
         done = yield request_types.write(SetHistory(first_use=True))
         if not request_types.expect(done, Done).ok:
-            raise HistoryOffError("key history is disabled: enable it with `coordctl operator history on`") from None
+            raise HistoryOffError(
+                "the watch history is disabled: enable it with `coordctl operator history on`"
+            ) from None
         return done.index if since is None else since
     now = request_types.expect(result.value, KvEvents).revision
     return cluster_of(result.index) * INDEXES + now if since is None else since

@@ -1,4 +1,4 @@
-"""Decides when the history of keys (`mvcc.py`) drops its oldest events.
+"""Decides when the watch history (`mvcc.py`) drops its oldest events.
 
 An event is dropped when it is older than `keep_ms`, when it is compacted and a minute old, or when
 the history exceeds `keep_bytes`. Adding events drops old ones.

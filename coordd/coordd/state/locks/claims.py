@@ -31,7 +31,7 @@ def is_claim(key: str, session: str) -> bool:
 
 
 def first(rows: Rows, name: str) -> KvRow | None:
-    """Return the oldest claim, or None. Without a history of keys there are no claims."""
+    """Return the oldest claim, or None. Without a watch history there are no claims."""
     if rows.feature_level < levels.ETCD_CLAIMS or not rows.key_history.count:
         return None
     where, bounds = prefix_range("key", f"{name}/")

@@ -46,7 +46,7 @@ async def test_batched_puts_take_effect_once_under_faults(seed: int) -> None:
         await cluster.enable_acls()
         await cluster.put_token("app", {"key_prefix": {"app/": "write"}})
         host = await cluster.start_agent()
-        await host.etcd("etcdserverpb.KV/Put", cluster.token, key=b"app/first")  # enables the key history
+        await host.etcd("etcdserverpb.KV/Put", cluster.token, key=b"app/first")  # enables the watch history
         tags, revisions = Counter[bytes](), dict[str, int]()
 
         def on_send(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:

@@ -1,4 +1,4 @@
-"""Tests that a client which follows the key history misses no change while leaders are killed and partitioned."""
+"""Tests that a client which follows the watch history misses no change while leaders are killed and partitioned."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""The endpoints that MemberList returns to each client, and the enabling of the key history."""
+"""The endpoints that MemberList returns to each client, and the enabling of the watch history."""
 
 import asyncio
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""A reference model of etcd's operations and the key history, which keeps a copy of all keys per revision."""
+"""A reference model of etcd's operations and the watch history, which keeps a copy of all keys per revision."""
 
 import operator
 from collections.abc import Callable

@@ -24,7 +24,7 @@ MINUTE = 60 * SECOND
 
 @pytest.fixture
 def mvcc(state: StateHarness) -> StateHarness:
-    """Return a state at feature level 5 with the key history enabled."""
+    """Return a state at feature level 5 with the watch history enabled."""
     state.raise_level(5)
     state.done(k.SetHistory())
     return state

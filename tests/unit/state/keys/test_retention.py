@@ -1,4 +1,4 @@
-"""The bounds of the key history affect only the watches that lose events."""
+"""The bounds of the watch history affect only the watches that lose events."""
 
 import random
 from collections.abc import Iterable
