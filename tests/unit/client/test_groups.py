@@ -28,6 +28,7 @@ from coordd.errors import (
     InvalidError,
     MovedError,
     NoLeaderError,
+    NoPathError,
     OutcomeUnknownError,
     RequestError,
     TransportError,
@@ -627,6 +628,53 @@ def test_write_that_may_have_reached_a_removed_group_is_not_rerouted(fixture: Ro
     fixture.advance(5)
     assert isinstance(fixture.done[call], OutcomeUnknownError)
     assert not fixture.main.applied
+
+
+@pytest.fixture
+def behind_agent() -> RoutingFixture:
+    """Return a client that has written to the group through an agent, which reaches the group while it is in
+    `clusters`."""
+    fixture = RoutingFixture(agent=True)
+    fixture.move()
+    answer = fixture.main.answer
+
+    def relay(request: Request) -> ReplyBody:
+        if not isinstance(request.body, Elsewhere):
+            return answer(request)
+        if "group:1" not in fixture.clusters:
+            return Error(NoPathError.code, "No path to datacenter")
+        return fixture.group.answer(msgspec.structs.replace(request, body=_inner(request.body)))
+
+    fixture.main.answer = relay
+    assert isinstance(fixture.request(put(A, b"1")), Written)
+    return fixture
+
+
+@pytest.mark.parametrize("reached_group", [False, True])
+def test_write_through_an_agent_takes_effect_once_after_a_merge(
+    behind_agent: RoutingFixture, reached_group: bool
+) -> None:
+    fixture = behind_agent
+    if reached_group:
+        fixture.fault = lambda: "silence"
+        call = fixture.submit(put(A, b"2"))
+        fixture.fault = lambda: ""
+    fixture.main.owners, fixture.main.groups = [], ()
+    del fixture.clusters["group:1"]
+    if reached_group:
+        fixture.core.group_cores[0].lost("main:1", fixture.now)
+    else:
+        call = fixture.submit(put(A, b"2"))
+    fixture.advance(10)
+    assert isinstance(fixture.done[call], OutcomeUnknownError if reached_group else Written)
+    assert [*fixture.group.applied, *fixture.main.applied] == [KvPut(A, b"1"), KvPut(A, b"2")]
+
+
+def test_write_to_a_group_without_a_path_reports_that(behind_agent: RoutingFixture) -> None:
+    del behind_agent.clusters["group:1"]
+    call = behind_agent.submit(put(A), timeout=3)
+    behind_agent.advance(3)
+    assert isinstance(behind_agent.done[call], NoPathError)
 
 
 # --- randomized ---

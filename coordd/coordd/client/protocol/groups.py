@@ -24,7 +24,8 @@ Each cluster in use has a `ClientCore`, which this module drives as a shell woul
 
 **Removed groups.** While groups exist, the client refreshes the shard map every 30 s. It also does
 so when it loses a group's last server, and every second while calls wait for such a group. The map
-then also supplies the addresses of servers that have replaced the known ones.
+then also supplies the addresses of servers that have replaced the known ones. An agent's clients
+don't see a group's servers, so they treat its NoPathError like `moved`: it too means no effect.
 """
 
 import heapq
@@ -40,7 +41,7 @@ from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, OWN_CALLS,
 from coordd.client.protocol.routing import KeyRouter, Route, is_moved, next_part, with_group_offset
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.request_types import ClientRequest
-from coordd.errors import BusyError, MovedError, NoLeaderError, RequestError
+from coordd.errors import BusyError, MovedError, NoLeaderError, NoPathError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.groups import GroupInfo, Groups, ListGroups
@@ -55,13 +56,15 @@ _REFRESH_S = 30.0
 class _RoutedCall:
     """The state of a call that does not go straight to the root cluster."""
 
-    __slots__ = ("attempt", "body", "core", "redirects")
+    __slots__ = ("attempt", "body", "core", "no_path", "redirects")
 
     def __init__(self, body: Body) -> None:
         self.body = body
         """The request, or the request for the next page of a list."""
         self.redirects = 0
         """Number of `moved` replies so far."""
+        self.no_path: NoPathError | None = None
+        """The last attempt's error, if the agent had no path to the group."""
         self.core: ClientCore | None = None
         self.attempt: Call | None = None
         """The current attempt on `core`, or None while the request waits."""
@@ -219,8 +222,10 @@ class CoreWithGroups:
 
     def _on_routed_result(self, call: Call, result: Result, now: float) -> None:
         routed = self._routed[call]
+        is_in_group = routed.core is not None and routed.core is not self.root
+        routed.no_path = result if is_in_group and isinstance(result, NoPathError) else None
         routed.core = routed.attempt = None
-        if is_moved(result) and not isinstance(call.body, Elsewhere):
+        if (is_moved(result) or routed.no_path) and not isinstance(call.body, Elsewhere):
             routed.redirects += 1
             self._wait(call, now, routed.redirects)
         elif (following := next_part(routed.body, result)) is not None:
@@ -237,7 +242,8 @@ class CoreWithGroups:
     def _dispatch(self, call: Call, routed: _RoutedCall, now: float) -> None:
         """Send the call to the cluster that owns its keys, unless its deadline has passed."""
         if now >= call.deadline:
-            self._finish(call, NoLeaderError("these keys are being moved to another cluster: try again"))
+            moving = NoLeaderError("these keys are being moved to another cluster: try again")
+            self._finish(call, routed.no_path or moving)
             return
         if (route := self._route(call, routed)) is not None:
             self._send(call, routed, route, now)
