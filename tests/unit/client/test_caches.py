@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
+import jinja2
 import pytest
 from msgspec.structs import replace
 
@@ -95,6 +96,17 @@ def test_cache_follows_changes_until_the_end_of_the_block() -> None:
     assert before == {"limit": "10", "odd": "\udcff"}
     assert cache.freshness.age() > 0
     wait_for(lambda: client.subscriptions[0].closed)
+
+
+@pytest.mark.parametrize("name", ["clear", "fromkeys", "pop", "popitem", "setdefault", "update"])
+def test_key_named_like_a_dict_method_is_visible_in_jinja(name: str) -> None:
+    client, template = Client(view()), jinja2.Template(f"{{{{ settings.{name} }}}}")
+    with KvCache(client, "app/") as cache:
+        assert template.render(settings=cache.values) == ""
+        client.subscriptions[0].send(view(**{name: b"daily"}))
+        assert template.render(settings=cache.values) == "daily"
+        with pytest.raises(TypeError, match="read-only"):
+            getattr(cache.values, name)("a")
 
 
 def test_denied_cache_keeps_its_values_reports_the_error_and_subscribes_again(caplog: pytest.LogCaptureFixture) -> None:

@@ -41,13 +41,18 @@ _OUTAGE_S = 30.0
 _log = logging.getLogger("coordd.client")
 
 
+class _ReadOnlyError(AttributeError, TypeError):
+    """Jinja looks up the key in `settings.update` only after an AttributeError. Programs catch a TypeError."""
+
+
 class _ReadOnlyDict(dict[str, str]):
     """A read-only mapping that `json` and `pickle` accept, unlike a `MappingProxyType`."""
 
     def _refuse(self, *arguments: object, **options: object) -> NoReturn:
-        raise TypeError("the values of a cache are read-only: use `kv_put`, or change a copy")
+        raise _ReadOnlyError("the values of a cache are read-only: use `kv_put`, or change a copy")
 
-    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+    __setitem__ = __delitem__ = __ior__ = _refuse
+    clear = fromkeys = pop = popitem = setdefault = update = property(_refuse)
 
     def __reduce__(self) -> tuple[object, ...]:
         return dict, (dict(self),)
