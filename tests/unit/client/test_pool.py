@@ -8,6 +8,7 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -240,3 +241,17 @@ async def test_unclosed_client_survives_forks_and_exits_quietly(site: Site, prox
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=4 * TIMEOUT_S)
     assert (done.returncode, done.stderr) == (0, "")
     assert proxy.accepted == 1 + 4 + 2  # the parent, the children that make calls, and the calls at exit
+
+
+def test_connection_of_eventlet_can_be_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
+    class GreenSocket:
+        """As in eventlet 0.41, only instances have the methods of the wrapped socket."""
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(sock, name)
+
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sock:
+        with monkeypatch.context() as patch:
+            patch.setattr(pool, "socket", SimpleNamespace(**vars(socket) | {"socket": GreenSocket}))
+            pool.Connection(GreenSocket()).interrupt()
+        assert sock.recv(1, socket.MSG_DONTWAIT) == b""

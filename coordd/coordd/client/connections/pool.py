@@ -18,6 +18,7 @@ The pool has no lock, because a fork from C could copy it while it is held. A co
 the thread that pops it from `_idle`.
 """
 
+import _socket
 import atexit
 import math
 import os
@@ -109,7 +110,11 @@ class Connection:
         if not self.is_inherited:
             with suppress(OSError):
                 # SSLSocket's method would change state that is in use.
-                self._socket_class.shutdown(self.socket, socket.SHUT_RDWR)
+                kind = _socket.socket if isinstance(self.socket, _socket.socket) else self._socket_class
+                if hasattr(kind, "shutdown"):
+                    kind.shutdown(self.socket, socket.SHUT_RDWR)
+                else:  # eventlet's plain socket has the method only on the instance
+                    self.socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         if not self.owns_descriptor:
