@@ -23,7 +23,7 @@ from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function, as_label
 from coordd.client.background import subscription_log
-from coordd.client.connections import forks
+from coordd.client.connections import forks, green
 from coordd.client.connections.links import AllLinks
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.calls import Call
@@ -56,16 +56,27 @@ class Subscribed:
         self._client = client
         self.callback = callback
         self.state: Subscription | None = None
-        self.ended = False
+        self._ended = False
         self.freshness = Freshness()
         """`freshness.age()` is the age of the last view."""
         self._final_error: CoorddError | None = None
+        self._fork_hook = forks.Hook(lambda: green.when_patched(self._end_in_worker))
+
+    @property
+    def ended(self) -> bool:
+        """Return whether the subscription was closed, has failed permanently, or runs only in the
+        parent process."""
+        return self._ended or self._client._process != os.getpid()
+
+    @ended.setter
+    def ended(self, ended: bool) -> None:
+        self._ended = ended
 
     @property
     def error(self) -> CoorddError | None:
         """Return the error that has ended the subscription, or why its view is not confirmed, or
         None."""
-        if self.ended:
+        if self._ended:
             return self._final_error
         if self._client._process != os.getpid():
             return forks.inherited_error()
@@ -83,6 +94,12 @@ class Subscribed:
         self.freshness.lapse()
         if isinstance(error, RequestError):  # otherwise the application has closed the client
             log_final_error(error)
+
+    def _end_in_worker(self) -> None:
+        """Log that this subscription does not continue under gevent, unlike one over HTTP."""
+        if not self._ended:
+            self._fail(error := forks.inherited_error())
+            subscription_log.warning("a subscription has ended: %s, or subscribe over HTTP", error)
 
     def close(self) -> None:
         """Cancel the subscription. No callback starts after this returns, but one may still be

@@ -5,6 +5,7 @@ import os
 import socket
 import ssl
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -20,18 +21,19 @@ from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
 from coordd.client.blocking import log_final_error
 from coordd.client.connections import forks
-from coordd.client.connections.green import PatchLocal, silence_exit_in_child
+from coordd.client.connections.green import PatchLocal, silence_exit_in_child, when_patched
 from coordd.client.connections.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls
 from coordd.client.connections.http_exchange import RECEIVE_BYTES, Exchange
 from coordd.client.connections.long_poll import LongPoll
 from coordd.client.connections.pool import Connection, Pool
 from coordd.client.protocol.blocking_query import WAIT_S, BlockingQuery, QueryLog
+from coordd.client.protocol.calls import policy_of
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.client.signals import reraise_from_handler
 from coordd.client.token_rotation import TokenFile
-from coordd.errors import ConflictError, CoorddError, RequestError, TransportError
+from coordd.errors import AgentUnreachableError, ConflictError, CoorddError, RequestError, TransportError
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
@@ -121,9 +123,18 @@ class HttpClient(AnyClient):
         self.renewer = Renewer(lambda ask: begin(self.ask, ask))  # renewals don't wait for the executor
 
     def after_fork(self) -> None:
-        """Refuse all requests in this child process if the parent holds or awaits a lock."""
+        """Refuse new requests in this child process if the parent holds or awaits a lock. Under
+        gevent, resume the subscriptions."""
         self._is_inherited |= not self.renewer.is_idle
+        inherited = tuple(self._subscribed)
         self._reset_threads()
+        if inherited:
+            self._subscribed.update(inherited)
+            when_patched(self._resume_subscriptions)
+
+    def _resume_subscriptions(self) -> None:
+        for subscribed in tuple(self._subscribed):
+            subscribed._resume_in_child(self._query_log.get())
 
     def _reopen(self) -> "HttpClient":
         """Return a new client with the same settings, for a forked child."""
@@ -135,7 +146,7 @@ class HttpClient(AnyClient):
 
     def _check_process(self) -> None:
         forks.exit_if_inherited()
-        if self._is_inherited:
+        if self._is_inherited and _poll_cancellation.get() is None:  # a poll can't affect the parent's locks
             raise forks.inherited_error()
 
     @property
@@ -180,6 +191,8 @@ class HttpClient(AnyClient):
             try:
                 reply = self._run(exchange, cancellation)
             except CoorddError as error:
+                if cancellation.process != os.getpid() and not policy_of(ask.body).has_effect:
+                    raise AgentUnreachableError(str(error)) from error  # retryable, so a loop of reads continues
                 if not cancellation.is_cancelled:
                     self._connected = frozenset((self.address,) if isinstance(error, ConflictError) else ())
                 raise
@@ -243,10 +256,10 @@ class HttpClient(AnyClient):
         self._check_process()
         token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
         state = BlockingQuery(query, settings.clock(), token=token, log=self._query_log.get())
-        cancellation = _Cancellation()
+        cancellations = defaultdict(_Cancellation, {os.getpid(): _Cancellation()})
 
         def poll(read: ClientRequest[ReadResult]) -> ReadResult:
-            _poll_cancellation.set(cancellation)
+            _poll_cancellation.set(cancellations[os.getpid()])
             try:
                 return self.ask(read)
             finally:
@@ -257,6 +270,6 @@ class HttpClient(AnyClient):
                 log_final_error(view)
             callback(view)
 
-        subscribed = HttpSubscribed.of(state, poll, deliver, cancellation.cancel)
+        subscribed = HttpSubscribed.of(state, poll, deliver, lambda: cancellations[os.getpid()].cancel())
         self._subscribed.add(subscribed)
         return subscribed

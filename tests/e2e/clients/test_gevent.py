@@ -70,33 +70,76 @@ import gc, os, traceback
 from greenlet import greenlet
 from coordd.client import request_types
 from coordd.client.connections.http_exchange import Exchange
+from coordd.client.http_client import HttpSubscribed
 from tests.support.waiting import wait_for
 
 def running_loops():
     frames = [each.gr_frame for each in gc.get_objects() if isinstance(each, greenlet) and each.gr_frame]
     files = {{os.path.basename(frame.f_code.co_filename) for top in frames for frame, _ in traceback.walk_stack(top)}}
-    return files & {{"ephemeral.py", "long_poll.py", "renewer.py"}}
+    return sorted(files & {{"ephemeral.py", "renewer.py"}})
+
+def polls():
+    return [each for each in gc.get_objects() if isinstance(each, HttpSubscribed) and not each.ended]
 
 name, views, sent = f"app-{{os.getpid()}}", [], []
 client, locker = connect(timeout={TIMEOUT_S}), connect(timeout={TIMEOUT_S})
 with Service(client, name, ttl=3), locker.lock(name, ttl=3600), KvCache(client, name) as cache:
-    subscription = client.subscribe(KvGet(name), views.append)
+    subscription = locker.subscribe(KvGet(name), views.append)
     wait_for(lambda: views, "the first view")
-    assert len(running_loops()) == 3
+    assert len(running_loops()) == len(polls()) == 2
     pending = [client.start(request_types.read(KvGet(name))) for _ in range(20)]
     if not (child := os.fork()):
         parts = Exchange.parts
         Exchange.parts = lambda exchange: sent.append(exchange) or parts(exchange)
         wait_for(lambda: not running_loops(), "the parent's loops to exit")
-        assert "parent" in str(subscription.error) and "parent" in str(pending[-1].exception({TIMEOUT_S}))
-        assert not sent
-        client.kv_put(name, "child")
-        wait_for(lambda: cache.values, "the change in the child")
+        assert "parent" in str(pending[-1].exception({TIMEOUT_S}))
+        assert polls() == [subscription]
+        wait_for(lambda: len(sent) > 1, "the child's second poll")
+        assert all(each._pool is locker._pool and each._ask.body.query == KvGet(name) for each in sent)
         assert len(views) == 1
+        client.kv_put(name, "child")
+        wait_for(lambda: cache.values and len(views) == 2 and not subscription.error, "the change in the child")
+        locker.close()
+        assert subscription.ended
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
     assert not any(each.exception({TIMEOUT_S}) for each in pending)
     wait_for(lambda: cache.values and len(views) == 2, "the change in the parent")
+"""
+
+FORK_DURING_READS = f"""
+import gevent, gevent.event, os
+from tests.support.waiting import wait_for
+
+name, values, leaders, forked = f"app-{{os.getpid()}}", [], [], gevent.event.Event()
+client = connect(timeout={TIMEOUT_S})
+
+def store(view):
+    values.append(None)
+    forked.wait()
+    values.append(client.kv_get(name).value)
+
+client.kv_put(name, "1")
+client.subscribe(KvGet(name), store)
+observer = gevent.spawn(leaders.extend, client.observe(name))
+wait_for(lambda: values and leaders, "the first results")
+if not (child := os.fork()):
+    forked.set()
+    wait_for(lambda: b"1" in values, "the interrupted callback to be repeated")
+    with client.election(name, "child", ttl=3600):
+        wait_for(lambda: observer.dead or leaders[-1], "the leader")
+    os._exit(observer.dead)
+assert os.waitpid(child, 0)[1] == 0
+"""
+
+SUBSCRIBING_APP = """
+import json
+values = []
+connect().subscribe(KvGet("app-mode"), lambda view: values.append(view.value.pairs[0].value.decode()))
+
+def application(environ, start_response):
+    start_response("200 OK", [])
+    return [json.dumps(values).encode()]
 """
 
 LOCKING_APP = f"""
@@ -200,13 +243,30 @@ def test_client_from_before_the_patch_blocks_no_greenlet(environment: dict[str, 
 
 
 @both_schemes
-def test_forked_child_continues_no_background_work(
+def test_forked_child_continues_only_subscriptions(
     environment: dict[str, str], capfd: pytest.CaptureFixture[str]
 ) -> None:
     # gevent's default resolver uses native threads, so a greenlet that resolves at the fork never wakes in the child.
     with python(environment | {"GEVENT_RESOLVER": "block"}, "-c", PATCH + IMPORT + FORK) as program:
         assert program.wait(3 * TIMEOUT_S) == 0
     assert "Traceback" not in capfd.readouterr().err
+
+
+def test_forked_child_continues_interrupted_readers(environment: dict[str, str]) -> None:
+    with python(environment | {"GEVENT_RESOLVER": "block"}, "-c", PATCH + IMPORT + FORK_DURING_READS) as program:
+        assert program.wait(3 * TIMEOUT_S) == 0
+
+
+@both_schemes
+@pytest.mark.parametrize("prelude", [PATCH + IMPORT, IMPORT], ids=["app-patches", "worker-patches"])
+def test_subscription_continues_in_a_preloaded_worker(
+    deployment: Deployment, environment: dict[str, str], tmp_path: Path, prelude: str
+) -> None:
+    deployment.admin.kv_put("app-mode", "a")
+    with gunicorn(environment, tmp_path, prelude + SUBSCRIBING_APP) as port:
+        wait_for(lambda: get(port) == ["a"], "the first value")
+        deployment.admin.kv_put("app-mode", "b")
+        wait_for(lambda: get(port) == ["a", "b"], "the change")
 
 
 @both_schemes

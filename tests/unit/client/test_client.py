@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coordd.client import AsyncClient, Client, ClientRequest, request_types, settings
+from coordd.client import AsyncClient, Client, ClientRequest, connect, request_types, settings
 from coordd.client.http_client import HttpClient
 from coordd.client.protocol import core
 from coordd.errors import (
@@ -52,6 +52,7 @@ from coordd.transport.clients import ClientSocket, close_context, open_context
 from coordd.transport.security import generate
 from coordd.types import ServerId
 from tests.support.garbage import no_collector
+from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 from tests.unit.client.fake_server import FakeServer, FakeWrites, command_of, fake_server, listing
 
@@ -436,6 +437,17 @@ def test_client_used_after_a_fork_raises() -> None:
                 os._exit(2)
         assert os.waitpid(child, 0)[1] == 0
         assert client.kv_get("k") == PAIR
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+@pytest.mark.parametrize("url", ["http://127.0.0.1:{port}", "{directory}/agent.sock"])
+def test_subscription_whose_thread_the_child_lacks_has_ended_there(url: str, tmp_path: Path) -> None:
+    with connect(url.format(port=own_ports(1)[0], directory=tmp_path)) as client:
+        subscription = client.subscribe(KvGet("k"), print)
+        if not (child := os.fork()):
+            os._exit(0 if subscription.ended and "parent" in str(subscription.error) else 1)
+        assert os.waitpid(child, 0)[1] == 0
+        assert not subscription.ended
 
 
 def test_client_connects_to_an_agents_socket(tmp_path: Path) -> None:

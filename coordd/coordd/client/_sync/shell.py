@@ -93,7 +93,8 @@ def subscribe(
         receive(error, Freshness())
         return lambda: None
     freshness.set_result(subscription.freshness)
-    return lambda: subscription.close()
+    hook = forks.Hook(lambda: subscription.close())  # a cache subscribes again when a child first reads it
+    return lambda: hook.after_fork()
 
 
 def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]":

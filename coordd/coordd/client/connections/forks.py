@@ -6,7 +6,8 @@ not touch connections that the parent still uses.
 A server that forks from C, such as uWSGI, runs no at-fork hooks. Only the process id shows that fork.
 
 Under gevent, threads are greenlets, which do survive a fork. So background work begins with
-`start_thread`, and calls `exit_if_inherited` after each wait and before each request.
+`start_thread`, and calls `exit_if_inherited` after each wait and before each request. Only a
+subscription is then restarted in the child, by `LongPoll._resume_in_child`.
 """
 
 import os

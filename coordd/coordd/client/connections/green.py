@@ -4,9 +4,12 @@ The patch may come after a client was created, as under `gunicorn --preload -k g
 waits for a mutex or queue from before the patch blocks all other greenlets.
 """
 
+import _thread
 import os
+import sys
 import threading
 from collections.abc import Callable
+from importlib import import_module
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -15,6 +18,25 @@ T = TypeVar("T")
 def is_patched() -> bool:
     """Return whether threads are greenlets."""
     return threading.get_ident.__module__ != "_thread"
+
+
+def when_patched(function: Callable[[], None]) -> None:
+    """Call a function now if threads are greenlets, or else whenever gevent's `patch_all` has made them so."""
+    if is_patched():
+        function()
+    elif "gevent" in sys.modules:  # gunicorn's master imports gevent, but only its workers patch
+        events = import_module("gevent.events")
+
+        def on_event(event: object) -> None:
+            if isinstance(event, events.GeventDidPatchAllEvent) and is_patched():
+                function()
+
+        events.subscribers.append(on_event)
+
+
+def spawn(function: Callable[[], object]) -> None:
+    """Schedule a greenlet. Unlike `Thread.start`, this runs no other greenlet, so an at-fork hook may call it."""
+    _thread.start_new_thread(function, ())
 
 
 def silence_exit_in_child() -> None:

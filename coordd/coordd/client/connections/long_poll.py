@@ -2,15 +2,16 @@
 
 import os
 import threading
+import time
 from collections.abc import Callable
 from typing import Self
 
 from coordd.backoff import MAX_RETRY_S
 from coordd.client import settings
 from coordd.client.blocking import show
-from coordd.client.connections import forks
+from coordd.client.connections import forks, green
 from coordd.client.freshness import Freshness
-from coordd.client.protocol.blocking_query import BlockingQuery, RepeatedRead
+from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog, RepeatedRead
 from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError
@@ -19,6 +20,8 @@ from coordd.types import Index
 
 PAUSE_S = MAX_RETRY_S
 """The longest delay after a failed read, as in `RetryPolicy`."""
+_INHERITED_CALLBACK_S = 3.0
+"""How long a child waits for a callback that was running at the fork."""
 
 
 class LongPoll:
@@ -67,12 +70,15 @@ class LongPoll:
         interval_s: float,
         release: Callable[[], None],
     ) -> None:
-        self._state = state
+        self._state, self._attempt, self._interval_s = state, attempt, interval_s
         self._process = os.getpid()
         self._callback = callback
         self._release = release
-        self._ended = threading.Event()
-        forks.start_thread(lambda: self._run(attempt, interval_s), "coordd-reads")
+        self._is_closed = self._is_in_callback = False
+        self._delivered: View | None = None
+        """The last view for which the callback has returned."""
+        self._wakeup = threading.Event()
+        forks.start_thread(self._run, "coordd-reads")
 
     @property
     def freshness(self) -> Freshness:
@@ -83,7 +89,7 @@ class LongPoll:
     def error(self) -> CoorddError | None:
         """Return the error that has ended the subscription, or why its view is not confirmed, or
         None."""
-        if self._process != os.getpid() and not self.ended:
+        if self._process != os.getpid() and not self._is_closed:
             return forks.inherited_error("this subscription")
         error = self._state.error
         if error is None and not self.ended and is_overdue(self.freshness):  # the read is still pending
@@ -92,38 +98,65 @@ class LongPoll:
 
     @property
     def ended(self) -> bool:
-        """Return whether the subscription was closed, or has failed permanently."""
-        return self._ended.is_set()
+        """Return whether the subscription was closed, has failed permanently, or runs only in the
+        parent process."""
+        return self._is_closed or self._process != os.getpid()
 
     def close(self) -> None:
         """Cancel the subscription. A callback may still be running."""
-        self._ended.set()
+        self._is_closed = True
+        if self._process == os.getpid():  # a fork may have copied the event's lock while it was held
+            self._wakeup.set()
         self._release()
 
-    def _run(self, attempt: Callable[[], ReadResult], interval_s: float) -> None:
+    def _resume_in_child(self, log: QueryLog) -> None:
+        """Continue on a new greenlet. The parent's greenlet exits, or never wakes if it was resolving a name."""
+        if self._is_closed or self._process == os.getpid():
+            return
+        process = self._process = os.getpid()
+        self._wakeup = threading.Event()
+
+        def run() -> None:
+            deadline = settings.clock() + _INHERITED_CALLBACK_S
+            while self._is_in_callback and settings.clock() < deadline:
+                time.sleep(0.05)
+            if process == os.getpid():  # a daemon forks twice
+                self._is_in_callback = False
+                self._state.rewind(self._delivered, log)
+                self._run()
+
+        green.spawn(lambda: forks.start_thread(run, "coordd-reads"))
+
+    def _run(self) -> None:
+        process = self._process
         try:
-            while not self.ended:
-                self._ended.wait(self._step(attempt, interval_s))
+            while not self._is_closed and self._process == process:
+                self._wakeup.wait(self._step())
                 forks.exit_if_inherited()
         except CoorddError as error:
-            self._ended.set()
+            self._is_closed = True
             show(self._callback, error)
         finally:
-            if self._process == os.getpid():
+            if process == os.getpid():
                 self._state.close()
                 self.close()
 
-    def _step(self, attempt: Callable[[], ReadResult], interval_s: float) -> float:
+    def _step(self) -> float:
         """Read once, and return the seconds until the next read. Raises: a permanent error."""
         try:
-            result = attempt()
+            result = self._attempt()
         except CoorddError as error:
-            if self.ended:
+            if self._is_closed:
                 return 0.0
             delay = self._state.failed(error, settings.clock())
             if not error.retryable:
                 show(self._callback, error)
             return delay
-        if not self.ended and (view := self._state.received(result, settings.clock())) is not None:
-            show(self._callback, view)
-        return interval_s
+        if not self._is_closed and (view := self._state.received(result, settings.clock())) is not None:
+            self._is_in_callback = True
+            try:
+                show(self._callback, view)
+                self._delivered = view
+            finally:
+                self._is_in_callback = False
+        return self._interval_s

@@ -170,6 +170,11 @@ class RepeatedRead:
         self._check_age(now)
         return delay
 
+    def rewind(self, view: View | None, log: QueryLog) -> None:
+        """Continue in a forked child, after the last view that the caller has processed."""
+        self._view, self.index = view, 0 if view is None else view.index
+        self._log, self._has_warned = log, False
+
     def close(self) -> None:
         """Let the view age, and stop counting it in the log."""
         self.freshness.lapse()
@@ -280,6 +285,10 @@ class BlockingQuery(RepeatedRead):
         else:
             self._must_read = False
         return super().failed(error, now)
+
+    def rewind(self, view: View | None, log: QueryLog) -> None:
+        super().rewind(view, log)
+        self._must_read = True
 
     def _view_received(self, result: ReadResult, status: ViewStatus, now: float) -> View | None:
         delivered = self._view.index if self._view is not None else 0
