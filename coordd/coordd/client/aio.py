@@ -54,6 +54,8 @@ class AsyncClient(AsyncRequests):
     - `on_members`: called with `cluster_members` whenever they or their leader change.
     - `other_keys`: fallback public keys by numeric address, tried if a server rejects the key in
       `servers`.
+    - `cleanup_timeout`: the seconds for which the end of the client's `async with` block waits for
+      cancelled tasks to release their locks.
     - `connector`: opens the connections; for simulations.
 
     Raises: ConfigError if an argument is invalid.
@@ -73,8 +75,10 @@ class AsyncClient(AsyncRequests):
         on_members: Callable[[tuple[ServerInfo, ...]], None] | None = None,
         other_keys: Mapping[str, str] = MappingProxyType({}),
         connector: Connector = Connection,
+        cleanup_timeout: float = 2.0,
     ) -> None:
         self.timeout = settings.seconds(timeout, "timeout")
+        self.cleanup_timeout = settings.non_negative_seconds(cleanup_timeout, "cleanup_timeout")
         settings.require_strings(agent=agent, datacenter=datacenter)
         servers = settings.server_list(servers)
         core = ClientCore(
@@ -113,12 +117,16 @@ class AsyncClient(AsyncRequests):
         forks.register(self)
 
     @classmethod
-    def from_environment(cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> Self:
+    def from_environment(
+        cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0, cleanup_timeout: float = 2.0
+    ) -> Self:
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
         (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""
         environ = os.environ if environ is None else environ
         servers, agent = settings.endpoints(environ)
-        return cls(servers, agent=agent, timeout=timeout, **settings.token_arguments(environ))
+        return cls(
+            servers, agent=agent, timeout=timeout, cleanup_timeout=cleanup_timeout, **settings.token_arguments(environ)
+        )
 
     async def __aenter__(self) -> Self:
         self._begin()
@@ -127,7 +135,7 @@ class AsyncClient(AsyncRequests):
     async def __aexit__(self, *exception: object) -> None:
         try:
             if not self._closed:
-                await drain(self)
+                await drain(self, self.cleanup_timeout)
             for unregister in [] if self._closed else self._core.unregister_requests():
                 with suppress(CoorddError):
                     await self.ask(unregister)

@@ -43,7 +43,8 @@ _MAX_CONNECTIONS = 32
 
 
 class AsyncHttpClient(AsyncRequests):
-    """An asyncio client that asks an agent over HTTP or HTTPS. It has the arguments of `HttpClient`.
+    """An asyncio client that asks an agent over HTTP or HTTPS. It has the arguments of `HttpClient`,
+    and the `cleanup_timeout` of `AsyncClient`.
 
     Raises: ConfigError.
     """
@@ -58,8 +59,10 @@ class AsyncHttpClient(AsyncRequests):
         tls: Tls | None = None,
         auth: str = "",
         datacenter: str = "",
+        cleanup_timeout: float = 2.0,
     ) -> None:
         self.timeout = seconds(timeout, "timeout")
+        self.cleanup_timeout = settings.non_negative_seconds(cleanup_timeout, "cleanup_timeout")
         self._http = HttpAgent(address, token, tls, auth, datacenter, token_file)
         self.agent = self.address = self._http.address
         self._datacenter = datacenter
@@ -83,7 +86,7 @@ class AsyncHttpClient(AsyncRequests):
     async def __aexit__(self, *exception: object) -> None:
         try:
             if not self._closed:
-                await drain(self)
+                await drain(self, self.cleanup_timeout)
         finally:
             self.close()
 

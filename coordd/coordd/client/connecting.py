@@ -31,6 +31,9 @@ def connect(environ: Mapping[str, str] | str | None = None, *, timeout: float = 
     `connect("http://10.0.0.1:8500")`, `connect("ipc:///run/coordd/agent.sock")`. With a URL, all
     other settings still come from the environment.
 
+    `connect_async` and the asyncio clients also take `cleanup_timeout`, by default 2: the seconds for
+    which the end of the client's `async with` block waits for cancelled tasks to release their locks.
+
     Raises: ConfigError.
     """
     is_http, arguments = _arguments(environ)
@@ -38,7 +41,7 @@ def connect(environ: Mapping[str, str] | str | None = None, *, timeout: float = 
 
 
 def connect_async(
-    environ: Mapping[str, str] | str | None = None, *, timeout: float = 10.0
+    environ: Mapping[str, str] | str | None = None, *, timeout: float = 10.0, cleanup_timeout: float = 2.0
 ) -> "AsyncClient | AsyncHttpClient":
     """Like `connect`, for asyncio: `async with connect_async() as client`."""
     # Programs with threads don't pay for importing asyncio.
@@ -46,7 +49,7 @@ def connect_async(
     from coordd.client.async_http_client import AsyncHttpClient
 
     is_http, arguments = _arguments(environ)
-    return (AsyncHttpClient if is_http else AsyncClient)(**arguments, timeout=timeout)
+    return (AsyncHttpClient if is_http else AsyncClient)(**arguments, timeout=timeout, cleanup_timeout=cleanup_timeout)
 
 
 def _arguments(environ: Mapping[str, str] | str | None) -> tuple[bool, dict[str, Any]]:

@@ -35,6 +35,13 @@ def seconds(value: object, name: str = "a duration") -> float:
     return value
 
 
+def non_negative_seconds(value: object, name: str) -> float:
+    """Return a number of seconds. Raises: InvalidError if it is negative or not finite."""
+    if (number := seconds(value, name)) < 0:
+        raise InvalidError(f"{name} must be at least 0 seconds, not {value!r}")
+    return number
+
+
 def require_type(name: str, value: object, kinds: type | tuple[type, ...], expected: str) -> None:
     """Raise ConfigError if an argument has another type. The error omits the value, which may be a secret."""
     if not isinstance(value, kinds):

@@ -1,6 +1,7 @@
 """The arguments of the clients' constructors and of `connect`."""
 
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import pytest
@@ -28,6 +29,13 @@ def test_argument_of_the_wrong_type_is_named(create: Any, valid: dict[str, objec
         with pytest.raises((ConfigError, InvalidError), match=f"^{name} must be") as raised:
             create(**valid | {name: value})
         assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("value", [-1, float("inf"), float("nan"), "10", None])
+def test_invalid_cleanup_timeout_is_refused(value: Any) -> None:
+    for create in partial(connect_async, URL), partial(connect_async, SOCKET), AsyncClient.from_environment:
+        with pytest.raises(InvalidError, match=r"^cleanup_timeout must be"):
+            create(cleanup_timeout=value)
 
 
 def test_token_and_token_file_exclude_each_other() -> None:

@@ -107,8 +107,7 @@ async def test_cancellation_does_not_wait_for_an_outage(
             await client.kv_put("a", "1")
 
     monkeypatch.setattr(AsyncHttpClient, "ask", ask)
-    monkeypatch.setattr(cleanup, "_EXIT_WAIT_S", TIMEOUT_S)
-    async with AsyncHttpClient("unused") as client:
+    async with AsyncHttpClient("unused", cleanup_timeout=TIMEOUT_S) as client:
         task = asyncio.create_task(work())
         await asyncio.wait_for(down.wait(), TIMEOUT_S)
         task.cancel()

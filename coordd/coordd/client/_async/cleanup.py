@@ -5,6 +5,7 @@ since the next lock has a new session or calls `wait_for_cleanups`.
 Undoing an upgrade is not, because it could undo the next upgrade.
 """
 
+import logging
 import sys
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -16,6 +17,7 @@ from coordd.errors import CoorddError
 
 _CANCELLED_WAIT_S = 0.3
 _EXIT_WAIT_S = 2.0
+_log = logging.getLogger("coordd.client")
 
 _pending: dict[Event, tuple[object, Worker]] = {}
 """The client and the task of each cleanup in the background, by the event that its completion sets."""
@@ -55,11 +57,19 @@ async def wait_for_cleanups(client: object) -> None:
             await join(worker)
 
 
-async def drain(client: object) -> None:
+async def drain(client: object, seconds: float = _EXIT_WAIT_S) -> None:
     """Give the cleanups of a client a last chance before it is closed."""
-    deadline = clock() + _EXIT_WAIT_S
-    for done, (owner, worker) in _pending.copy().items():
-        if has_ended(worker):
-            _pending.pop(done, None)
-        elif owner is client:
-            await wait(done, deadline - clock())
+    deadline = clock() + seconds
+    try:
+        for done, (owner, worker) in _pending.copy().items():
+            if has_ended(worker):
+                _pending.pop(done, None)
+            elif owner is client:
+                await wait(done, deadline - clock())
+    finally:  # before Python 3.11.3, a timeout in a cancelled task raises CancelledError
+        if any(owner is client for owner, _ in _pending.copy().values()):
+            _log.warning(
+                "a lock's release is unfinished, so the lock may stay held until its TTL expires: "
+                "increase the client's `cleanup_timeout` (%g s) to wait longer",
+                seconds,
+            )
