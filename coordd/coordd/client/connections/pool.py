@@ -110,7 +110,8 @@ class Connection:
         if not self.is_inherited:
             with suppress(OSError):
                 # SSLSocket's method would change state that is in use.
-                kind = _socket.socket if isinstance(self.socket, _socket.socket) else self._socket_class
+                sock: object = self.socket  # a green socket may wrap a real one
+                kind = _socket.socket if isinstance(sock, _socket.socket) else self._socket_class
                 if hasattr(kind, "shutdown"):
                     kind.shutdown(self.socket, socket.SHUT_RDWR)
                 else:  # eventlet's plain socket has the method only on the instance
