@@ -1,8 +1,8 @@
 # Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
-.PHONY: demo install test test-all dev check coverage clients format generate lock bench sim screenshots deb release
+.PHONY: demo install test test-all test-unprivileged dev check coverage clients format generate lock bench sim screenshots deb release
 
-demo:
-	python3 -m venv .venv && .venv/bin/pip install '.[cli,etcd]' && .venv/bin/coordctl demo
+demo: | .venv/bin/pip
+	.venv/bin/pip install '.[cli,etcd]' && .venv/bin/coordctl demo
 
 test: install
 	.venv/bin/pytest -q -n 2 --dist loadgroup $(ARGS)
@@ -12,15 +12,19 @@ test-all: install
 	.venv/bin/pytest -q -n 2 --dist loadgroup -m 'not (processes or extended)' $(ARGS)
 	.venv/bin/pytest -q -n 3 --dist loadgroup -m 'processes and not extended' $(ARGS)
 
+# The gate's tests that need no root, no further program and no git history.
+test-unprivileged: install
+	.venv/bin/pytest -q -n 2 --dist loadgroup -m 'not (needs or extended)' $(ARGS)
+
 # Older versions of pip apply the first variable to the build backend too, and newer ones need the second.
 LOCKED = PIP_CONSTRAINT=requirements.lock PIP_BUILD_CONSTRAINT=requirements.lock
 
-install:
-	python3 -m venv .venv && $(LOCKED) .venv/bin/pip install '.[dev]'
+install: | .venv/bin/pip
+	$(LOCKED) .venv/bin/pip install '.[dev]'
 
 # An editable installation. `demo` and `test` replace it with the built package.
-dev:
-	python3 -m venv .venv && $(LOCKED) .venv/bin/pip install -e '.[dev]'
+dev: | .venv/bin/pip
+	$(LOCKED) .venv/bin/pip install -e '.[dev]'
 
 # Locks the newest versions that pyproject.toml allows. Use the oldest supported Python, whose versions suit all.
 lock:
@@ -74,6 +78,10 @@ sim: | .venv/bin/lint-imports
 
 screenshots: | .venv/bin/lint-imports
 	.venv/bin/python -m tests.e2e.ui.screenshots
+
+# An existing .venv stays as it is, because creating it again with another python3 would break it.
+.venv/bin/pip:
+	python3 -m venv .venv
 
 .venv/bin/lint-imports:
 	$(MAKE) dev
