@@ -1,6 +1,6 @@
 """The table of CI's jobs. The first three stages are the gate. tests/lint/test_jobs.py checks that each test runs once."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 STATIC, DETERMINISTIC, PROCESSES, EXTENDED = "static", "deterministic", "processes", "extended"
@@ -14,16 +14,29 @@ class Job(NamedTuple):
     purpose: str
     commands: tuple[str, ...]
     """Shell commands, with .venv/bin first in the PATH."""
-    minutes: int = MAX_MINUTES
-    """The budget of wall time, on two slow cores. The summary reports it, and nothing enforces it."""
+    minutes: int | None = None
+    """The measured wall time on two slow cores, rounded up. Whoever runs a job that lacks it enters it."""
     paths: tuple[str, ...] = ()
     """`--changed` selects the job if a changed path begins with one of these."""
     cores: int = 2
     """With 1, it may run beside a neighbour in the table that also has 1."""
     packages: str = ""
     """The Debian packages that it needs besides `PACKAGES`."""
+    conda_forge: str = ""
+    """The keys of `CONDA_FORGE` that it needs, and `micromamba` if the job itself installs programs with it."""
     may_be_left_out: bool = False
     """Whether it needs a third-party program that its registry may drop."""
+
+    @property
+    def budget(self) -> int:
+        """Return the minutes that the job may take. The summary reports the budget, and nothing enforces it."""
+        return MAX_MINUTES if self.minutes is None else self.minutes
+
+
+class Requirement(NamedTuple):
+    check: str
+    """A shell command that succeeds if the host meets the requirement."""
+    advice: str
 
 
 def below(directory: str, names: str) -> tuple[str, ...]:
@@ -59,18 +72,52 @@ def third_party(name: str, purpose: str, *commands: str, **fields: object) -> Jo
     return extended(name, purpose, *commands, may_be_left_out=True, **fields)
 
 
-def subject(name: str, purpose: str, minutes: int, paths: tuple[str, ...], directory: str = "") -> Job:
+def subject(
+    name: str, purpose: str, minutes: int, paths: tuple[str, ...], directory: str = "", **fields: object
+) -> Job:
     """Return the job for the extended tests in one directory of tests/e2e, by default that with the job's name."""
     own = tests(f"e2e/{directory or name}")
     elsewhere = (path for path in PACKAGE_TESTS + RECOVERY_TESTS if path.startswith(own))
     command = pytest(3, "extended", own, ignore=elsewhere)
-    return extended(name, purpose, command, minutes=minutes, paths=own + paths)
+    return extended(name, purpose, command, minutes=minutes, paths=own + paths, **fields)
 
 
-PACKAGES = """chromium chromium-driver cron curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc haproxy iproute2 jq
-    libc6-dev mmdebstrap musl-tools nftables nginx openssl postgresql prometheus python3-venv rclone systemd
-    systemd-container unbound"""
-"""The programs that tests need beyond Python (tests/support/runner/needs.py)."""
+# How CI provides what the tests declare with the marker `needs`. tests/lint/test_jobs.py checks that nothing is missing.
+PACKAGES = """ca-certificates chromium chromium-driver cron curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc git haproxy
+    iproute2 jq less libc6-dev make man-db mmdebstrap musl-tools nftables nginx openssl postgresql prometheus
+    python3-venv rclone sqlite3 systemd systemd-container unbound"""
+"""The Debian packages that every job gets."""
+PACKAGE_OF = {
+    "chromedriver": "chromium-driver",
+    "dig": "dnsutils",
+    "dnsmasq": "dnsmasq-base",
+    "ip": "iproute2",
+    "man": "man-db",
+    "mkfs.ext4": "e2fsprogs",
+    "musl-gcc": "musl-tools",
+    "nft": "nftables",
+    "promtool": "prometheus",
+    "systemd-analyze": "systemd",
+    "systemd-nspawn": "systemd-container",
+}
+"""The programs whose package has another name."""
+ALWAYS_THERE = "bash dpkg dpkg-deb flock setpriv sha256sum unshare npm systemd-resolved"
+"""Every Debian has these programs, except the last two, which .ci/setup always provides."""
+CONDA_FORGE = {"helm": "helm", "coredns": "coredns", "rclone": "/opt/rclone/bin/rclone"}
+"""The programs that Debian lacks, with the command of each. They require micromamba, so the gate uses none."""
+HOST = {
+    "root": Requirement("((EUID == 0))", "run it as root, or run `make check test-unprivileged`"),
+    "apt-get": Requirement("command -v apt-get", "use Debian 12"),
+    "mounts": Requirement("unshare --mount true", "run it as root; a container also needs CAP_SYS_ADMIN"),
+    "control groups": Requirement("grep ' - cgroup2 ' /proc/self/mountinfo", "mount a file system of type cgroup2"),
+    "history": Requirement(
+        "[[ $(git rev-parse --is-shallow-repository) == false ]]",
+        "use a full git clone that you own, or run `git fetch --unshallow`",
+    ),
+    "micromamba": Requirement("command -v micromamba", "install it from conda-forge, and put it in the PATH"),
+}
+"""The requirements that .ci/setup can't install. A run checks them first."""
+
 ENGINES = "aardvark-dns conntrack containerd containernetworking-plugins iptables netavark podman podman-compose runc"
 
 SIM = "python -m tests.correctness.sim"
@@ -102,7 +149,9 @@ STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_s
 PACKAGE_TESTS = tests("e2e/systemd/test_package.py e2e/systemd/test_package_files.py")
 RECOVERY_TESTS = tests("e2e/systemd/test_recovery.py")
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
-OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS
+CHART_TESTS = tests("unit/settings/test_helm_chart.py reference/test_kubernetes_manifest.py")
+COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py")
+OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS + COREDNS_TESTS
 
 SUBJECTS = (
     subject("backups", "saving, archiving and restoring", 4, BACKUPS + cli("setup/backups.py")),
@@ -132,6 +181,7 @@ SUBJECTS = (
         2,
         ACCESS + MANUAL + STARTUP + core("processes resolver settings") + agent("httpserver"),
         directory="processes",
+        conda_forge="helm",
     ),
     subject(
         "systemd",
@@ -160,30 +210,44 @@ _LOADED = (
     tests("e2e/systemd e2e/ui e2e/upgrades"),
     tests("e2e/backups e2e/datacenters e2e/groups e2e/members e2e/processes"),
 )
-_NEW_SEEDS = {"raft": tests("unit/raft"), "state": tests("unit/state")}
 
 
-def under_load(part: int, paths: Iterable[str], ignore: Iterable[str]) -> Job:
+def under_load(part: int, paths: Iterable[str], ignore: Iterable[str], **fields: object) -> Job:
     command = (
         f"yes >/dev/null & yes >/dev/null & {NEW_SEED} COORDD_SEED=$seed {pytest(3, 'processes', paths, ignore=ignore)}"
     )
-    return extended(f"loaded-{part}", "the tests with real processes, with a new seed and under CPU load", command)
+    purpose = "the tests with real processes, with a new seed and under CPU load"
+    return extended(f"loaded-{part}", purpose, command, **fields)
 
 
-def with_new_seed(name: str, paths: Iterable[str], ignore: Iterable[str] = ()) -> Job:
+def with_new_seed(name: str, paths: Iterable[str], ignore: Iterable[str] = (), **fields: object) -> Job:
     variables = "COORDD_SEED=$seed COORDD_EXAMPLES=300 COORDD_LAB_SEEDS=50"
     selection = pytest(2, "not (processes or lint or extended)", paths, ignore=ignore)
     command = f"{NEW_SEED} {variables} {selection} --hypothesis-seed=$seed --timeout 900"
-    return extended(f"new-seeds-{name}", "randomized tests with a new seed", command)
+    return extended(f"new-seeds-{name}", "randomized tests with a new seed", command, **fields)
 
 
-def helm(name: str, scenarios: str) -> Job:
+def matrix(part: int, **fields: object) -> Job:
+    command, paths = f"python -m tests.e2e.matrix --part {part}/2", MEMBERS + BACKUPS + GROUPS + tests("e2e/matrix")
+    return extended(f"matrix-{part}", "each feature survives each event", command, paths=paths, **fields)
+
+
+def kubernetes(name: str, purpose: str, **fields: object) -> Job:
+    command, paths = f"{CLIENTS} kubernetes-{name}", agent("etcd") + tests(f"compat/clients/kubernetes_{name}.py")
+    return third_party(
+        f"kubernetes-{name}", purpose, command, paths=paths, packages=ENGINES, conda_forge="micromamba", **fields
+    )
+
+
+def helm(name: str, scenarios: str, **fields: object) -> Job:
     return third_party(
         f"helm-{name}",
         "the Helm chart on a real Kubernetes",
         f"COORDD_SCENARIOS={scenarios} .ci/with-podman {CLIENTS} helm",
         paths=("configs/helm", "configs/containers", *tests("compat/clients/helm"), *STARTUP),
         packages=ENGINES,
+        conda_forge="helm micromamba",
+        **fields,
     )
 
 
@@ -238,7 +302,7 @@ JOBS = (
     extended(
         "main-jobs",
         "the long tests of keys, locks, services and the demo, and the clients' contract under further faults",
-        pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + tests("e2e/large e2e/neighbours")),
+        pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + tests("e2e/large e2e/neighbours") + COREDNS_TESTS),
         minutes=5,
         paths=tests(
             "e2e/clients e2e/keys e2e/locks e2e/services unit/cli/backups unit/cli/dev unit/cli/locks unit/testing"
@@ -247,6 +311,23 @@ JOBS = (
         + below("docs", "dns.md examples from-etcd.md reference/services.md watches.md")
         + agent("catalog cluster dns httpserver keys requests services")
         + cli("backups commands/keys commands/locks demo dev locks sync versions watching"),
+    ),
+    extended(
+        "chart",
+        "what the Helm chart renders, and the manifest that is generated from it",
+        pytest(2, "extended and not processes", CHART_TESTS),
+        paths=("configs/helm", "configs/containers/kubernetes.yaml", "package_version.py", *CHART_TESTS)
+        + core("server/settings.py server/join_settings.py settings")
+        + agent("catalog/etcd_endpoint.py settings.py")
+        + tests("reference/kubernetes_manifest.py support/helm.py"),
+        conda_forge="helm",
+    ),
+    extended(
+        "coredns",
+        "the manual's settings for CoreDNS",
+        f"pytest -q -m extended {' '.join(COREDNS_TESTS)}",
+        paths=agent("dns") + below("docs", "dns.md kubernetes.md") + COREDNS_TESTS,
+        conda_forge="coredns",
     ),
     extended(
         "coverage",
@@ -260,6 +341,7 @@ JOBS = (
         "the README's tests and the unit tests on the newest Python and dependencies",
         ".ci/newest",
         paths=("pyproject.toml", "requirements.lock", "build_hook.py"),
+        conda_forge="micromamba",
     ),
     extended(
         "mutations",
@@ -276,7 +358,7 @@ JOBS = (
     extended(
         "more-seeds",
         "further seeds and sizes of the unit tests, and many fixed seeds of each simulator",
-        pytest(2, "extended and not processes", ignore=tests("e2e unit/raft") + COST_TESTS),
+        pytest(2, "extended and not processes", ignore=tests("e2e unit/raft") + COST_TESTS + CHART_TESTS),
         f"{SIM} --seeds 1..50 --seconds 30 --jobs 2 --quiet",
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",
@@ -289,25 +371,21 @@ JOBS = (
         f"{SIM}.agents.operator --seeds 1..200 --jobs 2",
         paths=MEMBERS + BACKUPS + IDENTITY + tests("correctness/sim/agents/operator"),
     ),
-    *(with_new_seed(name, paths) for name, paths in _NEW_SEEDS.items()),
-    with_new_seed("others", (), ignore=sum(_NEW_SEEDS.values(), ())),
+    with_new_seed("raft", tests("unit/raft")),
+    with_new_seed("state", tests("unit/state")),
+    with_new_seed("others", (), ignore=tests("unit/raft unit/state")),
     extended(
         "new-seeds-simulators",
         "the simulators with new seeds",
         f"{NEW_SEED} {SIM} --seeds $seed..$((seed + 19)) --seconds 30 --jobs 2 --quiet --no-floors",
         f"{NEW_SEED} {SIM}.agents --seeds $seed..$((seed + 19)) --jobs 2",
     ),
-    *(under_load(part, paths, PACKAGE_TESTS) for part, paths in enumerate(_LOADED, start=1)),
-    under_load(len(_LOADED) + 1, (), sum(_LOADED, OWN_JOB_TESTS)),
-    *(
-        extended(
-            f"matrix-{part}",
-            "each feature survives each event",
-            f"python -m tests.e2e.matrix --part {part}/2",
-            paths=MEMBERS + BACKUPS + GROUPS + tests("e2e/matrix"),
-        )
-        for part in (1, 2)
-    ),
+    under_load(1, _LOADED[0], ()),
+    under_load(2, _LOADED[1], PACKAGE_TESTS, conda_forge="rclone"),
+    under_load(3, _LOADED[2], (), conda_forge="helm"),
+    under_load(4, (), sum(_LOADED, OWN_JOB_TESTS)),
+    matrix(1),
+    matrix(2),
     extended(
         "drills",
         "the manual's procedures, from each initial state",
@@ -356,7 +434,8 @@ JOBS = (
         " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
         f"pytest -q -m extended {' '.join(PACKAGE_TESTS)}",
         paths=("release", "systemd", "package_version.py", "pyproject.toml", "requirements.lock", *PACKAGE_TESTS),
-        packages="lintian man-db",
+        packages="lintian",
+        conda_forge="helm",
     ),
     extended(
         "recovery",
@@ -370,6 +449,7 @@ JOBS = (
             *core("backups"),
             *tests("e2e/systemd"),
         ),
+        conda_forge="rclone",
     ),
     extended(
         "rolling-upgrade",
@@ -421,6 +501,7 @@ JOBS = (
         "third-party clients of Consul and etcd",
         CLIENTS,
         paths=CONSUL + ETCD + tests("compat/clients"),
+        conda_forge="micromamba",
     ),
     third_party(
         "patroni",
@@ -434,6 +515,7 @@ JOBS = (
         "python -m tests.compat.engines",
         paths=agent("containers services") + tests("compat/engines"),
         packages=f"{ENGINES} busybox-static docker.io slirp4netns",
+        conda_forge="micromamba",
     ),
     third_party(
         "compose",
@@ -448,17 +530,13 @@ JOBS = (
         f".ci/with-podman {CLIENTS} kubernetes-cluster",
         paths=("configs/containers", *STARTUP, *tests("compat/clients/kubernetes_cluster.py")),
         packages=ENGINES,
+        conda_forge="micromamba",
     ),
     helm("upgrade", "upgrade"),
     helm("pods", "single,template,pods,restricted"),
     helm("recovery", "restore,recover,spread"),
-    *(
-        third_party(name, purpose, f"{CLIENTS} {name}", paths=agent("etcd") + tests(file), packages=ENGINES)
-        for name, purpose, file in (
-            ("kubernetes-day", "a day of Kubernetes' controllers", "compat/clients/kubernetes_day.py"),
-            ("kubernetes-large", "Kubernetes with much data", "compat/clients/kubernetes_large.py"),
-        )
-    ),
+    kubernetes("day", "a day of Kubernetes' controllers"),
+    kubernetes("large", "Kubernetes with much data"),
     third_party(
         "partial-failures",
         "a bad server or link costs no lock and no healthy instance, on real networks",
@@ -493,7 +571,10 @@ JOBS = (
 )
 
 
-def setup(jobs: Iterable[Job]) -> Job:
+def setup(jobs: Collection[Job]) -> Job:
     """Return the job that installs what these jobs need."""
     packages = sorted({*PACKAGES.split(), *(package for job in jobs for package in job.packages.split())})
-    return Job("setup", "", "", (f".ci/setup {' '.join(packages)}",), minutes=2)
+    programs = sorted(
+        {f"conda-forge/{name}" for job in jobs for name in job.conda_forge.split() if name in CONDA_FORGE}
+    )
+    return Job("setup", "", "", (f".ci/setup {' '.join(packages + programs)}",), minutes=2)

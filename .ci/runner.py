@@ -1,13 +1,15 @@
 """Run the jobs of jobs.py. Without arguments, run the gate.
 
 A run continues after a failure. It keeps each job's output in .ci/logs, and exits with 1 if a job has failed.
-A job that exceeds its budget is reported, and still passes.
+A job that exceeds its budget is reported, and still passes. If the host lacks something that can't be installed, the
+run says so at its start, and exits with 2.
 """
 
 import argparse
 import contextlib
 import itertools
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from jobs import EXTENDED, JOBS, Job, setup
+from jobs import CONDA_FORGE, EXTENDED, HOST, JOBS, STATIC, Job, setup
 
 ROOT = Path(__file__).parents[1]
 LOGS = ROOT / ".ci" / "logs"
@@ -27,6 +29,7 @@ TIMEOUT_S = 45 * 60
 """Only for a job that hangs. No budget exceeds `jobs.MAX_MINUTES`."""
 LEFT_OUT = 3
 """The exit code of a command whose third-party program is no longer available (tests/support/packages.py)."""
+DEFAULT_BUDGETS = "* This budget is only the default. After a run, enter the job's time as `minutes` in .ci/jobs.py."
 _running: set[int] = set()
 """The process groups of the running jobs."""
 
@@ -45,6 +48,22 @@ def environment() -> dict[str, str]:
     variables["PYTEST_ADDOPTS"] = f"--durations=20 {os.environ.get('PYTEST_ADDOPTS', '')}"
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of processes would compile the same modules
     return variables
+
+
+def requirements(jobs: Collection[Job]) -> list[str]:
+    """Return the keys of `HOST` that these jobs require."""
+    required = ["root", "apt-get"]
+    if any(job.stage != STATIC for job in jobs):
+        required += ["mounts", "control groups", "history"]
+    programs = {CONDA_FORGE.get(name, name) for job in jobs for name in job.conda_forge.split()}
+    if not all(shutil.which(program, path=environment()["PATH"]) for program in programs):
+        required.append("micromamba")
+    return required
+
+
+def is_met(requirement: str) -> bool:
+    command = ["bash", "-c", HOST[requirement].check]
+    return subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, check=False).returncode == 0
 
 
 def execute(command: str, log: Path, deadline: float) -> tuple[int, float]:
@@ -109,13 +128,27 @@ def run_jobs(jobs: Sequence[Job], logs: Path) -> Iterator[Result]:
             yield from pool.map(run_job, neighbours, itertools.repeat(logs))
 
 
+def default_mark(job: Job) -> str:
+    return "*" if job.minutes is None else ""
+
+
+def list_jobs(jobs: Sequence[Job]) -> None:
+    for job in jobs:
+        print(f"{job.stage:15}{job.name:22}{job.budget:3} min{default_mark(job):2}{job.purpose}")
+    defaults = sum(job.budget for job in jobs if default_mark(job))
+    total = f"{len(jobs)} jobs, with budgets of {sum(job.budget for job in jobs)} minutes"
+    print(f"{total}, of which {defaults} are defaults\n{DEFAULT_BUDGETS}" if defaults else total)
+
+
 def summarize(results: Sequence[Result], logs: Path) -> int:
     """Print a line for each job and the commands that repeat the failed ones, and return the exit code."""
     print(f"\n== summary; the logs are in {logs}")
     print(f"{'':32}{'wall':>7}{'CPU':>7}{'budget':>8}")
     for job, outcome, wall_s, cpu_s in results:
-        times = f"{minutes(wall_s):>7}{minutes(cpu_s):>7}{minutes(60 * job.minutes):>8}"
-        print(f"{job.name:22}{outcome:10}{times}{'  over budget' if wall_s > 60 * job.minutes else ''}")
+        times = f"{minutes(wall_s):>7}{minutes(cpu_s):>7}{minutes(60 * job.budget):>8}{default_mark(job)}"
+        print(f"{job.name:22}{outcome:10}{times}{'  over budget' if wall_s > 60 * job.budget else ''}")
+    if any(default_mark(result.job) for result in results):
+        print(DEFAULT_BUDGETS)
     failed = [result.job.name for result in results if result.outcome == "FAILED"]
     for name in failed:
         print(f"to repeat: .ci/run {name}")
@@ -124,8 +157,9 @@ def summarize(results: Sequence[Result], logs: Path) -> int:
 
 def select(names: Collection[str], changed: Collection[str] = ()) -> list[Job]:
     """Return the jobs with these names or stages, and those that cover these paths, in the table's order."""
+    paths = [path for path in changed if Path(path).name != "DESIGN.md"]  # only the gate's lint tests read these files
     return [
-        job for job in JOBS if {job.name, job.stage} & {*names} or any(path.startswith(job.paths) for path in changed)
+        job for job in JOBS if {job.name, job.stage} & {*names} or any(path.startswith(job.paths) for path in paths)
     ]
 
 
@@ -166,10 +200,12 @@ def parse(arguments: Sequence[str]) -> tuple[list[Job], bool]:
 def main() -> int:
     jobs, only_list = parse(sys.argv[1:])
     if only_list or not jobs:
-        for job in jobs:
-            print(f"{job.stage:15}{job.name:22}{job.minutes:3} min  {job.purpose}")
-        print(f"{len(jobs)} jobs, with budgets of {sum(job.minutes for job in jobs)} minutes")
+        list_jobs(jobs)
         return 0
+    if missing := [name for name in requirements(jobs) if not is_met(name)]:
+        for name in missing:
+            print(f".ci/run needs {name}: {HOST[name].advice}", file=sys.stderr)
+        return 2
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, stop)
     LOGS.mkdir(exist_ok=True)

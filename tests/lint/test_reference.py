@@ -1,11 +1,10 @@
-"""The reference pages and the Kubernetes manifest match the code. `make generate` updates them."""
+"""The reference pages match the code. `make generate` updates them."""
 
 import re
 import typing
 
 import pytest
 
-from tests.reference.kubernetes_manifest import MANIFEST, manifest
 from tests.reference.pages import DIRECTORY, PAGES
 
 
@@ -17,11 +16,6 @@ def test_page_is_current(name: str) -> None:
 @pytest.mark.timeout(900)  # thousands of requests
 def test_http_page_is_current() -> None:
     assert (DIRECTORY / "http.md").read_text(encoding="utf-8") == PAGES["http"]()
-
-
-@pytest.mark.needs("helm")
-def test_manifest_is_current() -> None:
-    assert MANIFEST.read_text(encoding="utf-8") == manifest()
 
 
 @pytest.mark.parametrize(

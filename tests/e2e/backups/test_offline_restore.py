@@ -16,7 +16,7 @@ from package_version import HISTORY
 from tests.support.agents import coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster, get_value, put, retry
 from tests.support.group_cluster import GroupCluster
-from tests.support.released import is_in_history, unpack
+from tests.support.released import unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
@@ -64,10 +64,9 @@ def test_tokens_and_revisions_grow_when_one_backup_is_restored_twice(tmp_path: P
             before = after
 
 
+@pytest.mark.needs("history")
 @pytest.mark.parametrize("commit", [pytest.param(row.commit, id=row.release) for row in HISTORY if row.release])
 def test_release_runs_the_data_restored_from_its_backup(tmp_path: Path, commit: str) -> None:
-    if not is_in_history(commit):
-        pytest.skip("needs earlier releases in the git history")
     file, release = tmp_path / "a.snap", {"PYTHONPATH": unpack(tmp_path, commit)}
     with ServerCluster(tmp_path / "lost", count=1) as lost:
         lost.servers[0].environment = release

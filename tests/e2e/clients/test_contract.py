@@ -3,7 +3,6 @@
 import asyncio
 import re
 from collections.abc import Callable, Iterator
-from functools import cache
 from importlib import import_module
 
 import pytest
@@ -17,7 +16,6 @@ from tests.e2e.clients.faults import Fault
 from tests.e2e.clients.rounds import CLIENTS, ROUNDS, Trials, run_round
 from tests.e2e.clients.trial import Variant
 from tests.reference import python as reference
-from tests.support.released import is_in_history
 from tests.support.runner.needs import is_there
 
 pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(900)]
@@ -25,19 +23,19 @@ pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(900)]
 Results = Callable[[Fault], Trials]
 
 IN_THE_GATE = (faults.NO_FAULT, faults.LEADER_KILLED, faults.AGENT_KILLED)
-
-has_history = cache(is_in_history)
+NEEDS_OF_ROUTES = {"proxy": "nginx", "released_agent": "history"}
 
 _ONLY_FOR_THE_CLIENT = {"Freshness.confirm", "Freshness.lapse"}
 """A client calls these itself, on the object that an application reads."""
 
 
-def find_obstacle(variant: Variant) -> str:
-    if variant.route == "proxy" and not is_there("nginx"):
-        return "needs nginx"
-    if variant.route == "released_agent" and not has_history():
-        return "the release is not in the repository's history"
-    return ""
+def can_run(variant: Variant) -> bool:
+    return variant.route not in NEEDS_OF_ROUTES or is_there(NEEDS_OF_ROUTES[variant.route])
+
+
+def marks(fault: Fault, variant: Variant) -> list[pytest.MarkDecorator]:
+    needs = [pytest.mark.needs(NEEDS_OF_ROUTES[variant.route])] if variant.route in NEEDS_OF_ROUTES else []
+    return needs if fault in IN_THE_GATE else [*needs, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +47,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Results]:
         if fault not in rounds:
             assert all(rounds.values()), "an earlier round has left the cluster broken"
             rounds[fault] = {}
-            variants = [variant for variant in ROUNDS[fault] if not find_obstacle(variant)]
+            variants = [variant for variant in ROUNDS[fault] if can_run(variant)]
             rounds[fault] = asyncio.run(run_round(deployment, fault, variants))
         assert rounds[fault], "the round has failed: see its first test"
         return rounds[fault]
@@ -62,16 +60,12 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Results]:
 @pytest.mark.parametrize(
     ("fault", "variant"),
     [
-        pytest.param(
-            fault, each, id=f"{fault.name}-{each.name}", marks=() if fault in IN_THE_GATE else pytest.mark.extended
-        )
+        pytest.param(fault, each, id=f"{fault.name}-{each.name}", marks=marks(fault, each))
         for fault in ROUNDS
         for each in ROUNDS[fault]
     ],
 )
 def test_case(results: Results, fault: Fault, variant: Variant, case: str) -> None:
-    if obstacle := find_obstacle(variant):
-        pytest.skip(obstacle)
     if failure := results(fault)[variant, case].failure:
         raise failure
 

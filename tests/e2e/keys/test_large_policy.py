@@ -98,7 +98,7 @@ def test_raft_group_enforces_a_large_policy(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not released.is_in_history("a5af06c4"), reason="the release is not in this clone")
+@pytest.mark.needs("history")
 def test_agent_of_0_3_0_fails_closed_for_that_token_only(cluster: ServerCluster, tmp_path: Path) -> None:
     (source := tmp_path / "released").mkdir()
     rules = {"agent_prefix": {"": "read"}}

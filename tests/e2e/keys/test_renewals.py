@@ -85,7 +85,7 @@ def test_sessions_of_a_restricted_token_are_renewed_across_a_leader_change(clust
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not released.is_in_history(), reason="needs the last release in the git history")
+@pytest.mark.needs("history")
 @pytest.mark.parametrize("older", ["server", "agent"])
 def test_sessions_are_renewed_during_a_rolling_upgrade(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()

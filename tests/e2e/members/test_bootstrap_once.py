@@ -227,6 +227,7 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
             assert any("two clusters are named test" in text for text in health.advice)
 
 
+@pytest.mark.needs("history")
 @pytest.mark.parametrize("older", ["s1", "s2"])
 def test_server_of_0_3_takes_part_only_without_initial_acl(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()

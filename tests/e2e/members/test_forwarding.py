@@ -20,7 +20,6 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 RULES = '{"key_prefix": {"mine/": "write"}, "session_prefix": {"": "write"}, "node_prefix": {"": "write"}}'
 BEFORE_FORWARDING = "a5af06c4"
-needs_release = pytest.mark.skipif(not released.is_in_history(BEFORE_FORWARDING), reason="needs the project's history")
 
 
 def hide_leader(cluster: ServerCluster, **settings: Any) -> str:
@@ -89,7 +88,7 @@ def test_restricted_user_is_served_through_a_follower(tmp_path: Path) -> None:
         wait_for(lambda: forwarded_outcomes() == {"done", "denied"}, "both outcomes in the leader's audit log")
 
 
-@needs_release
+@pytest.mark.needs("history")
 @pytest.mark.parametrize("older", ["leader", "followers"])
 def test_older_servers_redirect_and_nothing_vanishes(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()

@@ -24,7 +24,7 @@ from tests.support.agents import coordctl, run_coordctl
 from tests.support.helm import CHART, render, server_settings
 from tests.support.launchers import python_launcher
 from tests.support.ports import own_ports
-from tests.support.released import is_in_history, unpack
+from tests.support.released import unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SETUP_ACL, CHECK_UPGRADE = (
@@ -110,8 +110,7 @@ def test_new_cluster_is_closed_without_the_job_which_then_adds_no_token(tmp_path
         assert manager.read(ListTokens()).value.tokens == before
 
 
-@pytest.mark.needs("helm")
-@pytest.mark.skipif(not is_in_history(LAST_RELEASE_WITHOUT_INITIAL_ACL), reason="needs the project's history")
+@pytest.mark.needs("helm", "history")
 def test_older_image_ignores_the_initial_tokens_and_is_closed_by_the_job(tmp_path: Path) -> None:
     add_tokens(tmp_path, *NAMES)
     (tmp_path / "source").mkdir()

@@ -26,8 +26,7 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
     pytest.mark.extended,
-    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "make", "mmdebstrap", S3_SERVER),
-    pytest.mark.skipif(not released.is_in_history(), reason="needs the repository's history"),
+    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "make", "mmdebstrap", "history", S3_SERVER),
     pytest.mark.timeout(1800),
     pytest.mark.xdist_group("hosts"),
 ]

@@ -16,7 +16,7 @@ from tests.support.agents import coordctl, run_coordctl
 from tests.support.cluster import ServerProcess
 from tests.support.group_cluster import GroupCluster
 from tests.support.moments import time_between_writes
-from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, is_in_history, unpack
+from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, unpack
 from tests.support.waiting import wait_for
 from tests.support.writers import Writers, violations
 
@@ -24,7 +24,7 @@ BEFORE_HOLDS = "d2d2f475"
 """The last release whose servers don't support `coordctl operator upgrade hold`."""
 LEVELS = {milestone.commit: milestone.level for milestone in HISTORY}
 
-pytestmark = pytest.mark.skipif(not is_in_history(BEFORE_HOLDS), reason="needs earlier releases in the git history")
+pytestmark = pytest.mark.needs("history")
 
 
 def newest_in(directory: Path) -> Path:

@@ -8,7 +8,7 @@ from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import KvChange, KvRead, Put, ReadRange, SetHistory
 from tests.e2e.state_files import fill, state_file
 from tests.support.cluster import ServerCluster, ServerProcess, retry
-from tests.support.released import is_in_history, unpack
+from tests.support.released import unpack
 from tests.support.state.layouts import ROWID_TABLES, rowid_tables
 from tests.support.waiting import wait_for
 
@@ -22,7 +22,7 @@ trailing_entries = 10
 state_checkpoint_ms = 100
 """
 
-pytestmark = pytest.mark.skipif(not is_in_history(WITHOUT_ROWIDS), reason="needs earlier releases in the git history")
+pytestmark = pytest.mark.needs("history")
 
 
 def send_snapshot(cluster: ServerCluster, leader: ServerProcess, follower: ServerProcess) -> None:

@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.identity_provider import Signer
-from tests.support.released import is_in_history, unpack
+from tests.support.released import unpack
 from tests.support.seeds import seeded_rng
 from tests.support.waiting import TIMEOUT_S
 
-pytestmark = pytest.mark.skipif(not is_in_history(), reason="needs earlier releases in the git history")
+pytestmark = pytest.mark.needs("history")
 
 METHODS, LOGINS = 40, 6
 SIGNER = Signer("key")

@@ -1,6 +1,6 @@
 """Test requirements: `@pytest.mark.needs("root", "unbound")` skips a test if one of them is missing.
 
-A requirement is the name of a program, or a key of `OTHERS`.
+A requirement is the name of a program, or a key of `OTHERS`. The tables in .ci/jobs.py say how CI provides each.
 """
 
 import functools
@@ -10,6 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
+from package_version import HISTORY
+from tests.support.released import is_in_history
 
 __all__ = ["RESOLVED", "control_groups", "is_there", "skip_without"]
 
@@ -36,6 +39,7 @@ OTHERS: dict[str, Callable[[], object]] = {
     "root": lambda: os.geteuid() == 0,
     "mounts": lambda: os.geteuid() == 0 and _may_mount(),  # namespaces too
     "control groups": control_groups,
+    "history": lambda: is_in_history(HISTORY[0].commit),  # a shallow clone lacks the earlier releases
     "systemd-resolved": lambda: any(map(os.path.exists, RESOLVED)),
 }
 """Requirements other than programs on the PATH."""

@@ -15,10 +15,10 @@ from coordd.settings.environment import AGENT, SERVER, load_settings, unknown_va
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
 from coordd_agent.settings import AgentSettings
 from tests.support.helm import CHART, objects, pods, render, server_settings, variables
-from tests.support.released import LAST_RELEASE, is_in_history
+from tests.support.released import LAST_RELEASE
 from tests.unit.settings.examples import CONFIGS
 
-pytestmark = pytest.mark.needs("helm")
+pytestmark = [pytest.mark.extended, pytest.mark.needs("helm")]
 EVERYTHING = (
     "acl.enabled=true",
     "prometheus.enabled=true",
@@ -75,7 +75,7 @@ def test_subchart_can_be_renamed_and_switched_off(tmp_path: Path) -> None:
     assert not objects(*values, "coordd.enabled=false", release="shop", chart=tmp_path)
 
 
-@pytest.mark.skipif(not is_in_history(), reason="needs the project's history")
+@pytest.mark.needs("history")
 def test_released_values_suffice(tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's defaults with those of the installed chart."""
     chart = shutil.copytree(CHART, tmp_path / "chart")

@@ -1,4 +1,4 @@
-"""dnsmasq, Unbound, CoreDNS, systemd-resolved, HAProxy, glibc, musl and nginx work as docs/dns.md describes."""
+"""dnsmasq, Unbound, systemd-resolved, HAProxy, glibc, musl and nginx work as docs/dns.md describes."""
 
 import asyncio
 import json
@@ -88,18 +88,6 @@ async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) 
                 assert [record.address for record in reply.answer[-1]] == ["10.0.0.3"], name
             assert (await ask(agent, "dangling.service.coord", "A")).rcode() == dns.rcode.NOERROR
             assert (await ask(port, "dangling.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
-
-
-@pytest.mark.needs("coredns")
-@pytest.mark.parametrize("page", ["dns.md", "kubernetes.md"])
-async def test_coredns(tmp_path: Path, page: str) -> None:
-    (port,) = own_ports(1)
-    services, file = catalog(), tmp_path / "Corefile"
-    async with serving(services, DnsSettings()) as (_, agent):
-        file.write_text(documented_config("coredns", agent, page).replace(":53 ", " ").replace("{", f"{{\nbind {HOST}"))
-        async with running("coredns", "-conf", str(file), "-dns.port", str(port)):
-            await check_names(port)
-            await check_scaling(services, port)
 
 
 @pytest.mark.needs("mounts", "ip", "systemd-resolved")

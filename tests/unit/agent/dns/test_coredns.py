@@ -1,0 +1,23 @@
+"""CoreDNS works as docs/dns.md and docs/kubernetes.md describe."""
+
+from pathlib import Path
+
+import pytest
+
+from coordd_agent.settings import DnsSettings
+from tests.support.ports import own_ports
+from tests.unit.agent.dns.programs import catalog, check_names, check_scaling, documented_config, running
+from tests.unit.agent.dns.sockets import HOST, serving
+
+pytestmark = [pytest.mark.processes, pytest.mark.extended, pytest.mark.needs("coredns")]
+
+
+@pytest.mark.parametrize("page", ["dns.md", "kubernetes.md"])
+async def test_coredns(tmp_path: Path, page: str) -> None:
+    (port,) = own_ports(1)
+    services, file = catalog(), tmp_path / "Corefile"
+    async with serving(services, DnsSettings()) as (_, agent):
+        file.write_text(documented_config("coredns", agent, page).replace(":53 ", " ").replace("{", f"{{\nbind {HOST}"))
+        async with running("coredns", "-conf", str(file), "-dns.port", str(port)):
+            await check_names(port)
+            await check_scaling(services, port)
