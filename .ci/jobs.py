@@ -15,7 +15,7 @@ class Job(NamedTuple):
     commands: tuple[str, ...]
     """Shell commands, with .venv/bin first in the PATH."""
     minutes: int | None = None
-    """The measured wall time on two slow cores, rounded up. Whoever runs a job that lacks it enters it."""
+    """The measured wall time on two slow cores, rounded up. Enter it after the first run of the job."""
     paths: tuple[str, ...] = ()
     """`--changed` selects the job if a changed path begins with one of these."""
     cores: int = 2
@@ -316,7 +316,8 @@ JOBS = (
         "chart",
         "what the Helm chart renders, and the manifest that is generated from it",
         pytest(2, "extended and not processes", CHART_TESTS),
-        paths=("configs/helm", "configs/containers/kubernetes.yaml", "package_version.py", *CHART_TESTS)
+        paths=CHART_TESTS
+        + below("configs", "helm containers/kubernetes.yaml")
         + core("server/settings.py server/join_settings.py settings")
         + agent("catalog/etcd_endpoint.py settings.py")
         + tests("reference/kubernetes_manifest.py support/helm.py"),
@@ -358,7 +359,9 @@ JOBS = (
     extended(
         "more-seeds",
         "further seeds and sizes of the unit tests, and many fixed seeds of each simulator",
-        pytest(2, "extended and not processes", ignore=tests("e2e unit/raft") + COST_TESTS + CHART_TESTS),
+        pytest(
+            2, "extended and not processes", ignore=tests("e2e unit/raft") + COST_TESTS + CHART_TESTS + COREDNS_TESTS
+        ),
         f"{SIM} --seeds 1..50 --seconds 30 --jobs 2 --quiet",
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",

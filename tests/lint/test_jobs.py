@@ -3,6 +3,8 @@
 import functools
 import importlib
 import itertools
+import json
+import os
 import re
 import shlex
 import subprocess
@@ -30,6 +32,17 @@ FILES = [str(file.relative_to(ROOT)) for file in (ROOT / "tests").rglob("test_*.
 COMMANDS = [command for job in jobs.JOBS for command in job.commands]
 OWN_MARKERS = ("slow", "processes", "extended", "gate", "promised", "needs")
 """The markers that a test can declare, and that jobs select by."""
+PRINT_NEEDS = """
+import json, sys, pytest
+
+class Plugin:
+    def pytest_collection_finish(self, session):
+        for item in session.items:
+            needs = [need for mark in item.iter_markers("needs") for need in mark.args]
+            print(json.dumps([item.nodeid.partition("::")[0], [mark.name for mark in item.iter_markers()], needs]))
+
+sys.exit(pytest.main(["--collect-only", "-qqq", "-m", "needs", *sys.argv[1:]], [Plugin()]))
+"""
 
 
 @functools.cache
@@ -82,6 +95,71 @@ def misplaced(table: Iterable[object]) -> list[tuple[str, Set[str], list[str]]]:
     return wrong
 
 
+@functools.cache
+def declared_needs() -> set[tuple[str, frozenset[str], str]]:
+    """Return each need that a test declares, with the test's file and markers."""
+    files = [file for file in FILES if "mark.needs(" in (ROOT / file).read_text(encoding="utf-8")]
+    command, environment = [sys.executable, "-c", PRINT_NEEDS, *files], os.environ | {"PYTEST_ADDOPTS": ""}
+    output = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
+    tests = [json.loads(line) for line in output.splitlines() if line.startswith("[")]
+    return {(file, frozenset(markers), need) for file, markers, needs in tests for need in needs}
+
+
+def unmet_needs(job: object) -> set[str]:
+    """Return the needs of the job's tests that .ci/setup does not install, and that a run does not check first."""
+    installed = shlex.split(jobs.setup([job]).commands[0])
+    provided = {*installed, *jobs.ALWAYS_THERE.split(), *runner.requirements([job])}
+    provided |= {program for name, program in jobs.CONDA_FORGE.items() if f"conda-forge/{name}" in installed}
+    commands = [re.sub(r".* (?=pytest -q)", "", command) for command in job.commands]  # also those with a new seed
+    return {
+        need
+        for file, markers, need in declared_needs()
+        if jobs.PACKAGE_OF.get(need, need) not in provided
+        and any(selects(command, file, markers) for command in commands)
+    }
+
+
+def test_each_job_gets_what_its_tests_need() -> None:
+    assert {job.name: needs for job in jobs.JOBS if (needs := unmet_needs(job))} == {}
+
+
+def test_missing_package_and_program_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "PACKAGES", jobs.PACKAGES.replace("man-db", ""))
+    slow, chart = runner.select(["slow", "chart"])
+    assert unmet_needs(slow) == {"man"}
+    assert unmet_needs(chart._replace(conda_forge="")) == {"helm"}
+
+
+def test_only_extended_jobs_need_micromamba(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner.shutil, "which", lambda *_, **__: None)
+    gate = runner.parse([])[0]
+    assert "micromamba" not in runner.requirements(gate)
+    assert "conda-forge" not in jobs.setup(gate).commands[0]
+    for name in ("chart", "newest"):
+        assert "micromamba" in runner.requirements(runner.select([name]))
+
+
+def test_run_starts_no_job_on_a_host_that_lacks_a_requirement(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(runner, "ROOT", tmp_path)  # not a clone
+    monkeypatch.setattr(runner, "HOST", jobs.HOST | {"mounts": jobs.Requirement("false", "allow them")})
+    monkeypatch.setattr(runner, "run_job", lambda *_: pytest.fail("a job has started"))
+    monkeypatch.setattr(sys, "argv", [".ci/run"])
+    assert runner.main() == 2
+    assert re.search(r"needs mounts: allow them\n.*needs history: .*--unshallow", capsys.readouterr().err, re.DOTALL)
+
+
+@pytest.mark.needs("make")
+@pytest.mark.parametrize("target", ["demo", "dev", "install", "test-unprivileged"])
+def test_make_creates_the_environment_only_if_it_is_missing(tmp_path: Path, target: str) -> None:
+    command = ["make", "--dry-run", "--file", ROOT / "Makefile", target]
+    assert "-m venv" in subprocess.check_output(command, cwd=tmp_path, text=True)
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    (tmp_path / ".venv/bin/pip").touch()
+    assert "-m venv" not in subprocess.check_output(command, cwd=tmp_path, text=True)
+
+
 def test_each_test_runs_once() -> None:
     assert misplaced(jobs.JOBS) == []
 
@@ -126,6 +204,11 @@ def test_changed_paths_select_their_extended_jobs(tmp_path: Path, monkeypatch: p
     assert selected("lint") == {"last-release", "lint", "release", "ui"}
     with pytest.raises(SystemExit, match="2"):
         runner.parse(["--changed", "nothing"])
+
+
+def test_design_file_selects_no_job() -> None:
+    assert runner.select([], ["coordd/coordd/raft/DESIGN.md", "agent/coordd_agent/dns/DESIGN.md"]) == []
+    assert runner.select([], ["coordd/coordd/raft/DESIGN.md", "coordd/coordd/raft/election.py"])
 
 
 def test_each_file_with_tests_is_collected() -> None:
@@ -190,6 +273,14 @@ def test_summary_has_the_times_and_does_not_enforce_the_budget(
     assert result.cpu_s >= 1.2, "the children of both commands count"
     assert runner.summarize([result._replace(wall_s=75.0, cpu_s=119.8)], tmp_path) == 0
     assert re.search(r"busy +passed +1:15 +2:00 +0:00  over budget", capsys.readouterr().out)
+
+
+def test_default_budgets_are_marked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    table = [jobs.Job("new", "", "", ()), jobs.Job("measured", "", "", (), minutes=jobs.MAX_MINUTES)]
+    runner.list_jobs(table)
+    assert re.search(r"30 min\* \n +measured +30 min  \n.* of which 30 are defaults", capsys.readouterr().out)
+    runner.summarize([runner.Result(job, "passed", 1, 1) for job in table], tmp_path)
+    assert re.search(r"30:00\*\nmeasured .* 30:00\n\* This budget is only the default", capsys.readouterr().out)
 
 
 def test_job_that_hangs_fails_and_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
