@@ -327,6 +327,7 @@ JOBS = (
         "coredns",
         "the manual's settings for CoreDNS",
         f"pytest -q -m extended {' '.join(COREDNS_TESTS)}",
+        minutes=1,
         paths=agent("dns") + below("docs", "dns.md kubernetes.md") + COREDNS_TESTS,
         conda_forge="coredns",
     ),
