@@ -24,7 +24,7 @@ from coordd.client.connections import forks
 from coordd.client.connections.green import PatchLocal, silence_exit_in_child, when_patched
 from coordd.client.connections.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls
 from coordd.client.connections.http_exchange import RECEIVE_BYTES, Exchange
-from coordd.client.connections.long_poll import LongPoll
+from coordd.client.connections.long_poll import LongPoll, is_poll_thread
 from coordd.client.connections.pool import Connection, Pool
 from coordd.client.protocol.blocking_query import WAIT_S, BlockingQuery, QueryLog
 from coordd.client.protocol.calls import policy_of
@@ -124,11 +124,11 @@ class HttpClient(AnyClient):
 
     def after_fork(self) -> None:
         """Refuse new requests in this child process if the parent holds or awaits a lock. Under
-        gevent, resume the subscriptions."""
+        gevent, resume the subscriptions, unless a callback has forked: it would run and fork again."""
         self._is_inherited |= not self.renewer.is_idle
         inherited = tuple(self._subscribed)
         self._reset_threads()
-        if inherited:
+        if inherited and not is_poll_thread.get():
             self._subscribed.update(inherited)
             when_patched(self._resume_subscriptions)
 

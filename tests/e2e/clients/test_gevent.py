@@ -132,6 +132,28 @@ if not (child := os.fork()):
 assert os.waitpid(child, 0)[1] == 0
 """
 
+FORK_IN_CALLBACK = f"""
+import multiprocessing, os
+from tests.support.waiting import wait_for
+
+client, exit_codes, parent = connect(timeout={TIMEOUT_S}), [], os.getpid()
+
+def job():
+    os._exit(0 if all(each.ended for each in subscriptions) else 1)
+
+def start_job(view):
+    if os.getpid() == parent:
+        wait_for(lambda: len(subscriptions) == 2, "both subscriptions")
+        (process := multiprocessing.get_context("fork").Process(target=job)).start()
+        process.join()
+        exit_codes.append(process.exitcode)
+
+subscriptions = []
+subscriptions += [client.subscribe(KvGet("app-job"), callback) for callback in (start_job, lambda view: None)]
+wait_for(lambda: exit_codes, "the job")
+assert exit_codes == [0]
+"""
+
 SUBSCRIBING_APP = """
 import json
 values = []
@@ -254,6 +276,11 @@ def test_forked_child_continues_only_subscriptions(
 
 def test_forked_child_continues_interrupted_readers(environment: dict[str, str]) -> None:
     with python(environment | {"GEVENT_RESOLVER": "block"}, "-c", PATCH + IMPORT + FORK_DURING_READS) as program:
+        assert program.wait(3 * TIMEOUT_S) == 0
+
+
+def test_child_of_a_callback_continues_no_subscription(environment: dict[str, str]) -> None:
+    with python(environment, "-c", PATCH + IMPORT + FORK_IN_CALLBACK) as program:
         assert program.wait(3 * TIMEOUT_S) == 0
 
 

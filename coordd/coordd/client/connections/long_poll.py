@@ -4,6 +4,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Self
 
 from coordd.backoff import MAX_RETRY_S
@@ -22,6 +23,9 @@ PAUSE_S = MAX_RETRY_S
 """The longest delay after a failed read, as in `RetryPolicy`."""
 _INHERITED_CALLBACK_S = 3.0
 """How long a child waits for a callback that was running at the fork."""
+
+is_poll_thread = ContextVar("is_poll_thread", default=False)
+"""Whether the current thread runs a subscription and its callback. A fork from that thread keeps the value."""
 
 
 class LongPoll:
@@ -129,6 +133,7 @@ class LongPoll:
 
     def _run(self) -> None:
         process = self._process
+        is_poll_thread.set(True)
         try:
             while not self._is_closed and self._process == process:
                 self._wakeup.wait(self._step())
