@@ -1,6 +1,9 @@
 """The tests of the last release that must fail now, because they expect a wrong result. A release empties the table."""
 
 EXPECTED: dict[str, str] = {
+    "tests/unit/cli/test_commands.py::test_members_reports_a_server_that_lost_its_data": (
+        "the advised `add-peer` command lacked three required options"
+    ),
     "tests/unit/cli/test_terminal.py::test_value_is_escaped_only_on_a_terminal": (
         "a script that read a value through a forced terminal, as with `ssh -t`, got it with a carriage return"
     ),

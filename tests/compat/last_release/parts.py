@@ -51,6 +51,9 @@ PARTS = {
             "test_commands.py::test_command_imports_no_other_command",
             "test_commands.py::test_help_loads_neither_zeromq_nor_rich",
             "watching/test_handler.py",
+            # These patch the library in the test's process, while the command runs in another.
+            "test_explanations.py::test_errors_of_an_outage_point_to_members",
+            "test_explanations.py::test_failed_explanation_is_left_out",
             # These mostly wait for TTLs and a terminal's job control.
             "locks/test_like_flock.py",
             "locks/test_lock.py::test_command_is_terminated_before_the_ttl_expires",
