@@ -32,7 +32,7 @@ from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter
 from coordd.messages.versioned_fields import fields_level, highest_field_level
 
 FIRST = 1
-SUPPORTED = 15
+SUPPORTED = 16
 """The highest level that this version knows. Read it as `levels.SUPPORTED`: tests raise it."""
 
 
