@@ -128,6 +128,8 @@ BACKUP_AGE = Feature(15, "The cluster records [the time of its last backup](back
 KEY_VERSIONS = Feature(15, "Keys can have [versions](key-versions.md), with time and author.")
 FAILOVER_TARGETS = Feature(15, "Prepared queries return `Failover.Targets` as written.")
 
+NAMED_GRANTS = Feature(16, "A release, upgrade or downgrade can name its grant, so a late one spares later grants.")
+
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""
 

@@ -108,6 +108,10 @@ class AcquireLocks(CommandOfLevel5, frozen=True, tag="lm"):
     refuse_circle: bool = False
     """Deadlock detection: refuse to wait if a blocking session waits, directly or transitively, for
     this one. Semaphores can give false positives, since any holder may free a slot."""
+    converts: Annotated[Index | None, since(16)] = None
+    """The token of the only grant whose mode this request may change, or 0 if it may change none.
+    Any other change fails with `conflict`, and a pending upgrade is never cancelled. None: the
+    request changes the mode of any grant."""
 
 
 class ReleaseLocks(CommandOfLevel5, frozen=True, tag="ln"):
@@ -117,6 +121,11 @@ class ReleaseLocks(CommandOfLevel5, frozen=True, tag="ln"):
 
     session: str
     names: tuple[str, ...]
+    tokens: Annotated[tuple[Index, ...], since(16)] = ()
+    """For each name, the token of the only grant to release or confirm, or 0 for none. With tokens,
+    a command that arrives late can't affect a later grant or request of the session."""
+    queued_until: Annotated[Index, since(16)] = 0
+    """With `tokens`, only requests that joined a queue at or before this index leave it."""
 
 
 class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):

@@ -216,6 +216,7 @@ class Conflict(Reason):
     LEAVES_OWN_GROUP = "{} runs on the servers of this cluster, and can only be removed as a group"
     LIVE_NODE_IN_CATALOG = "node {!a} is in the catalog and alive; deregister it first"
     LOCKS_ALREADY_HELD = "this session already holds some of these locks; release them first"
+    LOCK_CHANGE_IS_LATE = "this session no longer holds lock {!a} under token {}, so its mode was not changed"
     LOCK_DELAYED = "failed to lock key {} due to lock delay"
     LOCK_HAS_NO_LIMIT = "lock {!a} is in use without a limit; all holders must use the same limit"
     LOCK_HELD = "failed to lock key {}, lock is already held"

@@ -769,6 +769,32 @@ STORY += [  # from level 15 on, a query's failover keeps its form
     for create, as_targets in ((True, True), (False, False), (False, True))
 ]
 STORY += [DeletePreparedQuery("q15")]
+
+
+def named_grants(index: int) -> list[c.Command]:
+    """Return commands from this index on that name their grants, as they can from level 16 on."""
+    exclusive, shared, first = (WantedLock("n16"),), (WantedLock("n16", shared=True),), index + 2
+    return [
+        c.CreateSession("n1", "", "", 60_000, 0, "release", ()),
+        c.CreateSession("n2", "", "", 60_000, 0, "release", ()),
+        c.AcquireLocks("n1", exclusive, 0, USER, converts=0),
+        c.AcquireLocks("n1", shared, converts=first),
+        c.AcquireLocks("n1", exclusive, 0, USER, converts=first),  # its token is first + 2
+        c.AcquireLocks("n1", shared, converts=first),  # refused: it is late
+        c.AcquireLocks("n1", shared, converts=0),
+        c.ReleaseLocks("n1", ("n16",), (first,)),
+        c.AcquireLocks("n2", exclusive, 60_000, USER),  # its index is first + 6
+        c.ReleaseLocks("n2", ("n16",), (0,), first + 5),
+        c.ReleaseLocks("n2", ("n16",), (0,), first + 6),
+        c.ForceLockRelease("n16", "named"),
+        c.ReleaseLocks("n1", ("n16",), (first,)),
+        c.ReleaseLocks("n1", ("n16",), (first + 2,)),
+        c.AcquireLocks("n2", exclusive, 0, USER),
+        c.ReleaseLocks("n2", ("n16",), (first + 12,)),
+    ]
+
+
+STORY += named_grants(len(STORY) + 4)
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

@@ -84,9 +84,13 @@ def cancel(rows: Rows, command: LockCancel) -> Done:
 
 
 def release_several(rows: Rows, command: ReleaseLocks) -> Done:
-    if len(command.names) > MAX_LOCKS:
+    if max(len(command.names), len(command.tokens)) > MAX_LOCKS:
         raise Refused(Invalid.TOO_MANY_LOCKS, MAX_LOCKS)
-    had = [_give_back(rows, name, command.session) for name in command.names]
+    if command.tokens:
+        grants = zip(command.names, command.tokens, strict=False)
+        had = [_give_back_grant(rows, name, command.session, token, command.queued_until) for name, token in grants]
+    else:
+        had = [_give_back(rows, name, command.session) for name in command.names]
     return Done(rows.index, ok=any(had))
 
 
@@ -99,13 +103,16 @@ def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
     for entry in wanted:
         _settle_one(rows, entry.name)  # it may have just become free
     held = [lock_holders.held(rows, entry.name, session) for entry in wanted]
-    if len(wanted) == 1 and held[0] is not None and not _is_as_held(held[0], wanted[0]):
-        return _change(rows, command, held[0], user)
+    only = held[0] if len(wanted) == 1 else None
+    if only is not None and not _is_as_held(only, wanted[0]) and command.converts in (None, only.token):
+        return _change(rows, command, only, user)
     tokens = tuple(row.token for lock, row in zip(wanted, held, strict=True) if row and _is_as_held(row, lock))
     if len(tokens) == len(wanted):
-        if len(wanted) == 1:
+        if len(wanted) == 1 and command.converts is None:
             _stop_waiting(rows, wanted[0].name, session)  # cancel a pending upgrade to exclusive
         return _granted(rows, session, tokens)
+    if command.converts:
+        raise Refused(Conflict.LOCK_CHANGE_IS_LATE, wanted[0].name[:64], command.converts)
     if any(held):
         raise Refused(Conflict.LOCKS_ALREADY_HELD)
     request = lock_waits.request_of(rows, session, wanted)
@@ -221,6 +228,19 @@ def _give_back(rows: Rows, name: str, session: str) -> bool:
     if held is not None:
         free(rows, held, delayed_until=0)
     return knows or held is not None or waited
+
+
+def _give_back_grant(rows: Rows, name: str, session: str, token: Index, queued_until: Index) -> bool:
+    """Like `_give_back`, but only for the grant with this token, and a request up to this index."""
+    lost = rows.lost_locks.get(session, name)
+    knows = lost is not None and lost.token == token and _note_known(rows, name, session)
+    waiter = lock_waits.waiting(rows, name, session)
+    waited = waiter is not None and abs(waiter.sequence) <= queued_until and _stop_waiting(rows, name, session)
+    held = lock_holders.held(rows, name, session) if session else None
+    if held is None or held.token != token:
+        return knows or waited
+    free(rows, held, delayed_until=0)
+    return True
 
 
 def _note_known(rows: Rows, name: str, session: str) -> bool:
