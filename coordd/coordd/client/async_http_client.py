@@ -75,7 +75,7 @@ class AsyncHttpClient(AsyncRequests):
         self._query_log = QueryLog()
         self._closed = self._is_inherited = False
         self.renewer = AsyncRenewer(
-            lambda ask: self._begin().create_task(self._ask(ask, ask.total_timeout(self.timeout)))
+            lambda ask: self._begin().create_task(self._ask(ask, ask.total_timeout(self.timeout))), resends=True
         )
         forks.register(self)
 

@@ -120,7 +120,7 @@ class HttpClient(AnyClient):
         """Subscriptions whose thread is still running."""
         self._query_log = PatchLocal(QueryLog)
         self._executor = PatchLocal(lambda: ThreadPoolExecutor(AT_ONCE, "coordd-http", silence_exit_in_child))
-        self.renewer = Renewer(lambda ask: begin(self.ask, ask))  # renewals don't wait for the executor
+        self.renewer = Renewer(lambda ask: begin(self.ask, ask), resends=True)  # renewals don't wait for the executor
 
     def after_fork(self) -> None:
         """Refuse new requests in this child process if the parent holds or awaits a lock. Under
@@ -156,7 +156,8 @@ class HttpClient(AnyClient):
         return self._connected
 
     def close(self) -> None:
-        """Close the subscriptions and the idle connections."""
+        """Close the subscriptions and the idle connections, and stop renewing the locks that are held."""
+        self.renewer.abandon("its client was closed")
         for subscribed in tuple(self._subscribed):
             subscribed.close()
         self._executor.get().shutdown(wait=False, cancel_futures=True)

@@ -1,8 +1,8 @@
 """Cleanup that does not keep a cancelled task waiting for the end of an outage.
 
 The work may overlap with the caller's next steps, so it must be safe then. Releasing a lock is safe,
-since the next lock has a new session or calls `wait_for_cleanups`.
-Undoing an upgrade is not, because it could undo the next upgrade.
+since the next lock has a new session, or waits for the release (`renewer.py`). This module only
+tracks the running work, so that a client can wait for it before it closes.
 """
 
 import logging
@@ -10,7 +10,17 @@ import sys
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from coordd.client._async.shell import IS_ASYNC, Event, Worker, has_ended, join, run_to_completion, start, wait
+from coordd.client._async.shell import (
+    IS_ASYNC,
+    Event,
+    Worker,
+    current_worker,
+    has_ended,
+    join,
+    run_to_completion,
+    start,
+    wait,
+)
 from coordd.client.background import TaskStatus
 from coordd.client.settings import clock
 from coordd.errors import CoorddError
@@ -20,7 +30,7 @@ _EXIT_WAIT_S = 2.0
 _log = logging.getLogger("coordd.client")
 
 _pending: dict[Event, tuple[object, Worker]] = {}
-"""The client and the task of each cleanup in the background, by the event that its completion sets."""
+"""The client and the task of each running cleanup, by the event that its completion sets."""
 
 
 def is_cancelled() -> bool:
@@ -31,27 +41,38 @@ def is_cancelled() -> bool:
 async def clean_up(client: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run `work` to its end. A cancelled caller waits only briefly for that."""
     if not is_cancelled():
-        await run_to_completion(work)
+        await run_to_completion(tracked, client, work)
         return
     done = Event()
 
     async def run() -> None:
         try:
-            await work()
+            await tracked(client, work)
         except CoorddError as error:
             TaskStatus("cleaning up after a cancelled call").failed(error)
         finally:
-            _pending.pop(done, None)
             done.set()
 
-    worker = start(run, "coordd-cleanup")
-    if not done.is_set():  # an eager task may have finished
-        _pending[done] = client, worker
-        await wait(done, _CANCELLED_WAIT_S)
+    start(run, "coordd-cleanup")
+    await wait(done, _CANCELLED_WAIT_S)
+
+
+async def tracked(client: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run `work`, and make `drain` wait for it. Its caller may be cancelled at any time."""
+    if not IS_ASYNC:
+        return await work()
+    done = Event()
+    _pending[done] = client, current_worker()
+    try:
+        return await work()
+    finally:
+        _pending.pop(done, None)
+        done.set()
 
 
 async def wait_for_cleanups(client: object) -> None:
-    """Wait for the current cleanups of a client, which the timeouts of their requests bound."""
+    """Wait for the current cleanups of a client, which the timeouts of their requests bound. Only
+    programs of earlier releases call this."""
     for owner, worker in _pending.copy().values():
         if owner is client:
             await join(worker)
@@ -66,7 +87,7 @@ async def drain(client: object, seconds: float = _EXIT_WAIT_S) -> None:
                 _pending.pop(done, None)
             elif owner is client:
                 await wait(done, deadline - clock())
-    finally:  # before Python 3.11.3, a timeout in a cancelled task raises CancelledError
+    finally:
         if any(owner is client for owner, _ in _pending.copy().values()):
             _log.warning(
                 "a lock's release is unfinished, so the lock may stay held until its TTL expires: "

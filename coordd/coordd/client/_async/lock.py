@@ -8,15 +8,17 @@
 `locks.py` explains how the holder knows that the lock is lost before others can take it.
 """
 
+import logging
 import math
 import os
 from collections.abc import Callable, Coroutine
-from functools import partial
-from typing import Any, Protocol, Self, TypeVar
+from functools import lru_cache, partial
+from itertools import count
+from typing import Any, Protocol, Self, TypeAlias, TypeVar
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
-from coordd.client._async.cleanup import clean_up, is_cancelled, wait_for_cleanups
+from coordd.client._async.cleanup import clean_up, is_cancelled, tracked
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.retrying import Limit, for_seconds, for_timeout, retry
@@ -27,7 +29,7 @@ from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
 from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import lock_steps, locks, semaphores
-from coordd.client.recipes.locks import Hold, LockSettings, LockState
+from coordd.client.recipes.locks import Hold, LockSettings, LockState, Phase
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
 from coordd.errors import (
@@ -37,8 +39,10 @@ from coordd.errors import (
     LockLostError,
     NoPathError,
     OutcomeUnknownError,
+    TimedOutError,
     TransportError,
 )
+from coordd.messages.client import Write
 from coordd.messages.query import KvList, KvPairs
 
 T = TypeVar("T")
@@ -46,6 +50,10 @@ T = TypeVar("T")
 SURVIVABLE_ERRORS = (TransportError, NoPathError, OutcomeUnknownError)
 """Errors that a session may survive: an agent reached over HTTP restarts, or a WAN
 link is partitioned."""
+_log = logging.getLogger("coordd.client")
+
+
+_Send: TypeAlias = Callable[[ClientRequest[Any]], Coroutine[Any, Any, Any]]
 
 
 class _LockClient(Protocol):
@@ -70,7 +78,8 @@ class AsyncLock(LockState):
     should call `check` between its steps, and pass `token` as a fence to whatever it writes to.
 
     The block ends with LockLostError if the lock was lost in it. If releasing the lock fails,
-    that is only logged, because the lock is then released when its session expires.
+    that is only logged. The lock is then released when its session expires, or by retries in the
+    background if other locks share the session.
     """
 
     def __init__(self, client: _LockClient, settings: LockSettings, on_lost: Callable[[], None] | None = None) -> None:
@@ -85,6 +94,10 @@ class AsyncLock(LockState):
         self._checking = TaskStatus(f"checking lock {self.name!r}")
         self._step = TaskStatus(f"acquiring lock {self.name!r}")
         """The status of the latest step, such as acquiring or releasing."""
+        self._acquisitions = count()
+        """Counts the calls of `acquire` atomically."""
+        if settings.warning:
+            _warn_once(self.name, settings.warning)
 
     @property
     def error(self) -> CoorddError | None:
@@ -93,9 +106,9 @@ class AsyncLock(LockState):
         hold = self._hold
         if hold is None:
             return None
-        if self._is_inherited and hold.tokens:
+        if self._is_inherited and self.token:
             return LockLostError(f"lock {self.name!r} belongs to the parent process, which may release it at any time")
-        if self.lost.is_set() or (hold.tokens and hold.guard.lost):
+        if self.lost.is_set() or (self.token and hold.guard.lost):
             return LockLostError(f"lock {self.name!r} was lost: {hold.guard.why}")
         return self._step.error or (None if hold.releasing else hold.renewal_error or self._watching.error)
 
@@ -108,9 +121,9 @@ class AsyncLock(LockState):
 
     async def acquire(self) -> bool:
         """Take the lock, and return True. Each instance can be taken once. Raises: ConflictError if
-        the lock is not free and `wait` is 0, LockTakenError if it was not granted in time, or
-        another RequestError."""
-        if self._hold is not None:
+        the lock is not free and `wait` is 0, LockTakenError if it was not granted in time,
+        LockLostError if `release` is called meanwhile, or another RequestError."""
+        if next(self._acquisitions):
             raise InvalidError(f"lock {self.name!r}: each AsyncLock can be acquired only once; create a new one")
         attempts = locks.Attempts(self._settings, clock)
         try:
@@ -119,6 +132,7 @@ class AsyncLock(LockState):
                     await self._attempt(attempts)
                     return True
                 except CoorddError as error:
+                    self._require_wanted(self._hold)
                     delay = attempts.pause_after(error)
                     self._step.failed(error)
                 self._client.agent_is_current = False  # the agent may have been replaced by another version
@@ -128,56 +142,78 @@ class AsyncLock(LockState):
             raise
 
     async def _attempt(self, attempts: locks.Attempts) -> None:
-        hold = self._hold = attempts.begin()
-        may_be_queued = False
+        hold = attempts.begin()
+        previous, self._hold = self._hold, hold
+        if previous is not None and previous.releasing:
+            hold.advance(Phase.RELEASED)
+        self._require_wanted(hold)
         try:
-            if hold.settings.session:  # a release in flight for the same session and name would free this lock
-                await wait_for_cleanups(self._client)
             await self._client.follow(lock_steps.create(hold, clock))
             self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
-            may_be_queued = True
             while not await self._is_granted(hold, attempts):
                 self._client.agent_is_current = False
                 await sleep(locks.PAUSE_S)
             self._client.renewer.add(hold, self._notify_lost)
+            self._require_wanted(hold)
             if hold.settings.as_consul:
                 self._watcher = start(partial(self._watch_slot, hold), "coordd-place", self._watching)
         except BaseException as error:
-            self._client.renewer.remove(hold)
-            retries = isinstance(error, CoorddError)  # Ctrl-C and cancellation must not wait for an agent that is down
-            if not retries:
-                hold.tokens = ()
-            if may_be_queued:
-                action, steps = "leaving the queue of", lock_steps.give_up(hold)
-            elif retries:
-                raise
-            else:  # the session may exist, perhaps with a long TTL
-                action, steps = "ending the session of", lock_steps.end_session(hold)
-            await clean_up(self._client, partial(self._clean_up, action, steps, retries))
+            await self._give_up(hold, retries=isinstance(error, CoorddError))
             raise
+
+    def _require_wanted(self, hold: Hold | None) -> None:
+        if hold is not None and hold.releasing:
+            raise LockLostError(f"lock {self.name!r} was released before it was acquired")
+
+    async def _give_up(self, hold: Hold, retries: bool) -> None:
+        """Undo a failed attempt. Without `retries`, as after Ctrl-C, don't wait for an agent that is down."""
+        if hold.phase >= Phase.WAITING:
+            self._retire(hold, Phase.FAILED)
+            action, steps = "leaving the queue of", lock_steps.give_up(hold)
+        else:
+            self._client.renewer.remove(hold)
+            if retries and not hold.created:
+                return
+            action, steps = "ending the session of", lock_steps.end_session(hold)  # it may have a long TTL
+        await clean_up(self._client, partial(self._clean_up, hold, action, steps, retries))
 
     def _stop_renewing(self) -> None:
         if self._hold is not None and not self._is_inherited:
-            self._client.renewer.remove(self._hold)
+            self._retire(self._hold, Phase.RELEASED)
+
+    def _retire(self, hold: Hold, phase: Phase) -> None:
+        self._client.renewer.retire(hold, phase, partial(self._retry_cleanup, hold))
 
     async def _is_granted(self, hold: Hold, attempts: locks.Attempts) -> bool:
         """Wait in the lock's queue. Return False if no server responds and the queue position may
         still be held."""
         try:
+            await self._client.renewer.admit(hold)
             if not hold.settings.as_consul:  # a semaphore only needs keys, which every agent supports
                 hold.obstacle = await self._client.agent_obstacle()
             await follow_async(lock_steps.acquire(hold, clock), self._ask_as_waiter)
         except CoorddError as error:
-            if not attempts.keeps_queue_position(error):
+            if hold.releasing or not attempts.keeps_queue_position(error):
                 raise
             self._step.failed(error)
             return False
         return True
 
     async def _ask_as_waiter(self, ask: ClientRequest[T]) -> T:
-        result = await self._client.ask(ask)
+        self._require_wanted(self._hold)
+        result = await self._ask_for_grant(ask)
         self._step.succeeded()
         return result
+
+    async def _ask_for_grant(self, ask: ClientRequest[T]) -> T:
+        """Send a request of an acquisition or upgrade, and record if it may take effect later."""
+        try:
+            return await self._client.ask(ask)
+        except BaseException as error:
+            is_unanswered = isinstance(error, OutcomeUnknownError | TimedOutError) or not isinstance(error, CoorddError)
+            if is_unanswered and isinstance(ask.body, Write):
+                self._held().unanswered_at = clock()
+            raise
 
     async def _ask_as_watcher(self, ask: ClientRequest[T]) -> T:
         """Send a watcher's request, and report its failure unless the lock is no longer wanted."""
@@ -220,23 +256,45 @@ class AsyncLock(LockState):
         guard = self._held().guard
         return lambda error: min(guard.left, limit(error))
 
-    async def _follow(self, status: TaskStatus, limit: Limit, steps: Steps[None]) -> None:
+    async def _follow(self, status: TaskStatus, limit: Limit, steps: Steps[None], send: _Send) -> None:
         """Run idempotent steps, and retry each within `limit` while the session is valid."""
         limit = self._while_valid(limit)
-        await follow_async(steps, lambda ask: retry(status, limit, partial(self._ask_unless_superseded, ask)))
+        await follow_async(steps, lambda ask: retry(status, limit, partial(send, ask)))
 
-    async def _ask_unless_superseded(self, ask: ClientRequest[T]) -> T:
-        # A release names only the session and the lock, so a late one would hit the newer lock.
-        if self._client.renewer.is_superseded(self._held()):
+    async def _ask_unless_superseded(self, hold: Hold, ask: ClientRequest[T]) -> T:
+        # A lost lock may be released after its session has acquired the name again, with the same token.
+        if self._client.renewer.is_superseded(hold):
             raise ConflictError(f"lock {self.name!r} is not released: a newer lock of its session would be lost")
         return await self._client.ask(ask)
 
-    async def _clean_up(self, action: str, steps: Steps[None], retries: bool = True) -> None:
+    async def _finish(self, hold: Hold, status: TaskStatus, limit: Limit, steps: Steps[None]) -> None:
+        """Run the steps of a cleanup. If they fail and the session lives on, the renewer retries."""
+        attempt = partial(self._follow, status, limit, steps, partial(self._ask_unless_superseded, hold))
+        if hold.ends_session and hold.phase is not Phase.HELD:
+            await attempt()
+        else:
+            await self._client.renewer.clean_up(hold, attempt, self._client.timeout)
+
+    async def _retry_cleanup(self, hold: Hold) -> None:
+        """Make one more attempt to finish a cleanup, and report its outcome in `error` too."""
+        status, send = self._step, partial(self._ask_unless_superseded, hold)
+
+        async def attempt() -> None:
+            steps = lock_steps.stay_shared(hold) if hold.phase is Phase.HELD else lock_steps.give_up(hold)
+            await self._follow(status, for_seconds(0.0), steps, send)
+
+        try:
+            await self._client.renewer.clean_up(hold, attempt, self._client.timeout)
+        except CoorddError as error:
+            status.failed(error)
+            raise
+
+    async def _clean_up(self, hold: Hold, action: str, steps: Steps[None], retries: bool = True) -> None:
         """Undo a step whose own error the caller gets. A failure is logged."""
         status = TaskStatus(f"{action} lock {self.name!r}")
         seconds = min(self._client.timeout, self._settings.ttl) if retries else 0.0
         try:
-            await self._follow(status, for_timeout(seconds), steps)
+            await self._finish(hold, status, for_timeout(seconds), steps)
         except CoorddError as error:
             status.failed(error)
             self._step.error = error
@@ -260,23 +318,36 @@ class AsyncLock(LockState):
         """
         wait = optional(as_number, "wait", wait)
         hold, limit = self._changeable(), for_seconds(math.inf if wait is None else wait)
+        status = self._begin_step("upgrading")
+        await retry(status, self._while_valid(limit), partial(self._client.renewer.admit, hold))
         try:
-            await self._follow(self._begin_step("upgrading"), limit, lock_steps.upgrade(hold, wait, clock))
+            await self._follow(status, limit, lock_steps.upgrade(hold, wait, clock), self._ask_for_grant)
         except BaseException:
-            await run_to_completion(self._clean_up, "cancelling the upgrade of", lock_steps.stay_shared(hold))
+            if hold.phase is Phase.HELD:
+                self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
+                await run_to_completion(self._clean_up, hold, "cancelling the upgrade of", lock_steps.stay_shared(hold))
             raise
 
     async def downgrade(self) -> None:
-        """Downgrade an exclusive lock to shared, keeping its fencing token. Raises:
-        LockLostError."""
-        steps = lock_steps.downgrade(self._changeable())
-        await self._follow(self._begin_step("downgrading"), for_timeout(self._client.timeout), steps)
+        """Downgrade an exclusive lock to shared, keeping its fencing token. Raises: LockLostError,
+        or another CoorddError. Treat the lock as shared then too: the downgrade is retried in the
+        background."""
+        hold, limit = self._changeable(), for_timeout(self._client.timeout)
+        status = self._begin_step("downgrading")
+        await retry(status, self._while_valid(limit), partial(self._client.renewer.admit, hold))
+        try:
+            await self._follow(status, limit, lock_steps.downgrade(hold), self._client.ask)
+        except BaseException:
+            self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
+            raise
 
     async def release(self) -> None:
-        """Release the lock. While the agent is down, this retries for the client's `timeout`.
+        """Release the lock, or stop a pending `acquire`. While the agent is down, this retries for
+        the client's `timeout`.
 
-        Raises: a CoorddError. The lock is then released when its session expires. In a forked child
-        it raises TransportError, and the parent keeps the lock.
+        Raises: a CoorddError. The lock is then released when its session expires, or by retries in
+        the background if other locks share the session. In a forked child it raises TransportError,
+        and the parent keeps the lock.
         """
         try:
             await self._release(for_timeout(self._client.timeout))
@@ -285,12 +356,14 @@ class AsyncLock(LockState):
             raise
 
     async def _release(self, limit: Limit) -> None:
-        if self._hold is not None:
-            if self._is_inherited:
-                raise forks.inherited_error()
-            self._hold.releasing = True
-            self._client.renewer.remove(self._hold)
-            await shielded(self._follow, self._begin_step("releasing"), limit, lock_steps.release(self._hold))
+        if self._hold is None:
+            return
+        if self._is_inherited:
+            raise forks.inherited_error()
+        while not (hold := self._held()).releasing:  # another thread's `acquire` may begin a new attempt
+            self._retire(hold, Phase.RELEASED)
+        steps = lock_steps.release(hold) if hold.ends_session else lock_steps.give_up(hold)
+        await shielded(tracked, self._client, partial(self._finish, hold, self._begin_step("releasing"), limit, steps))
 
     @property
     def _is_inherited(self) -> bool:
@@ -302,19 +375,24 @@ class AsyncLock(LockState):
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         try:
-            guard = self._held().guard
-            lost = guard.lost
+            hold = self._held()
+            lost = hold.is_lost
             await release_or_log(self)
         except BaseException:
             self._stop_renewing()
             raise
         if lost and kind is None:
-            raise LockLostError(f"lock {self.name!r} was lost before the work was done: {guard.why}")
+            raise LockLostError(f"lock {self.name!r} was lost before the work was done: {hold.guard.why}")
 
     def _notify_lost(self) -> None:
         self.lost.set()
         if self._on_lost is not None:
             notify(self._on_lost, f"lost-{self.name}")
+
+
+@lru_cache(maxsize=256)
+def _warn_once(name: str, warning: str) -> None:
+    _log.warning("lock %r: %s", name, warning)
 
 
 async def release_or_log(lock: AsyncLock, limit: Limit | None = None) -> None:

@@ -1,22 +1,24 @@
 """The background work that renews the sessions of a client's locks.
 
 `renewals.py` decides what is due. This module waits, sends the requests, and reports lost locks.
+It also retries the releases that their callers could not finish.
 """
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
 from coordd.client._async.shell import Event, Future, Worker, has_ended, notify, sleep, start, wait
 from coordd.client.background import TaskStatus
 from coordd.client.connections.green import PatchLocal
-from coordd.client.recipes.locks import Hold
-from coordd.client.recipes.renewals import Renewals
+from coordd.client.recipes.locks import Hold, Phase
+from coordd.client.recipes.renewals import Cleanup, Renewals
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, NoAnswerError
 from coordd.messages.client import Renewed
 from coordd.messages.command import Fence
 
@@ -34,9 +36,13 @@ LOSS_MESSAGE = "lock %r was lost: %s"
 class AsyncRenewer:
     """Renews the sessions of all locks of one client, in the background while there are any."""
 
-    def __init__(self, begin: Begin) -> None:
+    def __init__(self, begin: Begin, resends: bool = False) -> None:
         self._begin = begin
-        self._renewals = Renewals(clock)
+        self._renewals = Renewals(clock, resends)
+        self._cleaning: dict[Hold, Event] = {}
+        """The locks whose cleanup is running, with an event that is set when the attempt ends."""
+        self._retried: Event | None = None
+        """Set when the last round of retries has ended."""
         self._mutexes = PatchLocal(lambda: threading.Lock())
         self._changed: Event | None = None
         self._worker: Worker | None = None
@@ -67,6 +73,69 @@ class AsyncRenewer:
         with self._mutex:
             self._renewals.remove(hold)
         self.resume()
+
+    def abandon(self, why: str) -> None:
+        with self._mutex:
+            self._renewals.abandon(why)
+
+    def retire(self, hold: Hold, phase: Phase, retry: Callable[[], Awaitable[None]]) -> None:
+        """End a hold with FAILED or RELEASED, and stop renewing it. If its session lives on, and may
+        hold or await the lock, call `retry` until an attempt of `clean_up` has succeeded."""
+        with self._mutex:  # one step, so that a new lock of this name finds either the hold or its cleanup
+            self._renewals.remove(hold)
+            if phase is Phase.FAILED or hold.phase in (Phase.WAITING, Phase.HELD):
+                self._renewals.add_cleanup(hold, retry)
+            hold.advance(phase)
+        self.resume()
+
+    def add_cleanup(self, hold: Hold, retry: Callable[[], Awaitable[None]]) -> None:
+        """Like `retire`, for a held lock that must become shared."""
+        with self._mutex:
+            if hold in self._renewals:
+                self._renewals.add_cleanup(hold, retry)
+
+    async def clean_up(self, hold: Hold, attempt: Callable[[], Awaitable[None]], timeout_s: float) -> None:
+        """Attempt a lock's cleanup if it is unfinished. Raises: as `attempt`, or NoAnswerError if
+        another attempt is still running after `timeout_s`."""
+        deadline, ended = clock() + timeout_s, Event()
+        cleanup: Cleanup | None = None
+        failure: BaseException | None = None
+        try:
+            while (running := self._cleaning.setdefault(hold, ended)) is not ended:
+                if clock() >= deadline:
+                    raise NoAnswerError(f"lock {hold.settings.name!r}: an earlier release has not been answered yet")
+                await wait(running, deadline - clock())
+            with self._mutex:
+                cleanup = self._renewals.begin_cleanup(hold)
+            if cleanup is not None:
+                await attempt()
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            if cleanup is not None:
+                with self._mutex:
+                    self._renewals.end_cleanup(cleanup, failure)
+            if self._cleaning.get(hold) is ended:
+                del self._cleaning[hold]
+            ended.set()
+
+    async def admit(self, hold: Hold) -> None:
+        """Finish the cleanups that could affect a hold's next request. Raises: their errors."""
+        while True:
+            with self._mutex:
+                cleanup = self._renewals.admit(hold)
+            if cleanup is None:
+                return
+            await cleanup.retry()
+
+    async def _retry(self, cleanups: list[Cleanup], done: Event) -> None:
+        try:
+            for cleanup in cleanups:
+                with suppress(CoorddError):  # the lock reports it
+                    await cleanup.retry()
+        finally:
+            done.set()
 
     def is_superseded(self, hold: Hold) -> bool:
         with self._mutex:
@@ -114,16 +183,21 @@ class AsyncRenewer:
                 return False
             changed = self._changed
             changed.clear()
+            cleanups = self._renewals.due_cleanups() if self._retried is None or self._retried.is_set() else []
             holds = self._renewals.due()
             delay = self._renewals.next_at - clock()
         if holds:
             self._renew(holds)
-        else:
+        if cleanups:
+            retried = Event()
+            start(partial(self._retry, cleanups, retried), "coordd-cleanup")
+            self._retried = retried
+        if not holds:
             await wait(changed, min(max(delay, 0.0), _MAX_SLEEP_S))
         return True
 
     def _tell(self, hold: Hold, tell: Callable[[], None]) -> None:
-        if hold.tokens:
+        if hold.phase is Phase.HELD:
             self._lost.append(hold)
         try:
             tell()
@@ -149,7 +223,7 @@ class AsyncRenewer:
         self.resume()
         if not isinstance(answer, BaseException):
             self._status.succeeded()
-        elif kept:
+        elif any(hold.guard.renewed_at <= sent_at for hold in kept):  # else a later renewal has succeeded
             self._status.report(answer)
         for hold in kept:
             hold.renewal_error = self._status.error

@@ -346,7 +346,8 @@ class AsyncRequests(ABC):
 
         - `wait`: seconds to wait for the lock, even if the agent or the servers are down. None waits
           forever, once the cluster was reached.
-        - `lock_delay`: seconds for which the lock can't be acquired after it was lost.
+        - `lock_delay`: seconds for which the lock can't be acquired after it was lost, at most 60.
+          It has no effect on a semaphore without `fenced`.
         - `node`: the lock is also lost when this node is deregistered.
         - `shared`: acquire in shared mode, as the read side of a read-write lock.
         - `limit`: make it a semaphore with this many slots. All contenders must use the same limit.
@@ -374,6 +375,7 @@ class AsyncRequests(ABC):
             as_bool("fenced", fenced),
             as_bool("detect_deadlock", detect_deadlock),
             session="" if other is None else other.session_for(self),
+            joins=other is not None,
         )
         return AsyncLock(self, settings, on_lost)
 

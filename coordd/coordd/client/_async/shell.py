@@ -7,7 +7,7 @@ import asyncio
 from asyncio import Event, Future, sleep
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
@@ -20,6 +20,7 @@ __all__ = [
     "Event",
     "Future",
     "Worker",
+    "current_worker",
     "has_ended",
     "join",
     "notify",
@@ -56,6 +57,10 @@ def start(work: Callable[[], Coroutine[Any, Any, None]], name: str, status: Task
     return asyncio.get_running_loop().create_task(run(), name=name)
 
 
+def current_worker() -> Worker:
+    return cast("Worker", asyncio.current_task())
+
+
 def has_ended(worker: Worker) -> bool:
     """Return whether the work has ended, or can't continue because its event loop is closed."""
     return worker.done() or worker.get_loop().is_closed()
@@ -67,6 +72,13 @@ async def join(worker: Worker) -> None:
 
 
 async def wait(event: Event, seconds: float) -> None:
+    if current_worker().cancelling():  # before Python 3.11.3, `asyncio.timeout` would raise CancelledError
+        waiter = asyncio.ensure_future(event.wait())
+        try:
+            await asyncio.wait([waiter], timeout=seconds)
+        finally:
+            waiter.cancel()
+        return
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

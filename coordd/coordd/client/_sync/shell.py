@@ -23,6 +23,7 @@ __all__ = [
     "Future",
     "Worker",
     "begin",
+    "current_worker",
     "has_ended",
     "join",
     "notify",
@@ -54,6 +55,10 @@ def start(work: Callable[[], None], name: str, status: TaskStatus | None = None)
             raise
 
     return forks.start_thread(run, name)
+
+
+def current_worker() -> Worker:
+    return threading.current_thread()
 
 
 def has_ended(worker: Worker) -> bool:

@@ -8,18 +8,28 @@ waits, and finally `release`, or `give_up` if the caller stops waiting. There ar
 - Below feature level 5, single exclusive locks only: `LockAcquire`, `ListLocks`, and `LockRelease`
   or `LockCancel`. This lets clients be upgraded before the servers.
 - Consul-compatible semaphores: a list of holders in a key (`semaphores.py`).
+
+Over HTTP, a request that has timed out may still arrive. A session that ends with its lock is safe
+from that, but a shared session may have acquired the same name again. So from feature level 16 on,
+its commands name their grant, as do all upgrades and downgrades. Without a token, as when a waiter
+gives up, the steps first read what the session has. Older servers get the commands without names.
 """
 
 import getpass
 import os
 import socket
 from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
 
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
+from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.client.recipes import semaphores
-from coordd.client.recipes.locks import Hold
+from coordd.client.recipes.locks import Hold, Phase
 from coordd.errors import (
+    BusyError,
     ConflictError,
     CoorddError,
     DeniedError,
@@ -45,6 +55,8 @@ from coordd.types import Index
 
 _FOREVER_MS = 10 * 365 * 86_400_000
 _MAX_WAIT_S = 30.0
+_MAX_ROUNDS = 4
+"""Reads per cleanup. A request may be granted between a read and the write that should dequeue it."""
 _MAX_NAME_LENGTH = 128
 """Longest name of a host and of a user, in characters."""
 _MAX_TITLE_LENGTH = 256
@@ -58,7 +70,7 @@ def create(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
     settings = hold.settings
     if settings.session:
         yield from _renew(hold, clock)
-        hold.created = True
+        hold.advance(Phase.IN_SESSION)
         return
     sent_at = clock()
     command = CreateSession(
@@ -71,7 +83,7 @@ def create(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
         node_checks=(),
     )
     yield request_types.write(command)
-    hold.created = True
+    hold.advance(Phase.IN_SESSION)
     hold.guard.renewed(sent_at)
 
 
@@ -93,7 +105,7 @@ def acquire(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
         hold.tokens = (index,)
     else:
         hold.tokens = yield from _acquire_in_valid_session(hold, clock)
-        hold.guard.waits = False
+    hold.advance(Phase.HELD)
     hold.check()  # the session may have ended before the answer came
 
 
@@ -127,14 +139,31 @@ def upgrade(hold: Hold, wait: float | None, clock: Callable[[], float]) -> Steps
 
 
 def stay_shared(hold: Hold) -> Steps[None]:
-    """Stop waiting after an `upgrade` has failed, and keep the lock shared."""
-    yield request_types.write(AcquireLocks(hold.session, (WantedLock(hold.settings.name),)))
-    yield from downgrade(hold)
+    """Make the lock shared after an `upgrade` or `downgrade` has failed, whatever effect it had."""
+    for _ in range(_MAX_ROUNDS):
+        try:
+            index, locks, _is_filtered = yield from _read_own(hold)
+        except DeniedError:
+            return (yield from downgrade(hold))
+        if not locks.held:  # the lock is lost, which a renewal reports, or the token may not read it
+            return (yield from downgrade(hold))
+        hold.tokens = (locks.held[0].token,)
+        if locks.waiting:
+            dequeue = ReleaseLocks(hold.session, hold.names, (0,), index)
+            yield from _write_named(dequeue, replace(_downgrade_command(hold), converts=None))
+        elif locks.held[0].shared:
+            return None
+        else:
+            return (yield from downgrade(hold))
+    raise _unsettled(hold)
 
 
 def downgrade(hold: Hold) -> Steps[None]:
-    shared = WantedLock(hold.settings.name, shared=True)
-    hold.tokens = (yield from _send_acquire(hold, AcquireLocks(hold.session, (shared,)))).tokens
+    hold.tokens = (yield from _send_acquire(hold, _downgrade_command(hold))).tokens
+
+
+def _downgrade_command(hold: Hold) -> AcquireLocks:
+    return AcquireLocks(hold.session, (WantedLock(hold.settings.name, shared=True),), converts=hold.token)
 
 
 def release(hold: Hold) -> Steps[None]:
@@ -153,12 +182,14 @@ def release(hold: Hold) -> Steps[None]:
 
 
 def give_up(hold: Hold) -> Steps[None]:
-    """Leave the queue, or release the lock if it was granted meanwhile. Then end the session."""
+    """Leave the queue, or release the lock if it was granted. Then end the session, unless other
+    locks share it."""
     try:
         yield from _release_locks(hold)
-    except DeniedError:
+    except (DeniedError, ConflictError):
         if not hold.ends_session:  # destroying the session leaves the queue too
             raise
+    hold.tokens = ()
     yield from end_session(hold)
 
 
@@ -171,12 +202,61 @@ def _release_locks(hold: Hold) -> Steps[None]:
     settings = hold.settings
     if settings.as_consul:
         yield from semaphores.leave(settings.name, hold.session, settings.places)
+    elif not hold.uses_legacy_commands and hold.ends_session:
+        yield request_types.write(ReleaseLocks(hold.session, hold.names))
     elif not hold.uses_legacy_commands:
-        yield request_types.write(ReleaseLocks(hold.session, tuple(wanted.name for wanted in settings.wanted)))
+        yield from _release_in_shared_session(hold)
     elif hold.tokens:
         yield request_types.write(LockRelease(settings.name, hold.token))
     else:
         yield request_types.write(LockCancel(settings.name, hold.session))
+
+
+def _release_in_shared_session(hold: Hold) -> Steps[None]:
+    """Release the known grant. If there is none, release whatever the session has under these names."""
+    unnamed = ReleaseLocks(hold.session, hold.names)
+    if hold.tokens and (yield from _write_named(replace(unnamed, tokens=hold.tokens), unnamed)).ok:
+        return
+    for _ in range(_MAX_ROUNDS):
+        try:
+            index, locks, is_filtered = yield from _read_own(hold)
+        except DeniedError:
+            yield request_types.write(unnamed)
+            return
+        tokens = {lock.name: lock.token for lock in locks.held} | {lock.name: lock.token for lock in locks.lost}
+        if tokens or locks.waiting or is_filtered:  # if the token has lost its permission, the write reports that
+            named = ReleaseLocks(hold.session, hold.names, tuple(tokens.get(name, 0) for name in hold.names), index)
+            yield from _write_named(named, unnamed)
+        if not locks.waiting:
+            return
+    raise _unsettled(hold)
+
+
+def _read_own(hold: Hold) -> Steps[tuple[Index, SessionLocks, bool]]:
+    """Return the index, the session's entries for the hold's names, and whether some may be hidden."""
+    answer = yield request_types.read(ListSessionLocks(hold.session))
+    locks, names = request_types.expect(answer.value, SessionLocks), hold.names
+    own = SessionLocks(
+        tuple(lock for lock in locks.held if lock.name in names),
+        tuple(lock for lock in locks.waiting if lock.name in names),
+        tuple(lock for lock in locks.lost if lock.name in names),
+    )
+    return answer.index, own, answer.filtered
+
+
+def _unsettled(hold: Hold) -> BusyError:
+    return BusyError(f"lock {hold.settings.name!r}: the session keeps joining the queue")
+
+
+def _write_named(command: AcquireLocks | ReleaseLocks, unnamed: AcquireLocks | ReleaseLocks) -> Steps[Any]:
+    """Send a command of feature level 16, or `unnamed` if that is refused. An older agent can't tell
+    that the command may use its reserve of connections, so status 429 counts as a refusal too."""
+    try:
+        return (yield request_types.write(command))
+    except (ConflictError, InvalidError, RateLimitedError) as error:
+        if not isinstance(error, RateLimitedError) and not _is_unsupported(error):
+            raise
+    return (yield request_types.write(unnamed))
 
 
 def _acquire(
@@ -187,7 +267,8 @@ def _acquire(
     # The servers remove the request from the queue after this time. A waiter without a deadline needs no such
     # limit: if it dies, its session ends.
     wait_ms = _FOREVER_MS if wait is None else int(min(wait * 1000, _FOREVER_MS))
-    command = AcquireLocks(hold.session, wanted, wait_ms, _user(settings.purpose), settings.refuse_circle)
+    converts = hold.token if hold.tokens or settings.session else None
+    command = AcquireLocks(hold.session, wanted, wait_ms, _user(settings.purpose), settings.refuse_circle, converts)
     try:
         granted = yield from _send_acquire(hold, command)
     except (ConflictError, InvalidError) as error:
@@ -219,7 +300,9 @@ def _send_acquire(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
     that case, before anything is sent; otherwise as `request_types.write`."""
     if hold.obstacle is not None:
         raise hold.obstacle
-    return request_types.expect((yield request_types.write(command)), AcquiredLocks)
+    if command.converts is None:
+        return request_types.expect((yield request_types.write(command)), AcquiredLocks)
+    return request_types.expect((yield from _write_named(command, replace(command, converts=None))), AcquiredLocks)
 
 
 def _acquire_below_level_5(

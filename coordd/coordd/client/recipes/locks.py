@@ -23,7 +23,8 @@ import math
 import os
 import uuid
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from enum import IntEnum
 
 from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.errors import ConflictError, CoorddError, InvalidError, LockLostError, LockTakenError, NoAnswerError
@@ -33,6 +34,8 @@ from coordd.types import Index
 
 MIN_TTL_S = 1.0
 """The shortest TTL that the servers accept for a session."""
+MAX_LOCK_DELAY_S = 60.0
+"""The longest lock delay that the servers apply."""
 PAUSE_S = 1.0
 """Delay between attempts."""
 SILENCE = "no renewal was answered in time"
@@ -53,6 +56,7 @@ class LockSettings:
     - `refuse_circle`: detect deadlock, and fail instead of waiting.
     - `session`: reuse this session, which already holds another lock.
     - `several`: acquire these locks atomically, instead of the one called `name`.
+    - `joins`: `session` was created by a lock of the same client, and ends with its last lock.
     """
 
     name: str
@@ -67,6 +71,7 @@ class LockSettings:
     refuse_circle: bool = False
     several: tuple[WantedLock, ...] = ()
     session: str = ""
+    joins: bool = False
 
     def __post_init__(self) -> None:
         if self.places < 1:
@@ -91,6 +96,15 @@ class LockSettings:
         """Whether this is a Consul-compatible semaphore."""
         return self.places > 1 and not self.fenced
 
+    @property
+    def warning(self) -> str:
+        """A description of an option that does not have its full effect, or ""."""
+        if self.lock_delay > 0 and self.as_consul:
+            return "lock_delay has no effect on a Consul-compatible semaphore; use fenced=True"
+        if self.lock_delay > MAX_LOCK_DELAY_S:
+            return f"lock_delay is {self.lock_delay:g} s, but the servers apply at most {MAX_LOCK_DELAY_S:g} s"
+        return ""
+
 
 class Guard:
     """Tracks by the local clock how long a session is certain to be valid. Thread-safe, since each
@@ -102,7 +116,7 @@ class Guard:
         self._renewed_at = clock()
         self._lost = False
         self.waits = waits
-        """Whether the session holds nothing yet, so that missed renewals lose nothing."""
+        """Whether missed renewals lose nothing. `Hold.advance` clears it when the lock is granted."""
         self.why = SILENCE
         """The reason, if the lock is lost, or if it soon will be."""
 
@@ -111,6 +125,10 @@ class Guard:
         """Seconds before the end of the TTL at which the lock is given up. They cover clocks of
         different speed, and the time that it takes to stop the work."""
         return min(max(0.15 * self._ttl, 0.1), 2.0)
+
+    @property
+    def renewed_at(self) -> float:
+        return self._renewed_at
 
     @property
     def is_certain(self) -> bool:
@@ -156,35 +174,102 @@ class Guard:
         self._lost = True
 
 
-@dataclass(eq=False)
+class Phase(IntEnum):
+    """The state of a `Hold`. It may skip phases, but never returns to an earlier one."""
+
+    NEW = 0
+    """The session may not exist yet."""
+    IN_SESSION = 1
+    """The session exists, but the lock has not been requested."""
+    WAITING = 2
+    HELD = 3
+    """The lock was granted. The guard says whether it is still valid."""
+    FAILED = 4
+    """The attempt was given up, or the lock was lost before its release."""
+    RELEASED = 5
+    """The application has called `release`. The servers may not know that yet."""
+
+
 class Hold:
     """One attempt to take a lock, and the lock itself if that succeeds."""
 
-    settings: LockSettings
-    guard: Guard
-    session: str
-    tokens: tuple[Index, ...] = ()
-    """The fencing token of each lock. Empty while the lock is not held."""
-    created: bool = False
-    """Whether the session exists on the servers."""
-    ends_session: bool = True
-    """Whether releasing this lock also ends the session. That is true for one lock of each session.
-    If it is released before the others, one of them takes over."""
-    uses_legacy_commands: bool = False
-    """Whether the cluster or the agent needs the commands from before feature level 5."""
-    obstacle: ConflictError | None = None
-    """Why the agent can't forward the commands of feature level 5, or None if it can."""
-    process: int = field(default_factory=os.getpid)
-    """The id of the holder's process. A forked child has a copy of the hold, but not the lock."""
-    releasing: bool = False
-    """Whether the holder has begun to release the lock."""
-    renewal_error: CoorddError | None = None
-    """Why the last renewal failed, or None if it succeeded."""
+    def __init__(
+        self,
+        settings: LockSettings,
+        guard: Guard,
+        session: str,
+        tokens: tuple[Index, ...] = (),
+        created: bool = False,
+        ends_session: bool = True,
+        uses_legacy_commands: bool = False,
+        obstacle: ConflictError | None = None,
+        process: int | None = None,
+        releasing: bool = False,
+        renewal_error: CoorddError | None = None,
+    ) -> None:
+        self.settings, self.guard, self.session = settings, guard, session
+        self.tokens = tokens
+        """The fencing token of each lock, from the grant until the servers have released it."""
+        self.ends_session = ends_session
+        """Whether releasing this lock also ends the session. That is true for one lock of each
+        session. If it is released before the others, one of them takes over."""
+        self.uses_legacy_commands = uses_legacy_commands
+        """Whether the cluster or the agent needs the commands from before feature level 5."""
+        self.obstacle = obstacle
+        """Why the agent can't forward the commands of feature level 5, or None if it can."""
+        self.process = os.getpid() if process is None else process
+        """The id of the holder's process. A forked child has a copy of the hold, but not the lock."""
+        self.renewal_error = renewal_error
+        """Why the last renewal failed, or None if it succeeded."""
+        self.unanswered_at = -math.inf
+        """When a request for the lock last ended without an answer. It may still take effect."""
+        self._phases = [Phase.HELD if tokens else Phase.NEW]
+        """The phases so far. Appending needs no mutex, so threads and signal handlers can't undo a change."""
+        self.created, self.releasing = created, releasing
+
+    @property
+    def phase(self) -> Phase:
+        return max(self._phases)
+
+    def advance(self, phase: Phase) -> None:
+        """Enter a phase, unless the hold is in a later one."""
+        if phase <= self.phase:
+            return
+        if phase is Phase.HELD:
+            self.guard.waits = False
+        elif phase is Phase.RELEASED and self.guard.lost:
+            self._phases.append(Phase.FAILED)
+        self._phases.append(phase)
+
+    @property
+    def created(self) -> bool:
+        return self.phase > Phase.NEW
+
+    @created.setter
+    def created(self, value: bool) -> None:
+        self.advance(Phase.IN_SESSION if value else Phase.NEW)
+
+    @property
+    def releasing(self) -> bool:
+        return self.phase is Phase.RELEASED
+
+    @releasing.setter
+    def releasing(self, value: bool) -> None:
+        self.advance(Phase.RELEASED if value else Phase.NEW)
 
     @property
     def is_kept(self) -> bool:
         """Return whether the lock is held, and its holder still wants it."""
-        return bool(self.tokens) and not self.releasing and not self.guard.lost
+        return self.phase is Phase.HELD and not self.guard.lost
+
+    @property
+    def is_lost(self) -> bool:
+        """Return whether the lock is lost, or was lost before its release."""
+        return self.guard.lost and (not self.releasing or Phase.FAILED in self._phases)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(wanted.name for wanted in self.settings.wanted)
 
     @property
     def token(self) -> Index:
@@ -193,15 +278,14 @@ class Hold:
 
     @property
     def fences(self) -> tuple[Fence, ...]:
-        names = [wanted.name for wanted in self.settings.wanted]
-        return tuple(Fence(name, token) for name, token in zip(names, self.tokens, strict=False))
+        return tuple(Fence(name, token) for name, token in zip(self.names, self.tokens, strict=False))
 
     def check(self) -> None:
         """Raise LockLostError unless the lock is certain to be held now."""
         name = self.settings.name
-        if self.guard.lost:
+        if self.is_lost:
             raise LockLostError(f"lock {name!r} may be lost, {self.guard.why}: stop the work that it protects")
-        if not self.tokens:
+        if self.phase is not Phase.HELD:
             raise LockLostError(f"lock {name!r} is not held")
 
 
@@ -236,7 +320,7 @@ class LockState:
     @property
     def why_lost(self) -> str:
         """The reason why the lock was lost, or "" if it was not."""
-        return self._hold.guard.why if self._hold is not None and self._hold.guard.lost else ""
+        return self._hold.guard.why if self._hold is not None and self._hold.is_lost else ""
 
     @property
     def why_at_risk(self) -> str:
@@ -247,7 +331,7 @@ class LockState:
     @property
     def token(self) -> Index:
         """The fencing token, or 0 while the lock is not held."""
-        return self._hold.token if self._hold is not None else 0
+        return self._hold.token if self._hold is not None and self._hold.phase is Phase.HELD else 0
 
     @property
     def fence(self) -> Fence:
@@ -265,7 +349,7 @@ class LockState:
     def tokens(self) -> dict[str, Index]:
         """The fencing tokens by name of the lock, if several are taken together. Empty while they
         are not held."""
-        return {fence.lock: fence.token for fence in self._hold.fences} if self._hold is not None else {}
+        return {fence.lock: fence.token for fence in self._held().fences} if self.token else {}
 
     @property
     def session(self) -> str:
@@ -275,7 +359,7 @@ class LockState:
     @property
     def left(self) -> float:
         """Seconds for which the lock is certain to be held, even if no further renewal succeeds."""
-        return self._hold.guard.left if self._hold is not None and self._hold.token else 0.0
+        return self._held().guard.left if self.token else 0.0
 
     def check(self) -> None:
         """Raise LockLostError, with the reason, unless the lock is certain to be held now."""

@@ -11,18 +11,22 @@ it counts whenever it comes.
 A lock is lost if its session has ended, if an operator has released it, if a write under its
 fencing token was refused, if its place was taken away (`semaphores.py`), or if no renewal was
 answered in time (`locks.Guard`).
+
+A release can't rely on the expiry of a session that other locks keep alive. So it is kept here as a
+`Cleanup`, and retried for as long as the session is renewed. Until it has succeeded, the session
+does not request the same name again.
 """
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from coordd.client import request_types
-from coordd.client.recipes.locks import Hold
+from coordd.client.recipes.locks import PAUSE_S, Hold, Phase
 from coordd.client.request_types import ClientRequest
-from coordd.errors import ConflictError, DeniedError, InvalidError, NotFoundError
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.client import Renewed, ReplyBody
 from coordd.messages.command import Fence, KvDelete, KvPut, Step
 from coordd.messages.query import Transacted
@@ -39,21 +43,44 @@ _MAX_TIMEOUT_S = 30.0
 """Maximum timeout of a renewal. After this a new request is better, because retries of the old one
 keep backing off."""
 _RETRY_S = 0.2
+_RESEND_FRACTION = 1 / 5
+"""With `resends`, a renewal that is unanswered for this fraction of the TTL is sent again."""
+_LATE_S = 900.0
+"""How long an unanswered request is expected to be able to arrive. TCP retransmits about this long."""
 _ENDED = "its session has ended"
+
+
+@dataclass(eq=False)
+class Cleanup:
+    """The unfinished release of a lock, or the undoing of its upgrade while the lock is held."""
+
+    hold: Hold
+    retry: Callable[[], Any]
+    """Makes one more attempt."""
+    due_at: float
+    """When to retry, or infinity during an attempt."""
+    is_settled: bool = False
+    """Whether the last attempt succeeded. The cleanup is then only kept because an unanswered request
+    for the lock may still arrive, and would have to be undone."""
 
 
 class Renewals:
     """The locks of one client whose sessions must be renewed. Not thread-safe."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], resends: bool = False) -> None:
+        """`resends` is for clients that don't repeat an unanswered request by themselves."""
         self._clock = clock
+        self._resends = resends
+        self._cleanups: dict[Hold, Cleanup] = {}
+        self._abandoned: set[Hold] = set()
+        """The locks that are no longer renewed, but whose loss is still to be reported."""
         self._held: dict[Hold, Callable[[], None]] = {}
         self._sessions: dict[str, dict[str, Hold]] = {}
         """The same locks as session → name → hold."""
         self._maximum = MAX_TOGETHER
         """Number of sessions in one request: 1 for legacy servers, from before feature level 2 (release 2143993)."""
-        self._in_flight: list[set[str]] = []
-        """The sessions of each request that is under way."""
+        self._in_flight: list[tuple[set[str], float]] = []
+        """The sessions and the start of each request that is under way, oldest first."""
         self._renewal_at = self._loss_at = math.inf
         """When the next renewal is due, and until when certainly no lock is lost, by `clock`."""
 
@@ -66,8 +93,11 @@ class Renewals:
     def add(self, hold: Hold, tell: Callable[[], None]) -> None:
         """Start to renew a lock's session. If the lock is lost, `take_lost` returns `tell`, once.
         Raises: InvalidError if the session holds a lock of this name already: releasing one would
-        release both."""
-        names = [wanted.name for wanted in hold.settings.wanted]
+        release both. NotFoundError if the last lock of a shared session is gone: the session may be
+        destroyed at any moment."""
+        names = hold.names
+        if hold.settings.joins and hold.phase < Phase.WAITING and hold.session not in self._sessions:
+            raise NotFoundError(f"lock {hold.settings.name!r}: the session that it should share has ended")
         of_session = self._sessions.setdefault(hold.session, {})
         for name in names:
             if of_session.get(name, hold) is not hold:
@@ -89,14 +119,70 @@ class Renewals:
         """Return whether releasing a removed lock would also release one that its session has
         acquired since."""
         others = {} if hold in self._held else self._sessions.get(hold.session, {})
-        return bool(others) and (hold.ends_session or any(wanted.name in others for wanted in hold.settings.wanted))
+        asking = [name for name in hold.names if name in others and others[name].phase >= Phase.WAITING]
+        return bool(others) and (hold.ends_session or bool(asking))
+
+    def abandon(self, why: str) -> None:
+        """Stop renewing the present locks. Each is lost when its last renewal runs out."""
+        self._abandoned.update(self._held)
+        self._cleanups.clear()
+        for hold in self._held:
+            hold.guard.doubt(why)
+
+    def add_cleanup(self, hold: Hold, retry: Callable[[], Any]) -> None:
+        """Record that a lock must be released, or be made shared if it is held."""
+        if hold.ends_session and hold not in self._held:  # the session expires even if the release fails
+            self._cleanups.pop(hold, None)
+        else:
+            self._cleanups[hold] = Cleanup(hold, retry, self._clock() + PAUSE_S)
+
+    def begin_cleanup(self, hold: Hold) -> Cleanup | None:
+        """Return the lock's cleanup, or None if nothing is to do. Call `end_cleanup` after the attempt."""
+        cleanup = self._cleanups.get(hold)
+        if cleanup is None or (cleanup.is_settled and (self._clock() < cleanup.due_at or self.is_superseded(hold))):
+            return None
+        cleanup.is_settled, cleanup.due_at = False, math.inf
+        return cleanup
+
+    def end_cleanup(self, cleanup: Cleanup, error: BaseException | None) -> None:
+        hold, now = cleanup.hold, self._clock()
+        if self._cleanups.get(hold) is not cleanup:
+            return
+        cleanup.is_settled = error is None
+        is_urgent = error is not None and (not isinstance(error, CoorddError) or error.retryable)
+        cleanup.due_at = now + (PAUSE_S if is_urgent else hold.settings.ttl / 3)
+        if hold.session not in self._sessions or (error is None and now > hold.unanswered_at + _LATE_S):
+            del self._cleanups[hold]
+
+    def due_cleanups(self) -> list[Cleanup]:
+        """Return the cleanups to retry now."""
+        now = self._clock()
+        due = [cleanup for cleanup in self._cleanups.values() if cleanup.due_at <= now]
+        return [cleanup for cleanup in due if not self.is_superseded(cleanup.hold)]
+
+    def admit(self, hold: Hold) -> Cleanup | None:
+        """Let a hold request its locks, or return a cleanup of the same name that must succeed first."""
+        names, is_new = set(hold.names), hold.phase < Phase.WAITING
+        for other, cleanup in self._cleanups.items():
+            is_earlier = is_new and other.session == hold.session and not names.isdisjoint(other.names)
+            if not cleanup.is_settled and (other is hold or is_earlier):
+                return cleanup
+        if hold.phase is Phase.HELD:
+            self._cleanups.pop(hold, None)  # it would undo the upgrade that begins now
+        hold.advance(Phase.WAITING)
+        return None
 
     def _pop(self, hold: Hold) -> Callable[[], None]:
-        of_session = self._sessions[hold.session]
-        for wanted in hold.settings.wanted:
-            of_session.pop(wanted.name, None)  # a name may be missing, if the same lock was wanted twice
+        """Stop renewing a lock. After an interruption, a second call completes the first."""
+        of_session = self._sessions.get(hold.session, {})
+        for name in hold.names:
+            of_session.pop(name, None)  # a name may be missing, if the same lock was wanted twice
         if not of_session:
-            del self._sessions[hold.session]
+            self._sessions.pop(hold.session, None)
+            for cleanup in list(self._cleanups.values()):
+                if cleanup.hold.session == hold.session and cleanup.due_at < math.inf:  # not a running one
+                    del self._cleanups[cleanup.hold]
+        self._abandoned.discard(hold)
         return self._held.pop(hold)
 
     @property
@@ -130,20 +216,29 @@ class Renewals:
         if len(self._in_flight) == _MAX_REQUESTS:
             self._renewal_at = math.inf
             return []
-        in_flight = set().union(*self._in_flight)
+        sent_at = {session: at for sessions, at in self._in_flight for session in sessions}
         waits = sorted(
-            ((hold.guard.until_renewal, hold) for hold in self._held if hold.session not in in_flight),
+            ((self._until_due(hold, sent_at.get(hold.session), now), hold) for hold in self._held),
             key=lambda each: each[0],
         )
         if not waits or waits[0][0] > 0:
             self._renewal_at = now + waits[0][0] if waits else math.inf
             return []
         batch = dict.fromkeys(
-            hold.session for wait, hold in waits if wait <= _BATCH_WINDOW_FRACTION * hold.settings.ttl
+            hold.session
+            for wait, hold in waits
+            if wait <= (0.0 if hold.session in sent_at else _BATCH_WINDOW_FRACTION * hold.settings.ttl)
         )
         sessions = set(islice(batch, self._maximum))
-        self._in_flight.append(sessions)
+        self._in_flight.append((sessions, now))
         return [hold for _, hold in waits if hold.session in sessions]
+
+    def _until_due(self, hold: Hold, sent_at: float | None, now: float) -> float:
+        """Return the seconds until a lock's next renewal. `sent_at` is the start of an unanswered one."""
+        if hold in self._abandoned or (sent_at is not None and not self._resends):
+            return math.inf
+        resend = 0.0 if sent_at is None else sent_at + _RESEND_FRACTION * hold.settings.ttl - now
+        return max(hold.guard.until_renewal, resend)
 
     def ask(self, holds: list[Hold]) -> ClientRequest[Renewed]:
         """Return the request that renews the sessions of these locks. Its timeout ends when none of
@@ -158,8 +253,8 @@ class Renewals:
 
     def answered(self, holds: list[Hold], sent_at: float, answer: Renewed | BaseException) -> None:
         sessions = {hold.session for hold in holds}
-        if sessions in self._in_flight:
-            self._in_flight.remove(sessions)
+        if requests := [request for request in self._in_flight if request[0] == sessions]:
+            self._in_flight.remove(min(requests, key=lambda request: abs(request[1] - sent_at)))
         self._renewal_at = self._clock()
         of_first = [hold for hold in holds if hold.session == holds[0].session]
         if isinstance(answer, NotFoundError):  # from a legacy server, which renews only the first session

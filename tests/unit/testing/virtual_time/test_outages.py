@@ -356,8 +356,8 @@ async def test_retried_release_spares_the_lock_that_its_session_took_again(
         client.refuses = lambda body: AgentUnreachableError("down") if isinstance(body, ReleaseLocks) else None
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(first.release(), 1.0)  # the retries continue in the background
+        asyncio.get_running_loop().call_later(RESTART_S, setattr, client, "refuses", lambda _: None)
         async with client.lock("job", ttl=TTL, same_session_as=outer):
-            client.refuses = lambda _: None
             await asyncio.sleep(client.timeout)
             assert not await is_free(other, "job")
         assert await is_free(other, "job")

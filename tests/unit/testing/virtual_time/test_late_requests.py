@@ -1,0 +1,267 @@
+"""A lock's request that fails or arrives late affects only its own grant, on virtual time."""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coordd.client import AsyncClient
+from coordd.client.request_types import ClientRequest
+from coordd.errors import (
+    AgentUnreachableError,
+    ConflictError,
+    CoorddError,
+    InvalidError,
+    LockLostError,
+    LockTakenError,
+    NotFoundError,
+    OutcomeUnknownError,
+)
+from coordd.messages.client import Write
+from coordd.messages.command import DestroySession, command_decoder
+from coordd.messages.levels import level_of
+from coordd.messages.lock import AcquireLocks, ForceLockRelease, ReleaseLocks
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.testing.virtual_time.test_outages import TTL, LikeHttp, is_free
+
+pytestmark = pytest.mark.slow
+
+
+class Delaying(LikeHttp):
+    """A client whose chosen write times out, and arrives when the test delivers it."""
+
+    def __init__(self, cluster: UnitCluster) -> None:
+        super().__init__(cluster)
+        self.delays: Callable[[Any], bool] = lambda _: False
+        self._late: list[ClientRequest[Any]] = []
+
+    async def ask(self, ask: ClientRequest[Any]) -> Any:
+        if isinstance(ask.body, Write) and self.delays(command_decoder.decode(ask.body.command)):
+            self.delays = lambda _: False
+            self._late.append(ask)
+            raise OutcomeUnknownError("timed out")
+        return await super().ask(ask)
+
+    async def deliver(self) -> None:
+        await asyncio.gather(super().ask(self._late.pop()), return_exceptions=True)
+
+
+@pytest.fixture
+async def client(cluster: UnitCluster) -> Delaying:
+    return Delaying(cluster)
+
+
+@pytest.fixture
+async def other(cluster: UnitCluster) -> AsyncClient:
+    return cluster.client()
+
+
+def is_release(command: Any) -> bool:
+    return isinstance(command, ReleaseLocks)
+
+
+def is_shared(command: Any) -> bool:
+    return isinstance(command, AcquireLocks) and command.locks[0].shared
+
+
+def is_exclusive(command: Any) -> bool:
+    return isinstance(command, AcquireLocks) and not command.locks[0].shared
+
+
+def below_level_16(body: Any) -> CoorddError | None:
+    is_new = isinstance(body, AcquireLocks | ReleaseLocks) and level_of(body) >= 16
+    return InvalidError("unreadable command", reason="UNREADABLE_COMMAND") if is_new else None
+
+
+async def admits_reader(other: AsyncClient) -> bool:
+    try:
+        async with other.lock("b", shared=True, wait=0):
+            return True
+    except ConflictError:
+        return False
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("waits", [False, True])
+async def test_failed_release_in_a_shared_session_is_retried(
+    client: Delaying, other: AsyncClient, waits: bool, is_old: bool
+) -> None:
+    if is_old:
+        client.refuses = below_level_16
+    async with client.lock("a", ttl=TTL) as a:
+        b = client.lock("b", ttl=TTL, same_session_as=a)
+        if waits:
+            async with other.lock("b"):
+                waiter = asyncio.create_task(b.acquire())
+                await asyncio.sleep(1)
+                client.fail_for(client.timeout + 1)
+                waiter.cancel()
+                await asyncio.wait([waiter])
+        else:
+            async with b:
+                client.fail_for(client.timeout + 1)
+        async with other.lock("b", wait=TTL):
+            a.check()
+            await asyncio.sleep(1)
+            assert b.error is None
+
+
+async def test_name_is_not_acquired_while_its_release_is_pending(client: Delaying) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        async with client.lock("b", ttl=TTL, same_session_as=a) as first:
+            token = first.token
+            client.refuses = lambda body: AgentUnreachableError("down") if is_release(body) else None
+        with pytest.raises(AgentUnreachableError):
+            await client.lock("b", ttl=TTL, wait=0, same_session_as=a).acquire()
+        client.refuses = below_level_16
+        async with client.lock("b", ttl=TTL, wait=0, same_session_as=a) as second:
+            assert second.token > token
+
+
+@pytest.mark.parametrize("ending", ["released", "forced", "timed out"])
+async def test_late_release_spares_the_next_grant(client: Delaying, other: AsyncClient, ending: str) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        client.delays = is_release
+        if ending == "timed out":
+            async with other.lock("b"):
+                task = asyncio.create_task(client.lock("b", ttl=TTL, same_session_as=a).acquire())
+                await asyncio.sleep(1)
+                task.cancel()
+                await asyncio.wait([task])
+        else:
+            async with client.lock("b", ttl=TTL, same_session_as=a):
+                if ending == "forced":
+                    await other.write(ForceLockRelease("b", "repair"))
+        async with client.lock("b", ttl=TTL, same_session_as=a):
+            await client.deliver()
+            assert not await is_free(other, "b")
+        assert await is_free(other, "b")
+
+
+async def test_request_that_arrives_after_its_waiter_gave_up_is_undone(client: Delaying, other: AsyncClient) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        client.delays = is_exclusive
+        with pytest.raises(OutcomeUnknownError):
+            await client.lock("b", ttl=TTL, wait=0, same_session_as=a).acquire()
+        await asyncio.sleep(TTL)
+        await client.deliver()
+        async with other.lock("b", wait=TTL):
+            a.check()
+
+
+async def test_late_shared_request_does_not_downgrade_the_next_grant(client: Delaying, other: AsyncClient) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        client.delays = is_shared
+        async with client.lock("b", ttl=TTL, shared=True, same_session_as=a):
+            pass
+        async with client.lock("b", ttl=TTL, same_session_as=a):
+            await client.deliver()
+            await asyncio.sleep(TTL)
+            assert not await admits_reader(other)
+
+
+async def test_late_downgrade_spares_the_next_upgrade(client: Delaying, other: AsyncClient) -> None:
+    async with client.lock("b", ttl=TTL) as lock:
+        client.delays = is_shared
+        await lock.downgrade()
+        await lock.upgrade()
+        await client.deliver()
+        assert not await admits_reader(other)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_failed_cancellation_of_an_upgrade_is_retried(client: Delaying, other: AsyncClient, is_old: bool) -> None:
+    if is_old:
+        client.refuses = below_level_16
+    async with client.lock("b", ttl=TTL, shared=True) as lock:
+        async with other.lock("b", shared=True):
+            upgrading = asyncio.create_task(lock.upgrade())
+            await asyncio.sleep(1)
+            client.fail_for(client.timeout + 1)
+            upgrading.cancel()
+            await asyncio.wait([upgrading])
+        async with other.lock("b", shared=True, wait=TTL):
+            await asyncio.sleep(1)
+            await client.kv_put("data", "1", fence=lock.fence)
+
+
+async def test_late_upgrade_is_undone(client: Delaying, other: AsyncClient) -> None:
+    async with client.lock("b", ttl=TTL, shared=True) as lock:
+        client.delays = is_exclusive
+        with pytest.raises(OutcomeUnknownError):
+            await lock.upgrade(wait=0)
+        await client.deliver()
+        async with other.lock("b", shared=True, wait=TTL):
+            lock.check()
+
+
+async def test_refused_upgrade_leaves_no_error(client: Delaying, other: AsyncClient) -> None:
+    async with client.lock("b", shared=True) as lock, other.lock("b", shared=True) as rival:
+        upgrading = asyncio.create_task(rival.upgrade(wait=3))
+        await asyncio.sleep(1)
+        with pytest.raises(ConflictError):
+            await lock.upgrade()
+        assert lock.error is None
+        with pytest.raises(LockTakenError):
+            await upgrading
+
+
+async def test_session_is_not_joined_after_its_last_lock(client: Delaying) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        b = client.lock("b", ttl=TTL, same_session_as=a)
+        client.refuses = lambda body: AgentUnreachableError("late") if isinstance(body, DestroySession) else None
+    with pytest.raises(NotFoundError):
+        await b.acquire()
+
+
+@pytest.mark.parametrize("shares_session", [False, True])
+@pytest.mark.parametrize("after", [0.0005, 0.0015, 0.003, 0.005, 1.0])
+async def test_release_ends_a_pending_acquire(
+    client: Delaying, other: AsyncClient, after: float, shares_session: bool
+) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        async with other.lock("b"):
+            b = client.lock("b", ttl=TTL, same_session_as=a if shares_session else None)
+            waiter = asyncio.create_task(b.acquire())
+            await asyncio.sleep(after)
+            await b.release()
+            with pytest.raises(LockLostError, match="released before"):
+                await asyncio.wait_for(waiter, 5)
+        assert await is_free(other, "b")
+
+
+async def test_lock_is_not_held_once_its_release_has_begun(client: Delaying) -> None:
+    async with client.lock("b", ttl=TTL) as lock:
+        releasing = asyncio.create_task(lock.release())
+        await asyncio.sleep(0)
+        with pytest.raises(LockLostError, match="not held"):
+            lock.check()
+        assert lock.left == 0
+        await releasing
+
+
+async def test_early_release_is_no_loss(client: Delaying) -> None:
+    async with client.lock("b", ttl=TTL) as lock:
+        await lock.release()
+        await asyncio.sleep(2 * TTL)
+    assert not lock.why_lost
+
+
+async def test_loss_before_an_early_release_is_reported(client: Delaying) -> None:
+    with pytest.raises(LockLostError, match="before the work was done"):  # noqa: PT012
+        async with client.lock("b", ttl=TTL) as lock:
+            client.fail_for(math.inf)
+            await lock.lost.wait()
+            client.fail_for(0)
+            await lock.release()
+
+
+async def test_contender_with_another_limit_leaves_no_session(client: Delaying, other: AsyncClient) -> None:
+    async with other.lock("pool", limit=2):
+        lock = client.lock("pool", limit=3)
+        with pytest.raises(ConflictError):
+            await lock.acquire()
+        with pytest.raises(NotFoundError):
+            await other.renew_session(lock.session)
