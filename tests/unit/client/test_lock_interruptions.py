@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncHttpClient, HttpClient
-from coordd.client._async import cleanup
+from coordd.client._async import cleanup, shell
+from coordd.client.recipes import locks
 from coordd.client.request_types import ClientRequest
-from coordd.errors import ConflictError, DeniedError
+from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.messages.client import RenewSession, Write, Written
 from coordd.messages.command import CreateSession, DestroySession, Done, KvPut, command_decoder
 from coordd.messages.lock import AcquiredLocks, AcquireLocks, ReleaseLocks
@@ -116,6 +117,58 @@ async def test_cancellation_does_not_wait_for_an_outage(
         assert task.cancelled()
     assert answered[-1] is DestroySession
     assert client.renewer.is_idle
+
+
+async def test_client_waits_for_a_release_whose_task_was_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    up, answered = asyncio.Event(), list[type]()
+
+    async def ask(client: AsyncHttpClient, request: ClientRequest[Any]) -> Any:
+        if kind_of(request) is ReleaseLocks:
+            task.cancel()
+            await up.wait()
+        answered.append(kind_of(request))
+        return answer(request)
+
+    async def work() -> None:
+        async with client.lock("job", ttl=TTL):
+            pass
+
+    monkeypatch.setattr(AsyncHttpClient, "ask", ask)
+    async with AsyncHttpClient("unused", cleanup_timeout=TIMEOUT_S) as client:
+        task = asyncio.create_task(work())
+        await asyncio.wait([task], timeout=TIMEOUT_S)
+        asyncio.get_running_loop().call_later(0.01, up.set)
+    assert answered[-1] is DestroySession
+
+
+async def test_wait_times_out_in_a_cancelled_task() -> None:
+    async def work() -> bool:
+        shell_task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await shell.wait(asyncio.Event(), 0.001)
+        return True
+
+    shell_task = asyncio.create_task(work())
+    await asyncio.wait([shell_task], timeout=TIMEOUT_S)
+    assert not shell_task.cancelled()
+
+
+def test_lock_that_two_threads_enter_is_acquired_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    begin = locks.Attempts.begin
+
+    def begin_after_another_thread(attempts: locks.Attempts) -> locks.Hold:
+        monkeypatch.setattr(locks.Attempts, "begin", begin)
+        with pytest.raises(InvalidError, match="only once"):
+            lock.acquire()
+        return begin(attempts)
+
+    monkeypatch.setattr(HttpClient, "ask", lambda _, ask: answer(ask))
+    monkeypatch.setattr(locks.Attempts, "begin", begin_after_another_thread)
+    with HttpClient("unused") as client:
+        lock = client.lock("job", ttl=TTL)
+        with_block(lock)
+        assert client.renewer.is_idle
 
 
 @pytest.mark.parametrize("cancelled_at", [AcquireLocks, KvPut])

@@ -6,10 +6,11 @@ import threading
 from collections.abc import Iterator
 from functools import partial
 from math import inf, nan
+from typing import Any
 
 import pytest
 
-from coordd.client import Client, WantedLock, request_types
+from coordd.client import AsyncHttpClient, Client, HttpClient, WantedLock, request_types
 from coordd.client.aio import AsyncClient
 from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import lock_steps, locks, renewals
@@ -247,6 +248,47 @@ def test_slow_renewal_does_not_delay_another_session() -> None:
     held.answered([slow], sent_at, Renewed(10_000))
     assert slow.guard.left == pytest.approx(sent_at + TTL - slow.guard.margin - clock.now)
     assert held.due() == [slow]
+
+
+@pytest.mark.parametrize("kind", [HttpClient, AsyncHttpClient])
+def test_unanswered_renewal_is_sent_again_over_http(kind: type[HttpClient | AsyncHttpClient], clock: Clock) -> None:
+    held, hold = kind("unused").renewer._renewals, Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held.add(hold, list)
+    clock.now += TTL / 3 + 0.01
+    assert held.due() == [hold]
+    assert held.due() == []
+    clock.now = held.next_at + 0.01
+    assert held.due() == [hold]
+    held.answered([hold], clock.now, Renewed(10_000, gone=()))
+    clock.now += TTL / 2
+    hold.check()
+
+
+def test_closed_http_client_renews_no_lock(clock: Clock) -> None:
+    client, hold = HttpClient("unused"), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held = client.renewer._renewals
+    held.add(hold, list)
+    client.close()
+    clock.now += TTL / 2
+    assert held.due() == []
+    clock.now += TTL / 2
+    assert held.take_lost() == [list]
+    assert "closed" in hold.guard.why
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        ({"lock_delay": 300}, "at most 60 s"),
+        ({"lock_delay": 5, "limit": 2}, "use fenced=True"),
+        ({"lock_delay": 60, "limit": 2, "fenced": True}, ""),
+    ],
+)
+def test_ineffective_lock_delay_is_logged(
+    options: dict[str, Any], warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    HttpClient("unused").lock("delayed", **options)
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
 
 
 def test_session_is_destroyed_with_its_last_lock() -> None:
