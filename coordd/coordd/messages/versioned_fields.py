@@ -85,15 +85,16 @@ def _shortened(value: Any) -> Any:
     if isinstance(value, msgspec.Struct) and not _has_later(type(value)):
         return value
     if isinstance(value, msgspec.Struct):
-        fields = [getattr(value, name) for name in value.__struct_fields__]
+        fields = list(msgspec.structs.astuple(value))
         for item in reversed(_later(type(value))):
             if fields[-1] != item.default:
                 break
             fields.pop()
+        for position in _holding_later(type(value)):
+            if position < len(fields):
+                fields[position] = _shortened(fields[position])
         tag = value.__struct_config__.tag
-        nested = _holds_structs(type(value))
-        shortened = (_shortened(field) if holds else field for field, holds in zip(fields, nested, strict=False))
-        return [*([] if tag is None else [tag]), *shortened]
+        return fields if tag is None else [tag, *fields]
     if isinstance(value, tuple):
         return [_shortened(item) for item in value]
     if isinstance(value, dict):
@@ -102,10 +103,11 @@ def _shortened(value: Any) -> Any:
 
 
 @cache
-def _holds_structs(kind: type[msgspec.Struct]) -> tuple[bool, ...]:
-    """Return for each field whether it can hold a struct. Others may be long, and need no visit."""
+def _holding_later(kind: type[msgspec.Struct]) -> tuple[int, ...]:
+    """Return the positions of the fields that can hold a struct with later fields. Others need no visit."""
     hints = get_type_hints(kind)
-    return tuple(any(_structs_in((hints[name],))) for name in kind.__struct_fields__)
+    names = enumerate(kind.__struct_fields__)
+    return tuple(position for position, name in names if any(map(_has_later, _structs_in((hints[name],)))))
 
 
 @cache

@@ -13,5 +13,8 @@ EXPECTED: dict[str, str] = {
     "tests/unit/cli/test_dns_query.py::test_resolve_command": (
         "a script that polled for a name through a forced terminal got a hint before the error"
     ),
+    "tests/unit/testing/virtual_time/test_outages.py::test_retried_release_spares_*": (
+        "a lock was acquired while its release was pending, with the old fencing token, and a late release freed it"
+    ),
 }
 """Maps a test id, in which `*` matches anything, to the wrong result or security hole that was corrected."""

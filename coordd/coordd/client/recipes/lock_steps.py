@@ -249,8 +249,8 @@ def _unsettled(hold: Hold) -> BusyError:
 
 
 def _write_named(command: AcquireLocks | ReleaseLocks, unnamed: AcquireLocks | ReleaseLocks) -> Steps[Any]:
-    """Send a command of feature level 16, or `unnamed` if that is refused. An older agent can't tell
-    that the command may use its reserve of connections, so status 429 counts as a refusal too."""
+    """Send a command of feature level 16, or `unnamed` if that is refused. An older agent admits
+    only `unnamed` to its reserve of connections, so status 429 counts as a refusal too."""
     try:
         return (yield request_types.write(command))
     except (ConflictError, InvalidError, RateLimitedError) as error:

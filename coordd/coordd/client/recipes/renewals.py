@@ -68,7 +68,7 @@ class Renewals:
     """The locks of one client whose sessions must be renewed. Not thread-safe."""
 
     def __init__(self, clock: Callable[[], float], resends: bool = False) -> None:
-        """`resends` is for clients that don't repeat an unanswered request by themselves."""
+        """`resends` is for clients that don't repeat an unanswered request automatically."""
         self._clock = clock
         self._resends = resends
         self._cleanups: dict[Hold, Cleanup] = {}

@@ -120,11 +120,11 @@ async def test_name_is_not_acquired_while_its_release_is_pending(client: Delayin
             assert second.token > token
 
 
-@pytest.mark.parametrize("ending", ["released", "forced", "timed out"])
+@pytest.mark.parametrize("ending", ["released", "forced", "cancelled"])
 async def test_late_release_spares_the_next_grant(client: Delaying, other: AsyncClient, ending: str) -> None:
     async with client.lock("a", ttl=TTL) as a:
         client.delays = is_release
-        if ending == "timed out":
+        if ending == "cancelled":
             async with other.lock("b"):
                 task = asyncio.create_task(client.lock("b", ttl=TTL, same_session_as=a).acquire())
                 await asyncio.sleep(1)
@@ -242,7 +242,7 @@ async def test_lock_is_not_held_once_its_release_has_begun(client: Delaying) -> 
         await releasing
 
 
-async def test_early_release_is_no_loss(client: Delaying) -> None:
+async def test_early_release_is_not_reported_as_a_loss(client: Delaying) -> None:
     async with client.lock("b", ttl=TTL) as lock:
         await lock.release()
         await asyncio.sleep(2 * TTL)
