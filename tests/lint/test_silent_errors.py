@@ -11,6 +11,7 @@ BROAD = {"CoorddError", "RequestError", "Exception", "BaseException"}
 MAY_BE_SILENT = {
     "clear_if_possible": "it runs in the foreground, and the leader deletes the chunks anyway",
     "AsyncEphemeralKey._begin": "the caller gets the first error, and the session expires anyway",
+    "AsyncRenewer._retry": "the lock has reported the error, and the cleanup is retried",
     "Client.close": "the client's registration expires anyway",
     "AsyncClient.__aexit__": "the client's registration expires anyway",
     "HttpClient._find_agent_current": "any refusal but one is the answer",

@@ -208,6 +208,7 @@ class Hold:
         renewal_error: CoorddError | None = None,
     ) -> None:
         self.settings, self.guard, self.session = settings, guard, session
+        self.names = tuple(wanted.name for wanted in settings.wanted)
         self.tokens = tokens
         """The fencing token of each lock, from the grant until the servers have released it."""
         self.ends_session = ends_session
@@ -225,7 +226,8 @@ class Hold:
         """When a request for the lock last ended without an answer. It may still take effect."""
         self._phases = [Phase.HELD if tokens else Phase.NEW]
         """The phases so far. Appending needs no mutex, so threads and signal handlers can't undo a change."""
-        self.created, self.releasing = created, releasing
+        if created or releasing:
+            self.advance(Phase.RELEASED if releasing else Phase.IN_SESSION)
 
     @property
     def phase(self) -> Phase:
@@ -266,10 +268,6 @@ class Hold:
     def is_lost(self) -> bool:
         """Return whether the lock is lost, or was lost before its release."""
         return self.guard.lost and (not self.releasing or Phase.FAILED in self._phases)
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        return tuple(wanted.name for wanted in self.settings.wanted)
 
     @property
     def token(self) -> Index:

@@ -119,8 +119,9 @@ class Renewals:
         """Return whether releasing a removed lock would also release one that its session has
         acquired since."""
         others = {} if hold in self._held else self._sessions.get(hold.session, {})
-        asking = [name for name in hold.names if name in others and others[name].phase >= Phase.WAITING]
-        return bool(others) and (hold.ends_session or bool(asking))
+        if not others:
+            return False
+        return hold.ends_session or any(name in others and others[name].phase >= Phase.WAITING for name in hold.names)
 
     def abandon(self, why: str) -> None:
         """Stop renewing the present locks. Each is lost when its last renewal runs out."""
@@ -162,9 +163,9 @@ class Renewals:
 
     def admit(self, hold: Hold) -> Cleanup | None:
         """Let a hold request its locks, or return a cleanup of the same name that must succeed first."""
-        names, is_new = set(hold.names), hold.phase < Phase.WAITING
+        is_new = hold.phase < Phase.WAITING
         for other, cleanup in self._cleanups.items():
-            is_earlier = is_new and other.session == hold.session and not names.isdisjoint(other.names)
+            is_earlier = is_new and other.session == hold.session and not set(hold.names).isdisjoint(other.names)
             if not cleanup.is_settled and (other is hold or is_earlier):
                 return cleanup
         if hold.phase is Phase.HELD:

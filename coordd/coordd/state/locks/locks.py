@@ -86,7 +86,7 @@ def cancel(rows: Rows, command: LockCancel) -> Done:
 def release_several(rows: Rows, command: ReleaseLocks) -> Done:
     if max(len(command.names), len(command.tokens)) > MAX_LOCKS:
         raise Refused(Invalid.TOO_MANY_LOCKS, MAX_LOCKS)
-    if command.tokens:
+    if command.tokens and rows.feature_level >= levels.NAMED_GRANTS:
         grants = zip(command.names, command.tokens, strict=False)
         had = [_give_back_grant(rows, name, command.session, token, command.queued_until) for name, token in grants]
     else:

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient
+from coordd.client._async.renewer import AsyncRenewer
+from coordd.client._async.requests import AsyncRequests
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     AgentUnreachableError,
@@ -24,28 +26,41 @@ from coordd.messages.command import DestroySession, command_decoder
 from coordd.messages.levels import level_of
 from coordd.messages.lock import AcquireLocks, ForceLockRelease, ReleaseLocks
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.testing.virtual_time.test_outages import TTL, LikeHttp, is_free
 
 pytestmark = pytest.mark.slow
 
+TTL = 30.0
 
-class Delaying(LikeHttp):
+
+class Delaying(AsyncRequests):
     """A client whose chosen write times out, and arrives when the test delivers it."""
 
     def __init__(self, cluster: UnitCluster) -> None:
-        super().__init__(cluster)
+        self._client, self._loop = cluster.client(), cluster.loop
+        self.renewer = AsyncRenewer(lambda ask: self._loop.create_task(self.ask(ask)))
         self.delays: Callable[[Any], bool] = lambda _: False
+        self.refuses: Callable[[Any], Exception | None] = lambda _: None
         self._late: list[ClientRequest[Any]] = []
+        self._down_until = 0.0
+
+    def fail_for(self, seconds: float) -> None:
+        self._down_until = self._loop.time() + seconds
 
     async def ask(self, ask: ClientRequest[Any]) -> Any:
-        if isinstance(ask.body, Write) and self.delays(command_decoder.decode(ask.body.command)):
+        body = command_decoder.decode(ask.body.command) if isinstance(ask.body, Write) else ask.body
+        await asyncio.sleep(0.001)
+        if self._loop.time() < self._down_until:
+            raise AgentUnreachableError("down")
+        if error := self.refuses(body):
+            raise error
+        if self.delays(body):
             self.delays = lambda _: False
             self._late.append(ask)
             raise OutcomeUnknownError("timed out")
-        return await super().ask(ask)
+        return await self._client.ask(ask)
 
     async def deliver(self) -> None:
-        await asyncio.gather(super().ask(self._late.pop()), return_exceptions=True)
+        await asyncio.gather(self._client.ask(self._late.pop()), return_exceptions=True)
 
 
 @pytest.fixture
@@ -75,9 +90,9 @@ def below_level_16(body: Any) -> CoorddError | None:
     return InvalidError("unreadable command", reason="UNREADABLE_COMMAND") if is_new else None
 
 
-async def admits_reader(other: AsyncClient) -> bool:
+async def is_free(other: AsyncClient, name: str, shared: bool = False) -> bool:
     try:
-        async with other.lock("b", shared=True, wait=0):
+        async with other.lock(name, shared=shared, wait=0):
             return True
     except ConflictError:
         return False
@@ -159,7 +174,7 @@ async def test_late_shared_request_does_not_downgrade_the_next_grant(client: Del
         async with client.lock("b", ttl=TTL, same_session_as=a):
             await client.deliver()
             await asyncio.sleep(TTL)
-            assert not await admits_reader(other)
+            assert not await is_free(other, "b", shared=True)
 
 
 async def test_late_downgrade_spares_the_next_upgrade(client: Delaying, other: AsyncClient) -> None:
@@ -168,7 +183,7 @@ async def test_late_downgrade_spares_the_next_upgrade(client: Delaying, other: A
         await lock.downgrade()
         await lock.upgrade()
         await client.deliver()
-        assert not await admits_reader(other)
+        assert not await is_free(other, "b", shared=True)
 
 
 @pytest.mark.parametrize("is_old", [False, True])
