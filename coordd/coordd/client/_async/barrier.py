@@ -5,6 +5,7 @@ example `{"round": 3, "arrived": ["host 1"], "parties": 2}`. The last party to a
 next round, and the others notice that the number has changed.
 """
 
+import logging
 import math
 import socket
 import uuid
@@ -26,6 +27,7 @@ from coordd.messages.query import KvGet, KvPair, KvPairs
 from coordd.types import Index
 
 _MAX_WAIT_S = 30.0
+_log = logging.getLogger("coordd.client")
 
 
 class _Round(msgspec.Struct, frozen=True):
@@ -92,7 +94,12 @@ class AsyncBarrier:
             is_over = clock() >= deadline
             result = await retry(self._status, after, partial(self._read, index, deadline))
             pair = next(iter(request_types.expect(result.value, KvPairs).pairs), None)
-            if _round_in(self.name, pair).round != arrival.round:
+            now = _round_in(self.name, pair)
+            if now.round < arrival.round:  # no error, since a party that has passed may delete the key
+                _log.warning(
+                    "barrier %r opens because its key was deleted or restored: parties may be missing", self.name
+                )
+            if now.round != arrival.round:
                 return
             if is_over and await self._remove() == arrival.round:
                 raise TimedOutError(f"barrier {self.name!r}: not all {self._parties} have arrived within {wait} s")
@@ -120,7 +127,7 @@ class AsyncBarrier:
                 raise ConflictError(f"barrier {self.name!r} is for {now.parties} parties, not {self._parties}")
             in_doubt, arrival.round = arrival.round, now.round
             try:
-                if await self._write(pair, now, (*self._others(now), self.party)):
+                if await self._write(pair, self._after_arrival(now)):
                     return
             except CoorddError as error:
                 if not error.may_have_taken_effect:
@@ -133,15 +140,20 @@ class AsyncBarrier:
         while True:
             pair = await self._client.kv_get(self.name)
             now = _round_in(self.name, pair)
-            if self.party not in now.arrived or await self._write(pair, now, self._others(now)):
+            without = _Round(now.round, self._others(now), now.parties)
+            if self.party not in now.arrived or await self._write(pair, without):
                 return now.round
 
     def _others(self, now: _Round) -> tuple[str, ...]:
         return tuple(party for party in now.arrived if party != self.party)
 
-    async def _write(self, pair: KvPair | None, now: _Round, arrived: tuple[str, ...]) -> bool:
-        """Replace the list of parties, or begin the next round. Return False if the key has changed."""
-        then = _Round(now.round + 1) if len(arrived) >= self._parties else _Round(now.round, arrived, self._parties)
+    def _after_arrival(self, now: _Round) -> _Round:
+        """Return the round with this party in it, or the next round if this party is the last."""
+        arrived = (*self._others(now), self.party)
+        return _Round(now.round + 1) if len(arrived) >= self._parties else _Round(now.round, arrived, self._parties)
+
+    async def _write(self, pair: KvPair | None, then: _Round) -> bool:
+        """Replace the barrier's key. Return False if it has changed since `pair` was read."""
         return (
             await self._client.kv_put(self.name, msgspec.json.encode(then), cas=pair.modify_index if pair else 0)
         ).ok

@@ -67,12 +67,12 @@ class AsyncElection(AsyncLock):
                         again = elections.proclaim(hold.fences[0], hold.session, self.value or "")
                         await self._ask_as_watcher(replace(again, fence=None))  # a refusal does not lose the lock
                     policy.reset()
-            except SURVIVABLE_ERRORS as error:
+            except CoorddError as error:
+                if not policy.retries(error):  # no longer the leader, or another datacenter owns the key
+                    if hold.is_kept:
+                        self._watching.failed(error)
+                    return
                 await sleep(policy.delay_after(error))
-            except CoorddError as error:  # no longer the leader, or another datacenter owns the key
-                if hold.is_kept:
-                    self._watching.failed(error)
-                return
 
     async def proclaim(self, value: bytes | str) -> None:
         """Replace the value that observers see. This retries through any outage that the leadership

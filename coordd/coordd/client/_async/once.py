@@ -45,6 +45,10 @@ async def run_once_async(
     """
     turn, work = as_str("turn", turn), (as_callable if IS_ASYNC else as_function)("work", work)
     lock = as_client(client).lock(name, ttl=ttl, wait=wait, purpose=turn)
+    if not turn:
+        _log.warning(
+            "the run id of %r is empty, so later runs with an empty id are skipped: pass a date or an id", name
+        )
     await lock.acquire()
     try:
         done = await done_turns_of(client, lock)

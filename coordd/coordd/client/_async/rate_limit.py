@@ -8,18 +8,24 @@ With 4 processes, each may send 25 mails per second. Only the number of processe
 the cluster, so `wait` needs no request.
 """
 
+import math
 import threading
+from collections import OrderedDict
 from typing import Self
 
 from coordd.backoff import RetryPolicy
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client
-from coordd.client._async.shell import Worker, sleep, start
+from coordd.client._async.shell import Event, Worker, sleep, start, wait
 from coordd.client.arguments import as_number, as_str, optional
 from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
 _WATCH_S = 10.0
+_CHECK_S = 0.25
+"""Maximum time until the first waiter notices that the membership is lost."""
+_CATCH_UP_S = 0.05
+"""Waiters make up for this much delay. Timers are late, which would otherwise lower a high rate."""
 
 
 class AsyncRateLimit:
@@ -39,6 +45,8 @@ class AsyncRateLimit:
         self._group = AsyncMembers(client, name, ttl, per_second, "per second")
         self._mutex = threading.Lock()
         self._next_at = 0.0
+        self._waiters: OrderedDict[Event, None] = OrderedDict()
+        """The calls of `wait` in FIFO order. A call's event is set once it is the first."""
         self._worker: Worker | None = None
 
     @property
@@ -57,19 +65,56 @@ class AsyncRateLimit:
         await self._group.leave()
 
     async def wait(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
-        """Wait until the next operation is allowed. Raises: TimedOutError, immediately and without
-        consuming capacity, if the wait would exceed `timeout` seconds; LockLostError if this
-        process is no longer a member."""
-        timeout = optional(as_number, "timeout", timeout)
+        """Wait until the next operation is allowed. Concurrent callers are served in FIFO order, and
+        a call that fails or is cancelled consumes no capacity.
+
+        Raises: TimedOutError if the wait would exceed `timeout` seconds, immediately unless members
+        join meanwhile; LockLostError if this process is no longer a member.
+        """
+        timeout, turn = optional(as_number, "timeout", timeout), Event()
         self._group.lock.check()
-        with self._mutex:
-            now = clock()
-            at = max(now, self._next_at)
-            if timeout is not None and at - now > timeout:
-                raise TimedOutError(f"rate {self._group.lock.name!r} exceeded: retry in {at - now:.3g} s")
-            self._next_at = at + self.members / self.per_second
-        if at > now:
-            await sleep(at - now)
+        try:
+            with self._mutex:
+                began = clock()
+                delay = max(0.0, self._next_at - began) + len(self._waiters) * self._interval
+                if timeout is not None and delay > timeout:
+                    raise self._exceeded_error(delay)
+                if not self._waiters:
+                    if not delay:
+                        self._next_at = began + self._interval
+                        return
+                    turn.set()
+                self._waiters[turn] = None
+            await self._take_permit(turn, began, math.inf if timeout is None else began + timeout)
+        finally:
+            with self._mutex:
+                self._waiters.pop(turn, None)
+                if self._waiters:
+                    next(iter(self._waiters)).set()
+
+    @property
+    def _interval(self) -> float:
+        return self.members / self.per_second
+
+    async def _take_permit(self, turn: Event, began: float, deadline: float) -> None:
+        """Wait for the earlier callers, and then for the next permit. Only the first waiter changes
+        `_next_at`, so it needs no mutex."""
+        while not turn.is_set():
+            if (left := deadline - clock()) <= 0:
+                raise self._exceeded_error(len(self._waiters) * self._interval)
+            await wait(turn, min(left, _WATCH_S))
+            self._group.lock.check()
+        if self._next_at > deadline:
+            raise self._exceeded_error(max(0.0, self._next_at - clock()))
+        while (delay := self._next_at - clock()) > 0:
+            await sleep(min(delay, _CHECK_S))
+            self._group.lock.check()
+            if delay <= _CHECK_S:
+                break
+        self._next_at = max(self._next_at, began, clock() - _CATCH_UP_S) + self._interval
+
+    def _exceeded_error(self, delay: float) -> TimedOutError:
+        return TimedOutError(f"rate {self._group.lock.name!r} exceeded: retry in {delay:.3g} s")
 
     async def _follow(self) -> None:
         retry, group = RetryPolicy(CoorddError), self._group

@@ -31,7 +31,8 @@ from coordd.client.transactions import if_key
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NoJobError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Step
-from coordd.messages.query import Keys, KvList
+from coordd.messages.query import Keys, KvList, Transacted
+from coordd.messages.reasons import error_of
 from coordd.types import Index
 
 _MAX_WAIT_S, _MIN_WAIT_S = 30.0, 0.01
@@ -112,6 +113,7 @@ class AsyncWorkQueue:
         self._ttl = ttl
         self._tries = tries
         self._backoff = backoff
+        self._markers = jobs.MarkerChecks(name)
         self._status = TaskStatus(f"taking or postponing a job of queue {name!r}")
         self._access = AsyncAccessMonitor(client, KvList(f"{name}/"), f"waiting for a job of queue {name!r}")
 
@@ -145,7 +147,12 @@ class AsyncWorkQueue:
             read = partial(self._read_keys, index, clock() + min(longest, SLOW_WAIT_S))
             result = await retry(self._status, _read_limit(deadline, timeout, longest), read)
             await self._access.check(result)
-            free, delay = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
+            keys = set(request_types.expect(result.value, Keys).keys)
+            for key in self._markers.due(keys, clock()):
+                if job := await retry(self._status, for_wait(deadline, timeout), partial(self._try_marked, key)):
+                    self._markers.repeat()
+                    return job
+            free, delay = jobs.ready(self.name, keys, time.time_ns())
             for key in _shuffled(free):
                 if job := await retry(self._status, for_wait(deadline, timeout), partial(self._try, key)):
                     return job
@@ -174,13 +181,21 @@ class AsyncWorkQueue:
     async def _move(self, key: str, steps: tuple[Step, ...]) -> None:
         # Without the condition, a retry could bring back a job that another worker has done meanwhile.
         move = partial(self._client.transact, (if_key(key, exists=True), *steps))
-        await retry(self._status, for_timeout(min(timeout_of(self._client), self._ttl)), move)
+        result = await retry(self._status, for_timeout(min(timeout_of(self._client), self._ttl)), move)
+        for error in result.errors if isinstance(result, Transacted) else ():
+            if error.code != ConflictError.code:  # after a conflict, the job is no longer this worker's
+                raise error_of(error)
 
     async def _put_back_or_log(self, job: AsyncJob) -> None:
         try:
             await self.put_back(job)
         except CoorddError as error:  # the next worker gets the job at once
             self._status.failed(error)
+
+    async def _try_marked(self, key: str) -> AsyncJob | None:
+        """Take a job that looks locked, if no session holds its marker."""
+        marker = await self._client.kv_get(key + jobs.LOCK)
+        return await self._try(key) if marker is not None and not marker.session else None
 
     async def _try(self, key: str) -> AsyncJob | None:
         lock = self._client.lock(key, ttl=self._ttl, wait=0)

@@ -19,7 +19,8 @@ FLAGS = 0x2DDCCBC058A50C18
 
 class Leader(NamedTuple):
     value: bytes
-    """The leader's latest proclaimed value. Empty just after the election."""
+    """The leader's latest proclaimed value. Empty just after the election, and just before the
+    leader resigns."""
     session: str
 
 

@@ -11,7 +11,8 @@ A client acquires a slot by adding its session to the list with a compare-and-se
 invalidated sessions as it does so.
 
 These are ordinary keys, so a delete or a restore can remove a slot while its session stays valid.
-The holder must detect that with `has_slot`.
+The holder must detect that with `has_slot`. A waiter writes its key again, because other contenders
+don't count a holder that has no key.
 """
 
 from collections.abc import Callable
@@ -21,7 +22,7 @@ import msgspec
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
 from coordd.client.request_types import ClientRequest
-from coordd.errors import ConflictError, LockLostError, LockTakenError
+from coordd.errors import ConflictError, InvalidError, LockLostError, LockTakenError, NotFoundError
 from coordd.messages.command import Done
 from coordd.messages.keyspace import lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
@@ -51,7 +52,7 @@ def take(
     the name is used for something else; LockTakenError on timeout; LockLostError if the session may
     have expired."""
     deadline = None if wait is None else clock() + wait
-    yield request_types.kv_put(f"{name}/{session}", b"", flags=FLAGS, acquire=session)
+    announced = yield _announce(name, session)
     index, longest, tries = 0, _MAX_WAIT_S, _TRIES
     while True:
         left = longest if deadline is None else min(longest, deadline - clock())
@@ -60,12 +61,20 @@ def take(
         lock = next((pair for pair in pairs if pair.key == f"{name}/.lock"), None)
         if _is_etcds(name, session, pairs, lock):
             raise _used_as_mutex_error(name, places)
-        holders = _holders(name, lock, places) & {pair.session for pair in pairs if pair is not lock}
+        live = {pair.session for pair in pairs if pair is not lock}
+        holders = _holders(name, lock, places, live)
         if lost():
             raise LockLostError(f"semaphore {name!r}: the session may have expired while waiting")
         tries -= 1
         # The first attempt is made even after the deadline, or slow servers would look like other holders.
-        if len(holders) < places and (left > 0 or not index or (wait == 0 and tries > 0)):
+        may_try = left > 0 or not index or (wait == 0 and tries > 0)
+        if may_try and session not in live and answer.index != announced.index:  # its key was deleted since
+            try:
+                announced = yield _announce(name, session)
+            except (InvalidError, NotFoundError) as error:
+                raise LockLostError(f"semaphore {name!r}: the session has ended while waiting") from error
+            index, longest = answer.index, _RETRY_S
+        elif may_try and len(holders) < places:
             done = yield _write(name, places, holders | {session}, lock)
             if done.ok:
                 return request_types.expect(done, Done).index
@@ -92,7 +101,11 @@ def leave(name: str, session: str, places: int) -> Steps[None]:
     """Release the session's slot, if any. It is freed with the session in any case."""
     for _ in range(_TRIES):
         lock = yield request_types.kv_get(f"{name}/.lock", "default")
-        if lock is None or session not in (holders := _holders(name, lock, places)):
+        try:
+            holders = _holders(name, lock, places)
+        except ConflictError:  # the name has another use or limit, so this session has no slot
+            return
+        if lock is None or session not in holders:
             return
         if holders == {session}:  # no holder is left, so the name may be used for something else
             done = yield request_types.kv_delete(lock.key, cas=lock.modify_index)
@@ -102,9 +115,9 @@ def leave(name: str, session: str, places: int) -> Steps[None]:
             return
 
 
-def _holders(name: str, lock: KvPair | None, places: int) -> set[str]:
-    """Return the listed holders. Raises: ConflictError if the name is used for something else, or
-    with another limit."""
+def _holders(name: str, lock: KvPair | None, places: int, live: set[str] | None = None) -> set[str]:
+    """Return the listed holders, or only those among the `live` sessions. Raises: ConflictError if
+    the name is used for something else, or if these holders have another limit."""
     if lock is None:
         return set()
     if lock.flags != FLAGS:
@@ -113,9 +126,10 @@ def _holders(name: str, lock: KvPair | None, places: int) -> set[str]:
         state = msgspec.json.decode(lock.value, type=_SemaphoreState)
     except msgspec.MsgspecError as error:
         raise ConflictError(f"the key {lock.key!r} is not a valid semaphore: {error}") from error
-    if state.limit != places:
+    holders = set(state.holders) if live is None else live.intersection(state.holders)
+    if holders and state.limit != places:
         raise ConflictError(f"{name!r} is already in use with limit {state.limit}, not {places}")
-    return set(state.holders)
+    return holders
 
 
 def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair | None) -> bool:
@@ -128,6 +142,10 @@ def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair |
 
 def _used_as_mutex_error(name: str, places: int) -> ConflictError:
     return ConflictError(f"{name!r} is in use as an exclusive lock, not as a semaphore with limit {places}")
+
+
+def _announce(name: str, session: str) -> ClientRequest[Done]:
+    return request_types.kv_put(f"{name}/{session}", b"", flags=FLAGS, acquire=session)
 
 
 def _write(name: str, places: int, holders: set[str], lock: KvPair | None) -> ClientRequest[Done]:
