@@ -85,6 +85,7 @@ def test_backoff_beyond_the_maximum_is_blamed_on_a_wrong_clock() -> None:
     first, tomorrow = f"q/{5 * minute:020}-r0000001", f"q/{1000 * minute:020}-r0000002"
     put_by_a_fast_clock = f"q/{6 * minute:020}-00000003"
     assert jobs.ready("q", {first, tomorrow, put_by_a_fast_clock}, 4 * minute) == ([put_by_a_fast_clock, tomorrow], 60)
+    assert not jobs.ready("q", {first}, -minute // 60).free, "this worker's clock is only a second behind"
 
 
 @pytest.mark.parametrize("settings", [{"tries": 0}, {"pause": -1}, {"pause": 301}, {"pause": float("nan")}])

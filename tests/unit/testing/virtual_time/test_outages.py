@@ -329,6 +329,7 @@ async def test_shards_end_with_their_membership_in_a_lasting_outage(client: Like
     async with AsyncShards(client, "index", 4, ttl=TTL) as shards, aclosing(shards.changes()) as changes:
         await anext(changes)
         client.fail_for(math.inf, NoLeaderError)
+        assert sorted((await anext(changes)).leaving) == [0, 1, 2, 3]
         with pytest.raises(LockLostError):
             await anext(changes)
 

@@ -1,0 +1,319 @@
+"""Counts the owners, permits and deliveries of recipes as an application sees them, on virtual time."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack, aclosing, suppress
+from typing import Any
+
+import pytest
+
+from coordd.client import AsyncBarrier, AsyncClient, AsyncRateLimit, AsyncShards, AsyncWorkQueue, run_once_async
+from coordd.client.recipes import elections
+from coordd.errors import ConflictError, LockLostError, NoJobError, NoLeaderError, TimedOutError
+from coordd.messages.client import Request
+from coordd.messages.command import KvDeleteTree, KvPut
+from coordd.messages.lock import AcquireLocks, ReleaseLocks
+from coordd.messages.query import KvGet, KvList, ListLocks
+from tests.support.waiting import eventually
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.proxy import command_of, query_of
+
+pytestmark = pytest.mark.slow
+
+TTL = 5.0
+
+
+@pytest.fixture
+async def client(cluster: UnitCluster) -> AsyncClient:
+    """The client behind `cluster.proxy`."""
+    return cluster.agent_client
+
+
+@pytest.fixture
+async def other(cluster: UnitCluster) -> AsyncClient:
+    return cluster.client()
+
+
+def hang_from(cluster: UnitCluster, is_first: Callable[[Any], bool]) -> None:
+    """Drop the reply to the first command or query that matches, and hold back all later requests."""
+
+    def on_reply(request: Request, reply: Any) -> Any:
+        if not is_first(command_of(request) or query_of(request)):
+            return reply
+        cluster.proxy.pause()
+        return None
+
+    cluster.proxy.on_reply = on_reply
+
+
+async def locked(other: AsyncClient) -> list[str]:
+    locks: Any = (await other.read(ListLocks())).value
+    return [lock.name for lock in locks.locks if lock.holders]
+
+
+# --- shards ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hanging", [ListLocks, AcquireLocks, ReleaseLocks])
+async def test_member_that_is_cut_off_stops_before_another_gains_its_shards(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient, hanging: type
+) -> None:
+    owners: dict[int, AsyncClient] = {}
+
+    async def work(member: AsyncClient) -> None:
+        with suppress(LockLostError):
+            async with AsyncShards(member, "index", 12, ttl=TTL) as shards:
+                async for change in shards.changes():
+                    assert all(owners.pop(shard) is member for shard in change.leaving)
+                    assert not owners.keys() & change.gained.keys(), "two owners"
+                    owners.update(dict.fromkeys(change.gained, member))
+
+    async def until_owned(by_client: int) -> None:
+        await eventually(lambda: len(owners) == 12 and [*owners.values()].count(client) == by_client)
+
+    cut_off = cluster.spawn(work(client))
+    cluster.spawn(work(other))
+    await until_owned(6)
+    third = cluster.client()
+    if hanging is AcquireLocks:
+        leaving = cluster.spawn(work(third))
+        await until_owned(4)
+        hang_from(cluster, lambda message: isinstance(message, hanging))
+        for shard in [shard for shard, owner in owners.items() if owner is third]:
+            del owners[shard]
+        leaving.cancel()
+    else:
+        hang_from(cluster, lambda message: isinstance(message, hanging))
+        cluster.spawn(work(third))
+    await asyncio.sleep(4 * TTL)
+    assert (len(owners), client in owners.values()) == (12, False)
+    cluster.proxy.on_reply = None
+    cluster.proxy.resume()
+    await cut_off
+
+
+async def test_changes_continue_after_a_cancelled_call(client: AsyncClient) -> None:
+    async with AsyncShards(client, "index", 60) as shards:
+        first = asyncio.ensure_future(anext(shards.changes()))
+        while not shards._held:  # noqa: ASYNC110
+            await asyncio.sleep(1e-4)
+        assert first.cancel()
+        async with aclosing(shards.changes()) as changes:
+            assert len((await anext(changes)).gained) == 60
+
+
+@pytest.mark.parametrize("is_taking", [False, True])
+async def test_cancelled_exit_releases_all_shards(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient, is_taking: bool
+) -> None:
+    shards = await AsyncShards(client, "index", 12, ttl=TTL).__aenter__()
+    first = asyncio.ensure_future(anext(shards.changes()))
+    while len(shards._held) < (3 if is_taking else 12):  # noqa: ASYNC110
+        await asyncio.sleep(1e-4)
+    first.cancel()
+    cluster.proxy.pause()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(shards.__aexit__(None, None, None), 0.1)
+    cluster.proxy.resume()
+    await asyncio.sleep(1)
+    assert await locked(other) == []
+
+
+# --- work queues -----------------------------------------------------------------------------------------------------
+
+
+async def strand(cluster: UnitCluster, other: AsyncClient, count: int) -> None:
+    """Add jobs with markers that no session holds, as a restore leaves them."""
+    before = await other.kv_keys("mails/")
+    for _ in range(count):
+        await AsyncWorkQueue(other, "mails").put("stranded")
+    for key in set(await other.kv_keys("mails/")).difference(before):
+        await cluster.apply(KvPut(f"{key}/.lock", b"", elections.FLAGS))
+
+
+async def test_new_worker_drains_a_restored_queue(cluster: UnitCluster, other: AsyncClient) -> None:
+    await strand(cluster, other, 20)
+    queue = AsyncWorkQueue(other, "mails")
+    for _ in range(20):
+        async with await queue.take(wait=0):
+            pass
+    assert await other.kv_keys("mails/") == ()
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_running_worker_finds_a_stranded_job_among_jobs_in_progress(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient, is_busy: bool
+) -> None:
+    slow, queue = AsyncWorkQueue(other, "mails"), AsyncWorkQueue(client, "mails")
+    async with AsyncExitStack() as in_progress:
+        for _ in range(10):
+            await slow.put("slow")
+            await in_progress.enter_async_context(await slow.take())
+        with pytest.raises(NoJobError):
+            await queue.take(wait=0)
+        reads = [query for query in cluster.proxy.queries if isinstance(query, KvGet)]
+        assert len(reads) < 10
+        await strand(cluster, other, 1)
+        value = b""
+        async with asyncio.timeout(120):
+            while value != b"stranded":
+                if is_busy:
+                    await queue.put("quick")
+                async with await queue.take() as job:
+                    value = job.value
+                    await asyncio.sleep(1)
+    assert all(query.keys_only for query in cluster.proxy.queries if isinstance(query, KvList))
+
+
+async def test_job_whose_dead_letter_is_denied_is_postponed(
+    cluster: UnitCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.enable_acls()
+    rules = {"key_prefix": {"mails/": "write"}, "lock_prefix": {"mails/": "write"}, "session_prefix": {"": "write"}}
+    await cluster.put_token("worker", rules)
+    queue = AsyncWorkQueue(cluster.client("worker"), "mails", tries=1, backoff=60)
+    await queue.put("x")
+    with pytest.raises(ZeroDivisionError):
+        async with await queue.take():
+            raise ZeroDivisionError
+    with pytest.raises(NoJobError):
+        await queue.take(wait=0)
+    assert "can't be moved to the dead-letter queue" in caplog.text
+
+
+# --- rate limits -----------------------------------------------------------------------------------------------------
+
+
+async def test_queued_callers_share_the_rate_with_a_new_member(cluster: UnitCluster, other: AsyncClient) -> None:
+    permits: list[tuple[AsyncRateLimit, int]] = []
+
+    async def call(limit: AsyncRateLimit, number: int) -> None:
+        await limit.wait()
+        permits.append((limit, number))
+
+    async with AsyncExitStack() as stack:
+        for _ in range(3):
+            limit = await stack.enter_async_context(AsyncRateLimit(other, "api", 20))
+            for number in range(200):
+                stack.callback(cluster.spawn(call(limit, number)).cancel)
+            await asyncio.sleep(1)
+        before = len(permits)
+        await asyncio.sleep(5)
+        assert len(permits) - before == pytest.approx(5 * 20, abs=3)
+        numbers = [number for member, number in permits if member is limit]
+        assert numbers == sorted(numbers)
+
+
+@pytest.mark.parametrize("per_second", [5, 0.001])
+async def test_queued_callers_fail_when_the_membership_is_lost(
+    cluster: UnitCluster, client: AsyncClient, per_second: float
+) -> None:
+    async with AsyncRateLimit(client, "api", per_second, ttl=TTL) as limit:
+        cluster.proxy.pause()
+        calls = [asyncio.create_task(limit.wait()) for _ in range(100)]
+        _, pending = await asyncio.wait(calls, timeout=TTL)
+        cluster.proxy.resume()
+        assert not pending
+        assert {type(call.exception()) for call in calls[int(TTL * per_second) + 1 :]} == {LockLostError}
+
+
+async def test_cancelled_and_refused_calls_consume_no_capacity(other: AsyncClient) -> None:
+    async with AsyncRateLimit(other, "api", 1) as limit:
+        calls = [asyncio.create_task(limit.wait()) for _ in range(50)]
+        await asyncio.sleep(0.5)
+        with pytest.raises(TimedOutError, match=r"retry in 49\.5 s"):
+            await limit.wait(timeout=40)
+        for call in calls:
+            call.cancel()
+        await asyncio.wait(calls)
+        await limit.wait(timeout=0.6)
+
+
+# --- barriers, elections and runs ------------------------------------------------------------------------------------
+
+
+async def test_party_with_another_count_does_not_open_the_barrier(cluster: UnitCluster, other: AsyncClient) -> None:
+    await other.kv_put("import", '{"round": 1, "arrived": ["a"], "parties": 4}')  # the party `a` has died
+
+    def arrive(parties: str) -> list[asyncio.Task[None]]:
+        return [cluster.spawn(AsyncBarrier(other, "import", 4, party=party).arrive()) for party in parties]
+
+    waiting = arrive("bc")
+    await asyncio.sleep(1)
+    with pytest.raises(ConflictError):
+        await AsyncBarrier(other, "import", 2, party="a").arrive()
+    await asyncio.sleep(1)
+    assert not any(party.done() for party in waiting)
+    await asyncio.gather(*waiting, *arrive("ad"))
+
+
+async def test_barrier_warns_if_its_key_is_deleted(other: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
+    await AsyncBarrier(other, "import", 1).arrive()
+    waiting = asyncio.create_task(AsyncBarrier(other, "import", 3).arrive())
+    await asyncio.sleep(1)
+    assert not caplog.messages
+    await other.kv_delete("import")
+    await waiting
+    assert "its key was deleted" in caplog.text
+
+
+async def test_leader_rewrites_its_deleted_key_after_a_retryable_error(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient
+) -> None:
+    async with client.election("lead", "a", ttl=300) as election:
+        cluster.proxy.on_request = lambda request: (
+            NoLeaderError("no quorum") if isinstance(command_of(request), KvPut) else None
+        )
+        await other.kv_delete("lead/.lock")
+        await eventually(lambda: election.error)
+        cluster.proxy.on_request = None
+        await asyncio.sleep(15)
+        assert (await other.leader("lead"), election.error) == ((b"a", election.session), None)
+
+
+async def test_empty_run_id_is_reported(other: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
+    assert await run_once_async(other, "job", "", lambda _: asyncio.sleep(0))
+    assert "the run id of 'job' is empty" in caplog.text
+
+
+# --- semaphores ------------------------------------------------------------------------------------------------------
+
+
+async def test_deleted_keys_admit_no_more_waiters_than_the_limit(cluster: UnitCluster, other: AsyncClient) -> None:
+    admitted: list[Any] = []
+
+    async def hold() -> None:
+        async with other.lock("pool", limit=2) as slot:
+            admitted.append(slot)
+            await asyncio.Event().wait()
+
+    for _ in range(7):
+        cluster.spawn(hold())
+    await asyncio.sleep(1)
+    await cluster.apply(KvDeleteTree("pool/"))
+    await asyncio.sleep(3)
+    assert [slot.lost.is_set() for slot in admitted] == [True, True, False, False]
+
+
+async def test_waiter_whose_session_is_destroyed_waits_in_a_new_one(other: AsyncClient) -> None:
+    async with other.lock("pool", limit=2), other.lock("pool", limit=2):
+        waiter = other.lock("pool", limit=2, ttl=300)
+        waiting = asyncio.create_task(waiter.acquire())
+        await asyncio.sleep(1)
+        await other.destroy_session(destroyed := waiter.session)
+        await asyncio.sleep(1)
+    await waiting
+    assert waiter.session != destroyed
+    await waiter.release()
+
+
+async def test_only_live_holders_fix_the_limit(other: AsyncClient) -> None:
+    dead = other.lock("pool", limit=3)
+    await dead.acquire()
+    with pytest.raises(ConflictError, match="limit 3, not 5"):
+        await other.lock("pool", limit=5).acquire()
+    assert await other.kv_keys("pool/") == ("pool/.lock", f"pool/{dead.session}")
+    await other.destroy_session(dead.session)
+    async with other.lock("pool", limit=5, wait=0) as slot:
+        await asyncio.sleep(1)
+        slot.check()
