@@ -1,0 +1,115 @@
+"""Programs of 0.6.0 and of this version share a lock, a semaphore, shards and a queue."""
+
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from coordd.client import WorkQueue
+from coordd.testing import Cluster
+from package_version import RELEASES
+from tests.support.released import is_in_history, unpack
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+RELEASE = "0.6.0"
+SHARDS, JOBS, ROUNDS = 12, 60, 15
+PROGRAM = f"""
+import os, sys, time
+from contextlib import suppress
+import coordd
+from coordd.client import Barrier, Shards, WorkQueue, connect
+from coordd.errors import NoJobError
+
+journal, me, source = os.open(sys.argv[1], os.O_WRONLY | os.O_APPEND), sys.argv[2], sys.argv[3]
+assert coordd.__file__.startswith(source), coordd.__file__
+
+def note(event, subject):
+    os.write(journal, f"{{event}} {{subject}} {{me}}\\n".encode())
+
+def work(subject):
+    note("begin", subject)
+    time.sleep(0.02)
+    note("end", subject)
+
+with connect(timeout={TIMEOUT_S}) as client:
+    barrier, queue = Barrier(client, "start", 4), WorkQueue(client, "mails", ttl=3600)
+    for name, limit in (("lock", 1), ("semaphore", 2)):
+        barrier.arrive()
+        for _ in range({ROUNDS}):
+            with client.lock(name, limit=limit, ttl=3600):
+                work(name)
+    first = queue.take()
+    barrier.arrive()
+    with first:
+        work(first.value.decode())
+    with suppress(NoJobError):
+        while True:
+            with queue.take(wait=0) as job:
+                work(job.value.decode())
+    input()
+    with Shards(client, "index", {SHARDS}, ttl=3600) as shards:
+        for change in shards.changes():
+            for shard in change.leaving:
+                time.sleep(0.02)
+                note("end", f"shard-{{shard}}")
+            for shard in change.gained:
+                note("begin", f"shard-{{shard}}")
+"""
+
+pytestmark = pytest.mark.skipif(not is_in_history(RELEASES[RELEASE]), reason="needs 0.6.0 in the git history")
+
+
+def replay(journal: Path) -> tuple[Counter[str], Counter[str]]:
+    """Check the number of holders after each event. Return how often each subject was begun, and how
+    many subjects each program holds at the end."""
+    begun, holders, held = Counter[str](), Counter[str](), Counter[str]()
+    for line in journal.read_text().rpartition("\n")[0].splitlines():
+        event, subject, program = line.split()
+        step = 1 if event == "begin" else -1
+        begun[subject] += step > 0
+        holders[subject] += step
+        held[program] += step
+        assert 0 <= holders[subject] <= (2 if subject == "semaphore" else 1), line
+    return begun, +held
+
+
+def test_programs_of_both_versions_exclude_each_other(tmp_path: Path) -> None:
+    (old := tmp_path / "old").mkdir()
+    (journal := tmp_path / "journal").touch()
+    versions = {"old": ({"PYTHONPATH": unpack(old, RELEASE)}, str(old)), "new": ({}, "")}
+    with (
+        Cluster(1) as cluster,
+        cluster.agent() as agent,
+        cluster.client(timeout=TIMEOUT_S) as client,
+        ExitStack() as stack,
+    ):
+        for number in range(JOBS):
+            WorkQueue(client, "mails").put(f"job-{number}")
+        programs = {}
+        for link, address in (("socket", {"COORD_AGENT": str(agent.socket)}), ("http", {"COORD_HTTP": agent.http})):
+            for version, (path, source) in versions.items():
+                name = f"{version}-{link}"
+                programs[name] = stack.enter_context(
+                    subprocess.Popen(
+                        [sys.executable, "-c", PROGRAM, str(journal), name, source],
+                        env=cluster.environment | {"COORD_SERVERS": ""} | address | path,
+                        cwd=tmp_path,
+                        stdin=subprocess.PIPE,
+                        bufsize=0,
+                    )
+                )
+                stack.callback(programs[name].kill)
+        wait_for(lambda: not client.kv_keys("mails/"), "all jobs to be done")
+
+        shares: dict[str, int] = {}
+        for name, program in programs.items():
+            assert program.stdin is not None
+            program.stdin.write(b"\n")
+            shares = dict.fromkeys([*shares, name], SHARDS // (len(shares) + 1))
+            wait_for(lambda shares=shares: replay(journal)[1] == shares, f"{name} to get its part of the shards")
+    begun = replay(journal)[0]
+    assert (begun["lock"], begun["semaphore"]) == (4 * ROUNDS, 4 * ROUNDS)
+    assert [begun[f"job-{number}"] for number in range(JOBS)] == [1] * JOBS
