@@ -155,12 +155,14 @@ class AsyncShards:
         try:
             await self._release(over)
             current.is_writing = False
-            await self._rebalance(current)
+            if not self._is_leaving:
+                await self._rebalance(current)
         except Exception as error:
             if not (isinstance(error, CoorddError) and step_policy().retries(error)):
                 current.error = error
-            elif not self._is_leaving:
-                current.is_writing = False
+                return
+            current.is_writing = False
+            if not self._is_leaving:
                 self._group.status.failed(error)
                 await sleep(_HAND_OVER_S)
         finally:
@@ -168,8 +170,6 @@ class AsyncShards:
 
     async def _rebalance(self, current: _Round) -> None:
         """Wait for a change of the members, and take the shards that they assign to this process."""
-        if self._is_leaving:
-            return
         group = self._group
         if self._wanted is None or group.status.error is not None:
             seconds = 0.0  # a read that does not wait shows at once that the cluster is back
