@@ -22,6 +22,7 @@ from coordd.processes.guarded import TERMINATING, not_ignored, restore_locale
 from coordd_cli.call import Call
 from coordd_cli.documents import described_session, described_user, semaphore_holders_hint
 from coordd_cli.locks import outages
+from coordd_cli.locks.session_watch import session_watched
 from coordd_cli.locks.supervisor import Supervisor
 from coordd_cli.signals import handled
 
@@ -106,7 +107,7 @@ def run_locked(
                         held.acquire()
                 except AgentUnreachableError as error:
                     raise outages.unreachable(name, wait, error) from None
-                return _run_and_release(call, held, supervisor, once)
+                return _run_and_release(call, held, supervisor, once, ttl)
         except _Interrupted as interrupt:
             _ignore_interrupts()
             if isinstance(interrupt, _CommandKilled):
@@ -115,14 +116,15 @@ def run_locked(
             raise typer.Exit(128 + interrupt.number) from None
 
 
-def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str) -> int:
+def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str, ttl: float) -> int:
     survivors = why = ""
     try:
         done = done_turns_of(call.link.client, held) if once else ()
         if once in done:
             call.render.note(f"{held.name}: {once} has been done")
             return 0
-        outcome = supervisor.run(lambda: held.left, f"COORD_LOCK_TOKEN={held.token}" if held.is_fenced else "")
+        with session_watched(call.link.client, held, ttl):
+            outcome = supervisor.run(lambda: held.left, f"COORD_LOCK_TOKEN={held.token}" if held.is_fenced else "")
         survivors = outcome.survivors
         if once and not (outcome.status or outcome.lock_lost or survivors):
             if outcome.interrupts:

@@ -148,8 +148,9 @@ def processes_below(parent: int, *, only_children: bool = False) -> dict[int, st
                     head, _, rest = file.read().rpartition(")")
             except OSError:  # the process has exited
                 continue
-            state, parent_id = rest.split()[:2]
-            if state != "Z":
+            fields = rest.split()
+            state, parent_id, threads = fields[0], fields[1], int(fields[17])
+            if state != "Z" or threads > 1:  # the state is that of the main thread, which may exit first
                 children.setdefault(int(parent_id), []).append((int(entry), head.partition("(")[2]))
 
     def below(process: int) -> Iterator[tuple[int, str]]:

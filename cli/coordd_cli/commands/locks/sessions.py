@@ -29,8 +29,17 @@ def list_(call: Call, node: Annotated[str, typer.Option(help="Only sessions of t
 def destroy(
     call: Call, id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)]
 ) -> None:
-    """Destroy a session, which releases its locks or deletes its keys. Succeeds even if the session does not exist."""
+    """Destroy a session, which releases its locks or deletes its keys. Succeeds even if the session does not exist.
+
+    The next waiter gets a lock even if its holder is still working. To stop the holder first, use
+    `coordctl lock release`.
+    """
     existed = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
     done = call.link.write(DestroySession(id), Done)
     message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
     call.render.done(message, id=id, index=done.index, ended=existed)
+    if existed or call.link.filtered:
+        call.render.note(
+            "warning: if the session held a lock, the next holder may start before the old one has stopped",
+            "to take a lock from a running holder safely, use: coordctl lock release NAME --reason TEXT",
+        )

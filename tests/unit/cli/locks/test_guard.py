@@ -20,6 +20,7 @@ from coordd.messages.query import ListLocks, Locks
 from coordd.processes import guarded
 from coordd.processes.children import GUARD, program, wait_for
 from coordd.processes.guarded import FORWARD_DELAY_S, SignalFilter
+from tests.support import waiting
 from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster
@@ -267,3 +268,15 @@ def test_locale_is_kept_if_the_original_is_unreadable(monkeypatch: pytest.Monkey
     environment = {"LC_CTYPE": "C.UTF-8"}
     guarded.restore_locale(environment)
     assert environment == {"LC_CTYPE": "C.UTF-8"}
+
+
+def test_process_scan_includes_a_process_whose_main_thread_has_exited(cleanup: ExitStack) -> None:
+    code = (
+        "import ctypes, threading, time\n"
+        "threading.Thread(target=time.sleep, args=(600,)).start()\n"
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
+    threaded, exited = start(cleanup, [sys.executable, "-c", code]), start(cleanup, ["true"])
+    for process in (threaded, exited):
+        waiting.wait_for(lambda pid=process.pid: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    assert guarded.processes_below(os.getpid()).keys() & {threaded.pid, exited.pid} == {threaded.pid}

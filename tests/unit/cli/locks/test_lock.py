@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from coordd.client import Client
-from coordd.messages.client import Error, RenewSession
-from coordd.messages.command import KvPut
-from coordd.messages.lock import AcquireLocks, ReleaseLocks
+from coordd.messages.client import Error, Read, ReadResult, RenewSession
+from coordd.messages.command import DestroySession, KvPut
+from coordd.messages.lock import AcquireLocks, ReleaseLocks, SessionLocks
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.processes import has_ended
 from tests.support.runner.needs import control_groups
@@ -27,6 +27,7 @@ pytestmark = pytest.mark.processes
 
 Environment = dict[str, str]
 Start = Callable[..., "subprocess.Popen[str]"]
+UNTIL_FILE = 'echo $$; until test -e "$0"; do sleep 0.02; done'
 
 
 @pytest.fixture
@@ -240,14 +241,64 @@ def test_command_that_ignores_sigterm_is_killed(server: SmallCluster, start: Sta
     assert has_ended(pid)
 
 
-def test_destroyed_session_terminates_the_command(cli: Cli, start: Start) -> None:
-    process = start("a", "--ttl", "15s", "--", "sh", "-c", "echo $$; exec sleep 60")
+def watches(server: SmallCluster) -> int:
+    return sum(isinstance(body, Read) and body.waits for body in server.seen)
+
+
+@pytest.mark.parametrize("kind", ["", "--shared", "--also b", "--limit 2 --fenced", "--limit 2"])
+def test_destroyed_session_terminates_the_command_before_the_next_renewal(cli: Cli, start: Start, kind: str) -> None:
+    process = start("a", *kind.split(), "--", "sh", "-c", "echo $$; exec sleep 600")
     pid = int(first_line(process))
-    session = locks(cli)["a"]
-    assert cli.run("session", "destroy", session).returncode == 0
+    (session,) = json.loads(cli.run("session", "list", "--output", "json").stdout)
+    done = cli.run("session", "destroy", session["id"])
+    assert (done.returncode, done.stdout) == (0, f"session {session['id']} has ended\n")
     _, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, errors.count("was lost")) == (6, 1), errors
     assert has_ended(pid)
+    assert done.stderr.startswith("warning: ")
+    assert "coordctl lock release" in done.stderr
+
+
+@pytest.mark.parametrize("filtered", [False, True], ids=["stale", "filtered"])
+def test_empty_result_of_the_session_watch_does_not_stop_the_command(
+    server: SmallCluster, start: Start, tmp_path: Path, filtered: bool
+) -> None:
+    process = start("a", "--", "sh", "-c", UNTIL_FILE, str(tmp_path / "end"))
+    first_line(process)
+    server.replies[Read] = ReadResult(1, SessionLocks(()), filtered=filtered)
+    wait_for(lambda: sum(isinstance(body, RenewSession) for body in server.seen) >= 2)
+    (tmp_path / "end").touch()
+    assert (process.communicate(timeout=TIMEOUT_S)[1], process.returncode) == ("", 0)
+
+
+def test_session_watch_outlasts_failed_reads(cli: Cli, server: SmallCluster, start: Start) -> None:
+    process = start("a", "--", "sh", "-c", "echo $$; exec sleep 600")
+    first_line(process)
+    session, before = locks(cli)["a"], watches(server)
+    server.errors[Read] = Error("not-found", "injected")
+    wait_for(lambda: watches(server) >= before + 2)
+    assert process.poll() is None
+    server.errors.clear()
+    server.seed(DestroySession(session))
+    assert process.wait(TIMEOUT_S) == 6
+
+
+def test_forced_release_stops_the_watching_holder_first(cli: Cli, server: SmallCluster, start: Start) -> None:
+    holder = start("a", "--ttl", "12s", "--", "sh", "-c", "echo $$; exec sleep 600")
+    pid = first_line(holder)
+    wait_for(lambda: watches(server))
+    waiter = start("a", "--", "sh", "-c", f"test ! -e /proc/{pid}")
+    wait_for(lambda: locks(cli, "waiting")["a"])
+    assert cli.run("lock", "release", "a", "--reason", "repair").returncode == 0
+    assert "released by an operator (repair)" in holder.communicate(timeout=TIMEOUT_S)[1]
+    assert (holder.returncode, waiter.wait(TIMEOUT_S)) == (6, 0)
+
+
+def test_unfenced_semaphore_passes_on_the_token_of_an_outer_lock(environment: Environment, start: Start) -> None:
+    """A script may fence its writes with `outer:$COORD_LOCK_TOKEN`."""
+    environment |= {"COORD_LOCK_NAME": "outer", "COORD_LOCK_TOKEN": "7"}
+    process = start("pool", "--limit", "2", "--", "sh", "-c", "echo $COORD_LOCK_NAME $COORD_LOCK_TOKEN")
+    assert first_line(process) == "pool 7"
 
 
 def test_suspended_holder_kills_its_command_when_resumed(cli: Cli, start: Start) -> None:
