@@ -26,6 +26,7 @@ renewed       A lease lasts for its TTL from the sending of each renewal that wa
 expiring      A lease that is not renewed expires within 3 s after its TTL.
 attached      All keys of a lease are deleted in one revision, and none is attached afterwards.
 exclusive     A lock never has two holders, and an election never two leaders. The oldest claim wins.
+              On coordd, calls are also cancelled, and repeated with the same lease at any endpoint.
 served        The call with the oldest claim returns within 3 s, and no waiter fails without a fault.
 
 "In time" and the 3 s count only time in which the cluster was responsive (`timeline.py`).

@@ -11,7 +11,7 @@ import msgspec
 
 from coordd.processes.children import ProcessError
 from tests.correctness import etcd_guarantees
-from tests.correctness.etcd_guarantees.activity import LEASE_MINIMUM, activity, lease_activity, shortfalls
+from tests.correctness.etcd_guarantees.activity import activity, lease_activity, shortfalls
 from tests.correctness.etcd_guarantees.checks import violations
 from tests.correctness.etcd_guarantees.faults import StalledError, deadline
 from tests.correctness.etcd_guarantees.history import History
@@ -73,8 +73,8 @@ def _check(target: Target, histories: dict[str, History]) -> dict[str, list[str]
     """Print the activity of each workload, and return the violations by guarantee."""
     failures: dict[str, list[str]] = {}
     for workload, history in histories.items():
-        minimum = target.minimum if workload == "keys" else LEASE_MINIMUM
-        counts = activity(history, minimum) if workload == "keys" else lease_activity(history)
+        minimum = target.minimum if workload == "keys" else target.lease_minimum
+        counts = activity(history, minimum) if workload == "keys" else lease_activity(history, minimum)
         print(f"{workload}:", ", ".join(f"{name}: {count}" for name, count in counts.items()))
         for name, messages in (violations(history) | {"too little activity": shortfalls(counts, minimum)}).items():
             failures.setdefault(name, []).extend(messages)

@@ -47,6 +47,7 @@ LEASE_MINIMUM_BEFORE_FAULTS = {
     "leader reads": 3,
 }
 LEASE_MINIMUM = LEASE_MINIMUM_BEFORE_FAULTS | {"ranges in writing transactions": 30, "expired leases": 20}
+COORDD_LEASE_MINIMUM = LEASE_MINIMUM | {"claims after a cancelled call": 3}
 
 
 def activity(history: History, minimum: Mapping[str, int] = MINIMUM) -> dict[str, int]:
@@ -81,8 +82,8 @@ def activity(history: History, minimum: Mapping[str, int] = MINIMUM) -> dict[str
     return {name: counts[name] for name in minimum}
 
 
-def lease_activity(history: History) -> dict[str, int]:
-    """Count what a history has of each item of `LEASE_MINIMUM`."""
+def lease_activity(history: History, minimum: Mapping[str, int] = LEASE_MINIMUM) -> dict[str, int]:
+    """Count what a history has of each item of `minimum`."""
     log, timeline = ChangeLog(history.changes), Timeline(history)
     counts = Counter[str]()
     ends = lease_ends(history, log)
@@ -100,6 +101,7 @@ def lease_activity(history: History) -> dict[str, int]:
         counts["elections after waiting" if claim.is_campaign else "locks after waiting"] += any(
             other.name == claim.name and claim.start < (other.release_start or 0) < acquired_at for other, _ in acquired
         )
+    counts["claims after a cancelled call"] = sum(bool(claim.cancelled_calls) for claim, _ in acquired)
     counts["leader reads"] = len(history.leader_reads)
     counts["ranges in writing transactions"] = sum(
         isinstance(operation.outcome, Response)
@@ -107,7 +109,7 @@ def lease_activity(history: History) -> dict[str, int]:
         and any(isinstance(action, Get) for action in operation.request.success)
         for operation in history.operations
     )
-    return {name: counts[name] for name in LEASE_MINIMUM}
+    return {name: counts[name] for name in minimum}
 
 
 def shortfalls(counts: Mapping[str, int], minimum: Mapping[str, int]) -> list[str]:

@@ -183,7 +183,7 @@ class Lease(Struct):
 
 
 class Claim(Struct):
-    """A call of `Lock` or `Campaign`. No two claims have the same lease."""
+    """The last call of `Lock` or `Campaign` with a lease. Earlier calls with it were cancelled."""
 
     endpoint: int
     name: str
@@ -195,6 +195,8 @@ class Claim(Struct):
     release_start: float | None = None
     release_end: float | None = None
     """When `Unlock` or `Resign` was acknowledged."""
+    cancelled_calls: int = 0
+    """The number of earlier calls. Each may create and delete the key, even after the release."""
 
     @property
     def key(self) -> str:

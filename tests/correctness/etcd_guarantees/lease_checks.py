@@ -8,6 +8,7 @@ import math
 from collections.abc import Iterator
 from itertools import groupby
 from operator import attrgetter
+from typing import TypeAlias
 
 from tests.correctness.etcd_guarantees.history import Claim, History, KeyValue, Lease, Put
 from tests.correctness.etcd_guarantees.model import ChangeLog, ended_lease
@@ -22,10 +23,14 @@ HANDOVER_S = 3.0
 REQUEST_S = 7.0
 """How long an endpoint may keep trying a request whose client is gone."""
 
+_Turns: TypeAlias = dict[str, list[tuple[int, float]]]
+
 
 def lease_ends(history: History, log: ChangeLog) -> dict[int, int]:
     """Return the revision in which each lease first lost a key that its client had not given up."""
-    given_up = {claim.key for claim in history.claims if claim.error or claim.release_start is not None}
+    given_up = {
+        claim.key for claim in history.claims if claim.error or claim.cancelled_calls or claim.release_start is not None
+    }
     ends: dict[int, int] = {}
     for revision, events in log.events.items():
         for event in events:
@@ -99,43 +104,47 @@ def attached(history: History, log: ChangeLog, timeline: Timeline) -> Iterator[s
 
 def exclusive(history: History, log: ChangeLog, timeline: Timeline) -> Iterator[str]:
     leases = {lease.id: lease for lease in history.leases}
-    oldest_from = _oldest_from(history, log)
+    turns = _turns(history, log)
     created = {event.key: event.current.create_revision for event in history.changes if event.current}
     holders = [(claim.name, claim.acquired_at, claim) for claim in history.claims if claim.acquired_at is not None]
     for name, group in groupby(sorted(holders, key=lambda holder: holder[:2]), lambda holder: holder[0]):
         held_until = -math.inf
         for _, acquired_at, claim in group:
-            _, revision = timeline.revisions(acquired_at, acquired_at)
+            since, revision = timeline.revisions(acquired_at, acquired_at)
             # etcd's Campaign also returns if its lease has expired meanwhile, once no older claim is left.
             oldest = _oldest(log, name, int(revision)) if revision < math.inf else None
             until = min(valid_until(leases[claim.lease]), claim.release_start or math.inf)
             if acquired_at < min(held_until, until):
                 yield f"{_call(claim)} returned while another client held it until {held_until:.3f} s"
+            elif claim.cancelled_calls:  # the key may have been created several times
+                if acquired_at < until and not _was_oldest(turns, claim.key, since, revision):
+                    yield f"{_call(claim)} returned, but a cancelled call has deleted its key"
             elif oldest and oldest.create_revision < created.get(claim.key, math.inf) < math.inf:
                 yield f"{_call(claim)} returned, but the older claim {oldest.key!r} existed at revision {revision}"
-            elif claim.key not in (created if claim.is_campaign else oldest_from):
+            elif claim.key not in (created if claim.is_campaign else turns):
                 yield f"{_call(claim)} returned, but its key never was the oldest"
             held_until = max(held_until, until)
     for read in history.leader_reads:
         first, last = timeline.revisions(read.start, read.end)
-        since = oldest_from.get(read.key)
-        leader = None if since is None or since > last else _oldest(log, read.name, max(first, since))
-        if leader is None or leader.key != read.key:
+        if not _was_oldest(turns, read.key, first, last):
             yield f"{read}: this key was not the oldest claim at any revision from {first} to {last}"
 
 
 def served(history: History, log: ChangeLog, timeline: Timeline) -> Iterator[str]:
     leases = {lease.id: lease for lease in history.leases}
-    oldest_from = _oldest_from(history, log)
+    turns = _turns(history, log)
     for claim in history.claims:
         end, valid = claim.end or math.inf, valid_until(leases[claim.lease])
-        if claim.key in oldest_from:
-            turn = timeline.committed_by(oldest_from[claim.key])
-            if timeline.responsive_s(turn, min(end, valid), claim.endpoint) > HANDOVER_S:
+        for first, last in turns.get(claim.key, ()):
+            turn = max(timeline.committed_by(first), claim.start)
+            turn_end = timeline.committed_after(last) if claim.cancelled_calls else math.inf
+            if timeline.responsive_s(turn, min(end, valid, turn_end), claim.endpoint) > HANDOVER_S:
                 yield f"{_call(claim)} kept waiting, although its key was the oldest from {turn:.3f} s"
         if claim.error and end < valid and timeline.was_responsive(claim.start, end, claim.endpoint):
             yield f"{_call(claim)} failed without a fault: {claim.error}"
-        if claim.release_end is not None:
+        elif "lease not found" in claim.error and end < valid:
+            yield f"{_call(claim)} reported its valid lease as not found"
+        if claim.release_end is not None and not claim.cancelled_calls:
             _, revision = timeline.revisions(claim.release_end, claim.release_end)
             if revision < math.inf and claim.key in log.state_at(int(revision)):
                 yield f"{_call(claim)} was released, but its key existed at revision {revision}"
@@ -149,15 +158,25 @@ def _oldest(log: ChangeLog, name: str, revision: int) -> KeyValue | None:
     return min(claims, key=attrgetter("create_revision"), default=None)
 
 
-def _oldest_from(history: History, log: ChangeLog) -> dict[str, int]:
-    """Return the first revision at which each claim's key was the oldest of its lock or election."""
+def _turns(history: History, log: ChangeLog) -> _Turns:
+    """Return the ranges of revisions, without their ends, in which each claim's key was the oldest."""
     names = {claim.key: claim.name for claim in history.claims}
-    first: dict[str, int] = {}
+    turns: _Turns = {}
+    current: dict[str, str] = {}
     for revision, events in log.events.items():
         for name in {names[event.key] for event in events if event.key in names}:
+            if former := current.pop(name, ""):
+                turns[former][-1] = turns[former][-1][0], revision
             if oldest := _oldest(log, name, revision):
-                first.setdefault(oldest.key, revision)
-    return first
+                first = turns[former].pop()[0] if oldest.key == former else revision
+                turns.setdefault(oldest.key, []).append((first, math.inf))
+                current[name] = oldest.key
+    return turns
+
+
+def _was_oldest(turns: _Turns, key: str, first: int, last: float) -> bool:
+    """Return whether a key was the oldest claim at any revision from `first` to `last`."""
+    return any(start <= last and first < end for start, end in turns.get(key, ()))
 
 
 def _name(lease: Lease) -> str:

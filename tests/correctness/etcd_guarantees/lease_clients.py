@@ -2,7 +2,7 @@
 
 holders      keep many leases alive on one stream, and finally abandon them all at once
 visitors     take a lease, and then abandon or revoke it, or renew it only at the last moment
-contenders   lock or campaign, and release, revoke or abandon their claim
+contenders   lock or campaign, cancel and repeat calls, and release, revoke or abandon their claim
 registrars   put a key and list the leased keys in one transaction
 probes       write all the time, which shows when an endpoint is responsive
 """
@@ -41,6 +41,8 @@ LOCK, ELECTION = "L/lock", "L/election"
 HELD_TTL_S, SHORT_TTL_S = 5, 3
 _CONCURRENT_GRANTS = 16
 _REGISTRARS = 6
+_CANCEL_AFTER_S = 0.001, 0.004, 0.016, 0.5
+"""The short times cancel a call while its put is in flight, and the long one during a stall or a wait."""
 
 
 class Sizes(NamedTuple):
@@ -50,6 +52,7 @@ class Sizes(NamedTuple):
     contenders: int = 3
     """The number of clients for the lock, and also for the election."""
     probe_pause_s: float = 0.05
+    cancels_claims: bool = True
 
 
 class LeaseClients:
@@ -223,7 +226,7 @@ class LeaseClients:
         if ending == "abandon while waiting":
             keep_alive.remove(lease.id)
         self._history.claims.append(claim := Claim(endpoint, name, lease.id, self._client.now(), name == ELECTION))
-        release = await self._acquire(claim)
+        release = await self._acquire_with_repeats(random, claim)
         if release is not None:
             await self._client.execute(endpoint, Request((Get(f"{name}/", f"{name}0"),)))
             await asyncio.sleep(random.uniform(0, 0.3))
@@ -235,6 +238,18 @@ class LeaseClients:
         keep_alive.remove(lease.id)
         if release is None or ending == "revoke":
             await self._revoke(endpoint, lease)
+
+    async def _acquire_with_repeats(self, random: Random, claim: Claim) -> tuple[str, wire.Message] | None:
+        """Cancel up to three calls, and repeat each at any endpoint. The calls have no gRPC deadline,
+        so an endpoint can't foresee the cancellation."""
+        for _ in range(random.choice((0, 0, 1, 3)) if self._sizes.cancels_claims else 0):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(random.uniform(0, random.choice(_CANCEL_AFTER_S))):
+                    return await self._acquire(claim)
+            claim.cancelled_calls += 1
+            claim.endpoint, claim.start = random.choice(self._client.endpoints), self._client.now()
+            claim.release_start = None
+        return await self._acquire(claim)
 
     async def _acquire(self, claim: Claim) -> tuple[str, wire.Message] | None:
         """Wait for a lock or for leadership. Return the call that releases it, or None on failure."""

@@ -36,7 +36,8 @@ class LeaseWorkload:
         self._random = Random(f"{seed}/faults")
         self._token = ADMIN_TOKEN if isinstance(target, Coordd) else ""
         self._client = Client(GrpcTransport(target.addresses), history, self._token)
-        self._clients = LeaseClients(self._client, seed, Sizes(leases, KEYS_PER_LEASE))
+        sizes = Sizes(leases, KEYS_PER_LEASE, cancels_claims=target.cancels_claims)
+        self._clients = LeaseClients(self._client, seed, sizes)
         self._noise = GrpcTransport(target.addresses)
 
     async def run(self) -> None:

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 
 import grpc
 
-from tests.correctness.etcd_guarantees.activity import LEASE_MINIMUM, lease_activity, shortfalls
+from tests.correctness.etcd_guarantees.activity import COORDD_LEASE_MINIMUM, lease_activity, shortfalls
 from tests.correctness.etcd_guarantees.checks import violations
 from tests.correctness.etcd_guarantees.client import Client
 from tests.correctness.etcd_guarantees.history import History
@@ -103,7 +103,7 @@ def run(seed: int, *, faults: bool = True) -> dict[str, list[str]]:
     history = History()
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(_run(seed, history, faults=faults))
-    missing = shortfalls(lease_activity(history), LEASE_MINIMUM)
+    missing = shortfalls(lease_activity(history, COORDD_LEASE_MINIMUM), COORDD_LEASE_MINIMUM)
     return violations(history) | ({"too little activity": missing} if missing else {})
 
 

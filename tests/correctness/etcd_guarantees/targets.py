@@ -13,7 +13,13 @@ from coordd.messages.client import Info, InfoRequest
 from coordd.processes.children import Daemon
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_agent.etcd.connection import wire
-from tests.correctness.etcd_guarantees.activity import COORDD_MINIMUM, MINIMUM, REPLICA_MINIMUM
+from tests.correctness.etcd_guarantees.activity import (
+    COORDD_LEASE_MINIMUM,
+    COORDD_MINIMUM,
+    LEASE_MINIMUM,
+    MINIMUM,
+    REPLICA_MINIMUM,
+)
 from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, Admin
 from tests.correctness.etcd_guarantees.network import Network
 from tests.support.cluster import request_once
@@ -69,6 +75,9 @@ class Target(ABC):
     """Whether a watch may be created while a progress request of its stream is unanswered."""
     minimum: Mapping[str, int] = MINIMUM
     """The activity that a run must reach."""
+    lease_minimum: Mapping[str, int] = COORDD_LEASE_MINIMUM
+    cancels_claims = True
+    """Whether clients may cancel `Lock` and `Campaign`, and repeat them with the same lease."""
     lease_faults: tuple[str, ...]
     """The faults that renewed leases must survive."""
 
@@ -134,6 +143,9 @@ class Etcd(Target):
     orders_creation_and_progress = False
     # No pauses: in etcd 3.5.16, a leader that resumes may revoke leases that its successor has renewed.
     lease_faults = ("restart_endpoint",)
+    # In etcd 3.5.16, a cancelled waiter deletes its key even if a repeated call has adopted it.
+    cancels_claims = False
+    lease_minimum = LEASE_MINIMUM
 
     def __init__(self, directory: Path, programs: Path | None) -> None:
         """`programs` is a directory with `etcd`, or None for Debian's. Raises: LeftOutError."""
