@@ -3,6 +3,10 @@
 To acquire the lock `NAME`, a client puts the key `NAME/<lease id>`, called its claim. The oldest
 claim holds the lock, or is the leader. Each waiter watches the claim just before its own. If a
 client dies, its lease expires and its claim is deleted.
+
+A client may cancel a call and repeat it at any agent, so calls with the same lease overlap in any
+order. A call that finds the key adopts it by writing it again, and a cancelled call deletes the key
+only if its own write was the last. So a late cleanup never takes the lock from a repeated call.
 """
 
 import asyncio
@@ -20,9 +24,11 @@ from coordd.messages.keyspace import (
     Compare,
     DeleteRange,
     KvEvent,
+    KvEvents,
     KvOutcome,
     KvPair,
     ListKvEvents,
+    Operation,
     Put,
     Range,
     ReadRange,
@@ -48,42 +54,75 @@ class Claim(NamedTuple):
     created: Index
 
 
+class _ClaimDeletedError(Exception):
+    pass
+
+
 async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
     """Create a claim and wait until it is the oldest. The wait outlasts transient errors. If it fails
     or is cancelled, the key is deleted. Raises: EtcdError if the lease has expired."""
     prefix = key_of(name + b"/")
     lease = lease or await grant(caller, DEFAULT_LEASE_TTL_S)
-    key = f"{prefix}{lease & (1 << 64) - 1:x}"
+    while True:
+        if (own_claim := await _try_claim(caller, prefix, lease, value)) is not None:
+            return own_claim
+
+
+async def _try_claim(caller: Caller, prefix: str, lease: int, value: bytes) -> Claim | None:
+    """Create or adopt the key, and wait until it is the oldest. Return None if the cleanup of another
+    call with this lease may have deleted the key."""
+    key, session = f"{prefix}{lease & (1 << 64) - 1:x}", session_of(lease)
     is_absent = (Compare(key, "create", "=", 0),)
-    put_task = asyncio.ensure_future(
-        caller.change(Choice(is_absent, (Put(key, value, session_of(lease)),), (ReadRange(key),)))
-    )
-    predecessor: KvPair | None = None
+    write = asyncio.ensure_future(caller.change(Choice(is_absent, (Put(key, value, session),), (ReadRange(key),))))
+    adopted: Claim | None = None
     try:
-        outcome = await asyncio.shield(put_task)
+        outcome = await asyncio.shield(write)
         txn_result = expect(outcome.result, TxnResult)
-        if txn_result.succeeded:
-            own_claim = Claim(key, lease, outcome.revision)
-        else:
+        if not txn_result.succeeded:
             (existing,) = expect(txn_result.results[0], Range).pairs
-            own_claim = Claim(key, lease, existing.create_index)
-            if value != existing.value:
-                await update_claim(caller, own_claim, Put(key, value, session_of(lease)))
-        while True:
-            predecessor, revision = await caller.retry(partial(_predecessor, caller, prefix, own_claim))
-            if predecessor is None:
-                return own_claim
-            await _wait_for_event(caller, ListKvEvents(predecessor.key, None, revision), lambda event: event.deleted)
+            adopted = Claim(key, lease, existing.create_index)
+            rewrite = Put(key, None if value == existing.value else value, session)
+            write = asyncio.ensure_future(caller.change(_if_exists(adopted, rewrite)))
+            outcome = await asyncio.shield(write)
+            if not expect(outcome.result, TxnResult).succeeded:
+                return None
+        own_claim = adopted or Claim(key, lease, outcome.revision)
+        with suppress(_ClaimDeletedError):
+            await _wait_until_oldest(caller, prefix, own_claim)
+            return own_claim
+        if await caller.retry(partial(_is_next_change_a_deletion, caller, key, outcome.revision)):
+            raise LEASE_NOT_FOUND()
     except (asyncio.CancelledError, CoorddError):
         caller.reset_deadline()
-        await asyncio.shield(asyncio.ensure_future(_abandon_claim(caller, put_task, key, predecessor)))
+        await asyncio.shield(asyncio.ensure_future(_abandon_claim(caller, write, prefix, key, adopted)))
         raise
+    return None
+
+
+async def _wait_until_oldest(caller: Caller, prefix: str, own_claim: Claim) -> None:
+    while True:
+        predecessor, revision = await caller.retry(partial(_predecessor, caller, prefix, own_claim))
+        if predecessor is None:
+            return
+        await _wait_for_event(caller, ListKvEvents(predecessor.key, None, revision), lambda event: event.deleted)
+
+
+async def _is_next_change_a_deletion(caller: Caller, key: str, revision: Index) -> bool:
+    """Return whether the history shows that a key was deleted before any other call adopted it."""
+    try:
+        events = (await caller.read(ListKvEvents(key, None, revision), KvEvents)).events
+    except CompactedError:
+        return False
+    return bool(events) and events[0].deleted
+
+
+def _if_exists(own_claim: Claim, operation: Operation) -> Choice:
+    return Choice((Compare(own_claim.key, "create", "=", own_claim.created),), (operation,))
 
 
 async def update_claim(caller: Caller, own_claim: Claim, operation: Put | DeleteRange) -> bool:
     """Change the claim's key, if the claim still exists. Returns whether it does."""
-    still_exists = (Compare(own_claim.key, "create", "=", own_claim.created),)
-    return expect((await caller.change(Choice(still_exists, (operation,)))).result, TxnResult).succeeded
+    return expect((await caller.change(_if_exists(own_claim, operation))).result, TxnResult).succeeded
 
 
 async def withdraw(caller: Caller, own_claim: Claim) -> bool:
@@ -101,14 +140,14 @@ async def oldest_claim(
 
 async def _predecessor(caller: Caller, prefix: str, own_claim: Claim) -> tuple[KvPair | None, Index]:
     """Return the claim just before this one, and the revision at which it was read. Raises:
-    EtcdError if this claim's key is gone."""
+    _ClaimDeletedError if this claim's key is gone."""
     earlier = ReadRange(
         *claims_range(prefix), limit=1, by="create", descending=True, keys_only=True, most_create=own_claim.created - 1
     )
-    outcome = await caller.read_kv(Choice((Compare(own_claim.key, "create", "=", own_claim.created),), (earlier,)))
+    outcome = await caller.read_kv(_if_exists(own_claim, earlier))
     txn_result = expect(outcome.result, TxnResult)
     if not txn_result.succeeded:
-        raise LEASE_NOT_FOUND()
+        raise _ClaimDeletedError
     return next(iter(expect(txn_result.results[0], Range).pairs), None), outcome.revision
 
 
@@ -123,28 +162,27 @@ async def _wait_for_event(caller: Caller, query: ListKvEvents, matches: Callable
 
 
 async def _abandon_claim(
-    caller: Caller, put_task: "asyncio.Task[KvOutcome]", key: str, predecessor: KvPair | None
+    caller: Caller, write: "asyncio.Task[KvOutcome]", prefix: str, key: str, adopted: Claim | None
 ) -> None:
-    """Delete a claim's key, even if its put is still in flight.
+    """Delete a claim's key if this call was the last to write it, even if that write is still in flight.
 
-    A key from an earlier call is deleted only while its predecessor exists: that call may have the
-    lock otherwise. There is only one attempt, because a late one could delete the key after the
-    client has acquired the lock with it. After an error, the key lasts as long as its lease.
+    An adopted key is deleted only while it has a predecessor: an earlier call may have the lock
+    otherwise. There is only one attempt. After an error, the key lasts as long as its lease.
     """
-    with suppress(CoorddError):
-        outcome = await put_task
-        txn_result = expect(outcome.result, TxnResult)
-        if txn_result.succeeded:
-            conditions = [Compare(key, "create", "=", outcome.revision)]
-        elif predecessor is not None:
-            (own,) = expect(txn_result.results[0], Range).pairs
-            conditions = [Compare(pair.key, "create", "=", pair.create_index) for pair in (own, predecessor)]
-        else:
+    with suppress(CoorddError, _ClaimDeletedError):
+        outcome = await write
+        if not expect(outcome.result, TxnResult).succeeded:
             return
+        conditions = [Compare(key, "modify", "=", outcome.revision)]
+        if adopted is not None:
+            predecessor, _ = await _predecessor(caller, prefix, adopted)
+            if predecessor is None:
+                return
+            conditions.append(Compare(predecessor.key, "create", "=", predecessor.create_index))
         try:
             await caller.change(Choice(tuple(conditions), (DeleteRange(key),)))
         except HistoryOffError:
-            if txn_result.succeeded:
+            if adopted is None:
                 await caller.write(KvDelete(key, cas=outcome.revision))
 
 

@@ -1,15 +1,16 @@
-"""Lock, Campaign and Observe outlast compaction and outages, and a failed wait leaves no key."""
+"""Lock, Campaign and Observe outlast compaction and outages, and a failed wait deletes only its own key."""
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
+import msgspec
 import pytest
 
 from coordd.errors import CompactedError, CoorddError, InternalError, NoAnswerError
-from coordd.messages.client import Read
-from coordd.messages.keyspace import KvRead, ListKvEvents, SetHistory
+from coordd.messages.client import Read, ReplyBody, Write
+from coordd.messages.keyspace import DeleteRange, KvChange, KvRead, ListKvEvents, SetHistory, parts
 from coordd.messages.query import Keys, KvList
 from coordd_agent.etcd import lock
 from coordd_agent.etcd.caller import REQUEST_S, Caller
@@ -18,6 +19,8 @@ from coordd_agent.etcd.errors import EtcdError
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import before_reads
+from tests.unit.agent.support.cluster import SETTLE_S
+from tests.unit.agent.support.proxy import Forward
 
 OUTAGES = [(ListKvEvents, CompactedError), (KvRead, NoAnswerError)]
 
@@ -119,3 +122,74 @@ async def test_waiter_fails_and_deletes_its_key_when_the_history_is_disabled(etc
     with pytest.raises(EtcdError, match="keeps no history"):
         await asyncio.wait_for(waiter, 60)
     assert claims(etcd) == ["job/1"]
+
+
+async def cancel_with_late_cleanup(etcd: EtcdApi, call: "asyncio.Future[Any]") -> asyncio.Event:
+    """Cancel a call, and hold back the deletion of its key until the returned event is set."""
+    is_sent, may_pass = asyncio.Event(), asyncio.Event()
+
+    async def delay(write: Write, forward: Forward) -> ReplyBody:
+        operations = parts(msgspec.msgpack.decode(write.command, type=KvChange).operation)
+        if not is_sent.is_set() and DeleteRange("job/2") in operations:
+            is_sent.set()
+            await may_pass.wait()
+        return await forward(write)
+
+    etcd.proxy.intercept(Write, delay)
+    call.cancel()
+    await asyncio.wait_for(is_sent.wait(), 60)
+    return may_pass
+
+
+async def start_waiting(etcd: EtcdApi, method: str) -> "asyncio.Future[Any]":
+    call = asyncio.ensure_future(acquire(etcd, method, 2))
+    await asyncio.sleep(SETTLE_S)
+    assert not call.done()
+    return call
+
+
+@pytest.mark.parametrize("method", ["Lock", "Campaign"])
+@pytest.mark.parametrize("is_granted_first", [False, True])
+async def test_late_cleanup_spares_the_repeated_call(etcd: EtcdApi, method: str, is_granted_first: bool) -> None:
+    await hold(etcd, method)
+    cancelled = await start_waiting(etcd, method)
+    may_pass = await cancel_with_late_cleanup(etcd, cancelled)
+    repeated = await start_waiting(etcd, method)
+    if is_granted_first:
+        await etcd.call("Unlock", key=b"job/1")
+        await asyncio.wait_for(repeated, 60)
+    may_pass.set()
+    await asyncio.wait([cancelled])
+    assert "job/2" in claims(etcd)
+    await etcd.call("Unlock", key=b"job/1")
+    await asyncio.wait_for(repeated, 60)
+    assert claims(etcd) == ["job/2"]
+
+
+async def test_waiter_queues_again_after_an_overtaken_call_deleted_its_key(etcd: EtcdApi) -> None:
+    """The cancelled call arrives after its repeat, as it may at a stalled agent."""
+    await hold(etcd, "Lock")
+    repeated, cancelled = await start_waiting(etcd, "Lock"), await start_waiting(etcd, "Lock")
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    await etcd.call("Unlock", key=b"job/1")
+    await asyncio.wait_for(repeated, 60)
+    assert claims(etcd) == ["job/2"]
+
+
+@pytest.mark.parametrize(("method", "fields"), [("LeaseRevoke", {"ID": 2}), ("Unlock", {"key": b"job/2"})])
+async def test_waiter_fails_if_a_client_removes_its_key(etcd: EtcdApi, method: str, fields: dict[str, Any]) -> None:
+    await hold(etcd, "Lock")
+    waiter = await start_waiting(etcd, "Lock")
+    await etcd.call(method, **fields)
+    await etcd.call("Unlock", key=b"job/1")
+    with pytest.raises(EtcdError, match="lease not found"):
+        await asyncio.wait_for(waiter, 60)
+    assert claims(etcd) == []
+
+
+async def test_uncontended_lock_takes_one_write(etcd: EtcdApi) -> None:
+    await etcd.call("LeaseGrant", ID=1, TTL=600)
+    before = len(etcd.proxy.commands)
+    await acquire(etcd, "Lock", 1)
+    assert len(etcd.proxy.commands) == before + 1
