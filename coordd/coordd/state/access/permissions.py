@@ -35,7 +35,7 @@ from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.timeline import ListTimeline
 from coordd.state.keys import etcd_operations
 from coordd.state.locks import holders as lock_holders
-from coordd.state.locks.claims import LOCK_KEY
+from coordd.state.locks.claims import BY_KEY, LOCK_KEY
 from coordd.state.rows import Rows
 from coordd.state.services import prepared_queries
 from coordd.state.services.catalog import as_registered, changes_node, renamed_by, spelled
@@ -81,7 +81,8 @@ class _Indirect(Permission):
 
 
 class _Holdings(Permission):
-    """Access to each lock and key of the session `name`. A lock's own key needs only access to the lock.
+    """Access to each lock and key of the session `name`. A lock's own key needs only access to the lock,
+    and a lock that was taken by its key or by a claim needs only access to that key.
 
     They are read during the check, so a request that names a session many times reads them once. The
     check skips prefixes that the token may access entirely: a lease may have 100,000 keys."""
@@ -97,12 +98,14 @@ class _Holdings(Permission):
 
     def _first_denied(self, authorizer: Authorizer) -> tuple[str, str] | None:
         """Return the resource and name of a lock or key that the token may not access."""
-        locks = {holder.name for holder in lock_holders.of_session(self.rows, self.name)}
-        locks |= set(map(str, self.rows.lock_waiters.column("name", "WHERE session = ?", (self.name,))))
-        for name in sorted(locks):
-            if not authorizer.allows("lock", name, self.access):
+        awaited = set(map(str, self.rows.lock_waiters.column("name", "WHERE session = ?", (self.name,))))
+        exempt = set[str]()
+        for name in sorted(awaited | {holder.name for holder in lock_holders.of_session(self.rows, self.name)}):
+            if authorizer.allows("lock", name, self.access):
+                exempt.add(name + LOCK_KEY)
+            elif name in awaited or not _is_held_by_key(self.rows, name):
                 return "lock", name
-        key = self._first_denied_key(authorizer, {name + LOCK_KEY for name in locks})
+        key = self._first_denied_key(authorizer, exempt)
         return None if key is None else ("key", key)
 
     def _first_denied_key(self, authorizer: Authorizer, exempt: Set[str]) -> str | None:
@@ -121,6 +124,11 @@ class _Holdings(Permission):
         lengths = range(len(key) + 1)
         length = bisect_left(lengths, True, key=lambda n: authorizer.allows_prefix("key", key[:n], self.access))
         return keyspace.prefix_end(key[:length]) if length in lengths else key + "\x01"  # no key has a NUL
+
+
+def _is_held_by_key(rows: Rows, name: str) -> bool:
+    lock = rows.locks.get(name)
+    return lock is not None and lock.mode == BY_KEY
 
 
 class _Ownership(Permission):

@@ -1,5 +1,6 @@
 """A session from before ACLs, or of a deleted token, requires write permission on all that it holds."""
 
+import itertools
 import json
 import random
 from collections.abc import Iterable
@@ -11,6 +12,8 @@ from coordd.access.builtin import ANONYMOUS
 from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages.keyspace import Choice, KvChange, Put, SetHistory, lease_session
+from coordd.messages.levels import SUPPORTED
+from coordd.messages.lock import WantedLock
 from coordd.state.access import permissions
 from tests.support.state.harness import StateHarness, hashed
 
@@ -106,3 +109,46 @@ def test_session_requires_the_locks_that_it_holds_or_waits_for(is_waiting: bool)
     state.done(c.AclPutToken("other", hashed("other"), ("other",)))
     with pytest.raises(DeniedError, match=f'on "{LEASE}"'):
         authorize(state, PUT, state.authorizer("other"))
+
+
+HOLDINGS: dict[str, c.Command] = {
+    "leased key": KvChange(Put("job/key", b"", LEASE)),
+    "etcd claim": KvChange(Put("job/1", b"", LEASE)),
+    "leased lock key": KvChange(Put("job/.lock", b"", LEASE)),
+    "Consul key": c.KvPut("job/leader", b"", acquire=LEASE),
+    "Consul lock": c.KvPut("job/.lock", b"", acquire=LEASE),
+    "Consul transaction": c.Transaction((c.Step(change=c.KvPut("other/.lock", b"", acquire=LEASE)),)),
+    "lock": c.LockAcquire("job", LEASE, 60_000),
+    "shared lock": c.AcquireLocks(LEASE, (WantedLock("job", shared=True),), 60_000),
+    "semaphore": c.AcquireLocks(LEASE, (WantedLock("other", places=2),), 60_000),
+}
+
+
+@pytest.mark.parametrize("owner", ["", "deleted"], ids=["ACLs enabled later", "token rotated"])
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_rules_that_built_the_holdings_suffice_to_renew_them(owner: str, is_contended: bool) -> None:
+    for names in itertools.combinations_with_replacement(HOLDINGS, 2):
+        state = StateHarness(level=SUPPORTED)
+        state.done(SetHistory())
+        state.session(LEASE, behavior="delete", lock_delay_ms=0, owner=owner)
+        if is_contended:
+            state.grant(c.LockAcquire("job", state.session("first"), 0))
+        rules: dict[str, dict[str, str]] = {"session": {"": "write"}, "key": {}, "lock": {}}
+        for command in map(HOLDINGS.__getitem__, names):
+            for need in state.machine.required(command):
+                if need.resource in ("key", "lock"):
+                    rules[need.resource][need.name] = "write"
+            state.run(command)
+        state.done(c.AclBootstrap("root", hashed("root")))
+        state.done(c.AclPutPolicy("policy", json.dumps(rules)))
+        state.done(c.AclPutToken("token", hashed("token"), ("policy",)))
+        renewal = state.machine.required(c.DestroySession(LEASE))
+        assert all(need.granted(state.authorizer("token")) for need in renewal), names
+
+
+@pytest.mark.parametrize("name", ["etcd claim", "Consul lock"])
+def test_lock_held_by_a_key_requires_that_key(name: str) -> None:
+    state = with_lease([])
+    state.run(HOLDINGS[name])
+    with pytest.raises(DeniedError):
+        authorize(state, c.DestroySession(LEASE), token_with(state, {"job/": "read"}))
