@@ -73,6 +73,11 @@ def prefix_end(prefix: str) -> str:
     return end[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
 
 
+def is_lease(session: str) -> bool:
+    """Return whether the session with this id is an etcd lease."""
+    return session.startswith(LEASE)
+
+
 def lease_session(number: str) -> str:
     """Return the id of the session for the lease with this number in hexadecimal digits."""
     digits = number.rjust(16, "0")
@@ -123,7 +128,8 @@ class Put(RecordShape, frozen=True, tag="p"):
 
     A lease is a session with the behaviour `delete`. Attaching a key to it takes no lock and does
     not wait for one. A key that is locked by a session with the behaviour `release` can't be
-    attached (`conflict`).
+    attached (`conflict`), and keeps its session. From feature level 16 on, that also applies to a
+    session that has a lock delay and is not an etcd lease.
     """
 
     key: str

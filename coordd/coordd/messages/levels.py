@@ -129,6 +129,7 @@ KEY_VERSIONS = Feature(15, "Keys can have [versions](key-versions.md), with time
 FAILOVER_TARGETS = Feature(15, "Prepared queries return `Failover.Targets` as written.")
 
 NAMED_GRANTS = Feature(16, "A release, upgrade or downgrade can name its grant, so a late one spares later grants.")
+ETCD_PUT_KEEPS_LOCKS = Feature(16, "An etcd put keeps the Consul lock of a session with the behaviour `delete`.")
 
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""

@@ -795,6 +795,15 @@ def named_grants(index: int) -> list[c.Command]:
 
 
 STORY += named_grants(len(STORY) + 4)
+L16 = k.lease_session("16")
+STORY += [  # from level 16 on, an etcd put keeps the lock of a session with a lock delay
+    c.CreateSession(L16, "", "etcd", 10_000, 0, "delete", ()),
+    c.CreateSession("delayed16", "", "", 10_000, 15_000, "delete", ()),
+    c.CreateSession("ephemeral16", "", "", 10_000, 0, "delete", ()),
+    *(c.KvPut(session, b"", acquire=session) for session in ("delayed16", "ephemeral16")),
+    *(k.KvChange(k.Put(key, b"1", lease)) for key in ("delayed16", "ephemeral16") for lease in ("", L16, key)),
+    *map(c.DestroySession, (L16, "delayed16", "ephemeral16")),
+]
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

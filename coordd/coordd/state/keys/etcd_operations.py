@@ -33,6 +33,7 @@ from coordd.messages.keyspace import (
     PutDone,
     ReadRange,
     TxnResult,
+    is_lease,
     parts,
 )
 from coordd.messages.refusals import Conflict, Invalid, NotFound, Refused
@@ -332,15 +333,20 @@ def _check_put(rows: Rows, put: Put) -> KvRow | None:
         session = rows.sessions.get(put.lease)
         if session is None or session.behavior != "delete":
             raise Refused(NotFound.UNKNOWN_LEASE, put.lease[:64])
-        if _is_locked(rows, old) or not lock_waits.may_take_key(rows, put.key, put.lease):
+        if _is_locked_by_other(rows, old, put) or not lock_waits.may_take_key(rows, put.key, put.lease):
             raise Refused(Conflict.KEY_LOCKED, put.key[:64])
     return old
 
 
-def _is_locked(rows: Rows, row: KvRow | None) -> bool:
-    """Return whether the key is locked by a session other than an etcd lease."""
-    session = rows.sessions.get(row.session) if row is not None and row.session else None
-    return session is not None and session.behavior != "delete"
+def _is_locked_by_other(rows: Rows, row: KvRow | None, put: Put) -> bool:
+    """Return whether another session than the put's has locked the key. A session with the behaviour
+    `delete` and no lock delay only makes its keys ephemeral, so a put detaches them as from a lease."""
+    session = rows.sessions.get(row.session) if row is not None and row.session not in ("", put.lease) else None
+    if session is None:
+        return False
+    return session.behavior != "delete" or (
+        rows.feature_level >= levels.ETCD_PUT_KEEPS_LOCKS and session.lock_delay_ms > 0 and not is_lease(session.id)
+    )
 
 
 # --- changes ------------------------------------------------------------------------------------------------------------
@@ -357,7 +363,7 @@ def _run(rows: Rows, step: _Step, room: ResponseBudget) -> OperationResult:
 
 def _put(rows: Rows, put: Put, old: KvRow | None) -> PutDone:
     session = put.lease or ""
-    if old is not None and old.session and (put.lease is None or _is_locked(rows, old)):
+    if old is not None and old.session and (put.lease is None or _is_locked_by_other(rows, old, put)):
         session = old.session
     value = old.value if put.value is None and old is not None else put.value or b""
     flags = kv.unsigned(old.flags) if old is not None else 0

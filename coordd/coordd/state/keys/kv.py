@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from coordd.messages import levels
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
-from coordd.messages.keyspace import LEASE, prefix_end
+from coordd.messages.keyspace import is_lease, prefix_end
 from coordd.messages.refusals import Busy, Conflict, Invalid, Refused
 from coordd.state.datacenters.read_only import is_mirrored, require_own, require_own_range, save_conflict
 from coordd.state.events import timeline
@@ -169,8 +169,8 @@ def _acquire(rows: Rows, command: KvPut, holder: str, lock_index: int) -> tuple[
 
 
 def check_held(rows: Rows, session: str, more: int = 1) -> None:
-    is_lease = rows.feature_level >= levels.ETCD_LIMITS and session.startswith(LEASE)
-    limit = rows.limits.keys_deleted_at_once if is_lease else rows.limits.held_by_one_session
+    has_lease_limit = rows.feature_level >= levels.ETCD_LIMITS and is_lease(session)
+    limit = rows.limits.keys_deleted_at_once if has_lease_limit else rows.limits.held_by_one_session
     if rows.kv.count + more <= limit:
         return
     held = held_keys.count(rows, session)
@@ -266,7 +266,7 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
     be locked before `until`, unless it is 0. With `early`, the same delay applies to the session's
     semaphore slots."""
     held = rows.kv.column("key", "WHERE session <> '' AND session = ? ORDER BY key", (session,))
-    if session.startswith(LEASE) and behavior == "delete" and not until and rows.feature_level >= levels.BULK_DELETION:
+    if is_lease(session) and behavior == "delete" and not until and rows.feature_level >= levels.BULK_DELETION:
         remove_all(rows, held)
         return len(held)
     for row in rows.kv.need_each(held):
@@ -325,7 +325,7 @@ def _note_holder(rows: Rows, key: str, session: str) -> None:
 
 def is_locked(key: str, session: str) -> bool:
     """Return whether a key with this session is listed as locked (`locks/views.py`)."""
-    return bool(session) and not session.startswith(LEASE) and not key.endswith(LOCK_KEY)
+    return bool(session) and not is_lease(session) and not key.endswith(LOCK_KEY)
 
 
 def drop_due_delays(rows: Rows) -> None:

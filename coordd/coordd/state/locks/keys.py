@@ -9,7 +9,7 @@ delayed or reserved, its key remains without a session and appears older than th
 """
 
 from coordd.messages import levels
-from coordd.messages.keyspace import LEASE
+from coordd.messages.keyspace import is_lease
 from coordd.state.datacenters.read_only import is_mirrored
 from coordd.state.keys import kv, mvcc
 from coordd.state.keys.schema import KvRow
@@ -103,7 +103,7 @@ def close(rows: Rows, name: str, session: str) -> None:
 
 
 def _withdraw_claim(rows: Rows, name: str, session: str) -> None:
-    claim = lock_claims.first(rows, name) if session.startswith(LEASE) else None
+    claim = lock_claims.first(rows, name) if is_lease(session) else None
     if claim is not None and claim.session == session:
         kv.remove(rows, claim.key)
 

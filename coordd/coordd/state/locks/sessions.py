@@ -20,7 +20,7 @@ from typing import NamedTuple
 from coordd import limits
 from coordd.messages import levels
 from coordd.messages.command import CreateSession, DestroySession, Done, ExpireSessions
-from coordd.messages.keyspace import LEASE, MAX_LEASE_TTL_S
+from coordd.messages.keyspace import MAX_LEASE_TTL_S, is_lease
 from coordd.messages.refusals import Busy, Conflict, Invalid, Refused
 from coordd.state.keys import held_keys, kv
 from coordd.state.limits import check_name, check_text, later, lock_delay_end
@@ -53,8 +53,8 @@ class SessionAlive(NamedTuple):
 def create(rows: Rows, command: CreateSession) -> Done:
     check_name("session id", command.id, strict=True)
     check_text("session name", command.name, limits.SESSION_NAME.size)
-    is_lease = rows.feature_level >= levels.ETCD_LIMITS and command.id.startswith(LEASE) and not command.node
-    max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _MAX_TTL_MS
+    as_lease = rows.feature_level >= levels.ETCD_LIMITS and is_lease(command.id) and not command.node
+    max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if as_lease else _MAX_TTL_MS
     if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= max_ttl_ms:
         raise Refused(Invalid.SESSION_TTL_RANGE, _SHORTEST_TTL_MS, command.ttl_ms)
     if abs(command.lock_delay_ms) > _MAX_DELAY_MS:
@@ -63,7 +63,7 @@ def create(rows: Rows, command: CreateSession) -> Done:
         raise Refused(Invalid.TOO_MANY_SESSION_CHECKS, _MAX_CHECKS)
     if rows.sessions.get(command.id) is not None:
         raise Refused(Conflict.SESSION_EXISTS, command.id)
-    reserve = rows.limits.reserved_sessions if rows.feature_level >= levels.RESERVED_SESSIONS and not is_lease else 0
+    reserve = rows.limits.reserved_sessions if rows.feature_level >= levels.RESERVED_SESSIONS and not as_lease else 0
     if rows.sessions.count >= rows.limits.sessions + reserve:
         raise Refused(Busy.TOO_MANY_SESSIONS)
     check_text("owner", command.owner, 128)

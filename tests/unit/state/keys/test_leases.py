@@ -139,3 +139,48 @@ def test_leases_leave_sessions_for_locks() -> None:
     state.failed(lease_command(k.lease_session("3")), "busy")
     assert state.grant(c.LockAcquire("job", state.session())).token
     state.failed(c.CreateSession("s2", "", ttl_ms=10_000, node_checks=()), "busy")
+
+
+def plain_writes(key: str) -> list[c.Command]:
+    """Return the writes of each API that neither acquire, release nor delete a key."""
+    puts = [k.Put(key, value, lease) for value in (b"new", None) for lease in ("", None, ONE)]
+    return [
+        c.KvPut(key, b"new"),
+        c.Transaction((c.Step(change=c.KvPut(key, b"new")),)),
+        *map(k.KvChange, puts),
+        *(k.KvChange(k.Choice(success=(put,))) for put in puts),
+    ]
+
+
+def holder_of(state: StateHarness, key: str) -> str:
+    outcome = state.get(k.KvOutcome, k.KvRead(k.ReadRange(key)))
+    assert isinstance(outcome.result, k.Range)
+    return outcome.result.pairs[0].session
+
+
+@pytest.mark.parametrize("key", ["leader", "job/.lock"])
+@pytest.mark.parametrize(("behavior", "lock_delay_ms"), [("release", 0), ("release", 15_000), ("delete", 15_000)])
+def test_no_plain_write_changes_the_holder_of_a_consul_lock(key: str, behavior: str, lock_delay_ms: int) -> None:
+    state = with_leases()
+    holder, other = (state.session(name, behavior=behavior, lock_delay_ms=lock_delay_ms) for name in "ab")
+    assert state.done(c.KvPut(key, b"", acquire=holder)).ok
+    for write in plain_writes(key):
+        state.run(write)
+        assert holder_of(state, key) == holder, write
+        state.refused(c.KvPut(key, b"", acquire=other))
+
+
+@pytest.mark.parametrize(
+    ("level", "session", "lock_delay_ms"), [(15, "s", 15_000), (16, "s", 0), (16, k.lease_session("3"), 15_000)]
+)
+def test_etcd_put_detaches_an_ephemeral_key(level: int, session: str, lock_delay_ms: int) -> None:
+    state = with_leases(level)
+    state.done(c.KvPut("a", b"", acquire=state.session(session, behavior="delete", lock_delay_ms=lock_delay_ms)))
+    state.run(k.KvChange(k.Put("a", b"new")))
+    assert holder_of(state, "a") == ""
+
+
+def test_session_with_a_lock_delay_can_put_its_own_key_again() -> None:
+    state = with_leases()
+    put = k.KvChange(k.Put("a", b"", state.session(behavior="delete", lock_delay_ms=15_000)))
+    assert not any(isinstance(state.run(put), Failure) for _ in range(2))
