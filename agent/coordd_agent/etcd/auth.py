@@ -298,8 +298,8 @@ async def _delete_tokens(caller: Caller, name: str, keep: str = "") -> None:
 
 
 async def _change_password(caller: Caller, request: Message) -> Message:
-    """Replace the secret of the user's token. The user's leases belong to the token, so they
-    survive."""
+    """Replace the secret of the user's token. The user still owns its leases, but their keepalive
+    streams carry the old secret. So the leases expire unless a client logs in with the new password."""
     user = await _user(caller, request.name)
     secret = await _secret(caller, request.name, _new_password(request))
     await _delete_tokens(caller, request.name, keep=user.accessor)
