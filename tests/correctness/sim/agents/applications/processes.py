@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from unittest import mock
 
 from coordd.client import async_http_client
@@ -35,6 +35,12 @@ _TASK_PROCESS = contextvars.ContextVar["Process | None"]("process", default=None
 class Line(NamedTuple):
     at: float
     text: str
+
+
+class Transport(Protocol):
+    def write(self, data: bytes) -> None: ...
+
+    def close(self) -> None: ...
 
 
 class Process(ThreadGroup):
@@ -59,6 +65,10 @@ class Process(ThreadGroup):
     def print(self, text: str) -> None:
         self.output.append(Line(time.monotonic(), text))
         self._cluster.record(self.host.name, f"{self.name} prints: {text}")
+
+    def connect(self, address: tuple[str, int], protocol: asyncio.Protocol) -> Transport:
+        """Open a connection to this host's agent. Raises: ConnectionRefusedError."""
+        return self.host.listener(*address).open(self.loop, protocol)
 
     async def run_threads(self, main: Callable[[], object]) -> None:
         """Run a blocking function as the main thread. All other threads end with it."""
@@ -134,7 +144,7 @@ class _Socket(asyncio.Protocol):
         self._is_at_end = False
         self._waiters = Waiters()
         self._changed = asyncio.Event()
-        self._stream = process.host.listener(*address).open(process.loop, self)
+        self._stream = process.connect(address, self)
 
     def data_received(self, data: bytes) -> None:
         self._received += data

@@ -1,0 +1,328 @@
+"""The programs of docs/locks.md and docs/recipes.md, and what the manual says about each.
+
+Several applications run the same program, with a token for only its `name`. After the faults, a new
+client runs `probe`, which must return.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import math
+import re
+import time
+from collections import Counter, deque
+from functools import partial
+from typing import Any
+
+from coordd.client import (
+    AsyncBarrier,
+    AsyncClient,
+    AsyncHttpClient,
+    AsyncLock,
+    AsyncRateLimit,
+    AsyncShards,
+    AsyncWorkQueue,
+)
+from coordd.errors import CoorddError, NoJobError, TimedOutError
+from tests.correctness.sim.agents.holders.apps import THREADS, App
+from tests.correctness.sim.agents.holders.beliefs import Belief, Beliefs, passes_check
+
+TTL_S = 5.0
+_NAMED_GRANTS_LEVEL = 16
+
+
+class Program:
+    name: str
+    apps = 3
+    heading = ""
+    """The heading of the threaded version in recipes.md, if `on_print` can follow that version."""
+
+    def __init__(self, beliefs: Beliefs) -> None:
+        self.beliefs = beliefs
+
+    async def run(self, app: App) -> None:
+        await app.repeat(partial(self._run_recipe if app.kind == THREADS else self.call, app))
+
+    async def _run_recipe(self, app: App) -> None:
+        try:
+            await app.run_recipe(self.heading, partial(self.on_print, app))
+        finally:
+            self.beliefs.remove(app)
+
+    async def call(self, app: App) -> None:
+        raise NotImplementedError
+
+    def on_print(self, app: App, names: dict[str, Any], *words: Any) -> None:
+        raise NotImplementedError
+
+    async def probe(self, client: AsyncClient) -> None:
+        async with client.lock(self.name):
+            pass
+
+    def is_hit_by_late_request(self, belief: Belief) -> bool:
+        """Return whether the exception for clusters below level 16 applies (docs/reference/locks.md)."""
+        return self.beliefs.level < _NAMED_GRANTS_LEVEL and belief.app.proxy.late_request_at >= belief.since
+
+
+class Locks(Program):
+    """Exclusive locks, alone or several at once."""
+
+    name = "nightly"
+    _NAMES = ("nightly/a", "nightly/b")
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        names, wait = app.rng.sample(self._NAMES, 2), app.draw_wait()
+        several = app.rng.happens(0.3)
+        async with (
+            app.client.locks(names, ttl=TTL_S, wait=wait)
+            if several
+            else app.client.lock(names[0], ttl=TTL_S, wait=wait)
+        ) as lock:
+            with self.beliefs.holding(app, lock):
+                await app.work()
+
+    async def probe(self, client: AsyncClient) -> None:
+        async with client.locks(self._NAMES):
+            pass
+
+
+class SharedSession(Program):
+    """Each application keeps a lock of its own, even during `probe`, and takes a common lock in that session."""
+
+    name = "session"
+    _TTL_S = 15.0
+
+    async def run(self, app: App) -> None:
+        outer: AsyncLock | None = None
+
+        async def take_outer() -> None:
+            nonlocal outer
+            outer = app.client.lock(f"{self.name}/{app.number}", ttl=self._TTL_S)
+            await outer.acquire()
+
+        while True:
+            await app.attempt(partial(self._take_inner, app, outer) if outer and outer.left else take_outer)
+
+    async def _take_inner(self, app: App, outer: AsyncLock) -> None:
+        app.maybe_cancel()
+        async with app.client.lock(self.name, ttl=self._TTL_S, wait=app.draw_wait(), same_session_as=outer) as lock:
+            with self.beliefs.holding(app, lock, is_excused=self.is_hit_by_late_request):
+                await app.work()
+
+
+class ReadWriteLock(Program):
+    name = "data"
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        shared = app.rng.happens(0.8)
+        async with app.client.lock(self.name, ttl=3 * TTL_S, wait=app.draw_wait(), shared=shared) as lock:
+            for _ in range(app.rng.randint(1, 6)):
+                with self.beliefs.holding(app, lock, shared=shared, is_excused=self.is_hit_by_late_request):
+                    await asyncio.sleep(app.draw_work_s() / (8 if shared else 2))
+                shared = await self._convert(app, lock, shared)
+            app.maybe_cancel()
+
+    async def _convert(self, app: App, lock: AsyncLock, shared: bool) -> bool:
+        """Upgrade or downgrade, and return whether the lock is shared. After a failure, it is at least shared."""
+        with (
+            self.beliefs.holding(app, lock, shared=True, is_excused=self.is_hit_by_late_request),
+            contextlib.suppress(CoorddError, TimeoutError),
+        ):
+            async with asyncio.timeout(app.rng.choice([None, None, 0.005, 0.5])):
+                await (lock.upgrade(app.draw_wait()) if shared else lock.downgrade())
+            return not shared
+        return True
+
+
+class Semaphore(Program):
+    name = "pool"
+    apps = 4
+    fenced = False
+    _LIMIT = 2
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        async with self._lock(app.client, app.draw_wait()) as lock:
+            with self.beliefs.holding(app, lock, limit=self._LIMIT, is_excused=self._is_restored):
+                await app.work()
+
+    def _lock(self, client: AsyncClient | AsyncHttpClient, wait: float | None = None) -> AsyncLock:
+        return client.lock(self.name, ttl=TTL_S, wait=wait, limit=self._LIMIT, fenced=self.fenced)
+
+    def _is_restored(self, belief: Belief) -> bool:
+        """Return whether the semaphore's keys were restored, which docs/locks.md warns against."""
+        return self.beliefs.is_restored and not self.fenced
+
+    async def probe(self, client: AsyncClient) -> None:
+        async with self._lock(client), self._lock(client):
+            pass
+
+
+class FencedSemaphore(Semaphore):
+    name = "fenced-pool"
+    fenced = True
+
+
+class Election(Program):
+    name = "scheduler"
+    heading = "Leader-elected worker"
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        async with app.client.election(self.name, app.name, ttl=TTL_S, wait=app.draw_wait()) as election:
+            with self.beliefs.holding(app, election):
+                await election.proclaim(f"{app.name} leads")
+                await app.work()
+
+    def on_print(self, app: App, names: dict[str, Any], *words: Any) -> None:
+        if words[0] == "leading":
+            election = names["election"]
+            self.beliefs.add(Belief(app, self.name, election.session, partial(passes_check, election)))
+
+
+class Shards(Program):
+    """A member works on a shard from `gained` until `leaving`, or until its loop ends."""
+
+    name = "index"
+    heading = "Shard assignment"
+    _COUNT = 12
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        async with AsyncShards(app.client, self.name, self._COUNT, ttl=TTL_S) as shards:
+            try:
+                async with asyncio.timeout(app.rng.choice([None, 8.0])):
+                    async for change in shards.changes():
+                        for shard in change.leaving:
+                            self.on_print(app, {}, "end", shard)
+                        for shard in change.gained:
+                            self.on_print(app, {"shards": shards}, "begin", shard)
+            except TimeoutError:
+                app.maybe_cancel()
+            finally:
+                self.beliefs.remove(app)
+
+    def on_print(self, app: App, names: dict[str, Any], *words: Any) -> None:
+        action, shard = words[:2]
+        if action == "begin":
+            self.beliefs.add(Belief(app, f"{self.name}/{shard}", names["shards"].lock(shard).session))
+        else:
+            self.beliefs.remove(app, f"{self.name}/{shard}")
+
+    async def probe(self, client: AsyncClient) -> None:
+        async with client.locks([self.name, *(f"{self.name}/{shard}" for shard in range(self._COUNT))]):
+            pass
+
+
+class Queue(Program):
+    name = "mails"
+    heading = "Work queue"
+    _JOB_KEY = re.compile(r"mails/\d+-[0-9a-f]+")
+
+    def __init__(self, beliefs: Beliefs) -> None:
+        super().__init__(beliefs)
+        self._numbers = itertools.count()
+        self._acknowledged: set[bytes] = set()
+        self._delivered: set[bytes] = set()
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        queue, value = AsyncWorkQueue(app.client, self.name, ttl=TTL_S), b"%d" % next(self._numbers)
+        await queue.put(value)
+        self._acknowledged.add(value)
+        async with await queue.take(app.draw_wait()) as job:
+            with self.beliefs.holding(app, job.lock):
+                await app.work()
+            if app.rng.happens(0.2):
+                raise TimedOutError("the job has failed")
+            self._delivered.add(job.value)
+
+    def on_print(self, app: App, names: dict[str, Any], *words: Any) -> None:
+        if words[0] == "sending":
+            with self.beliefs.holding(app, names["job"].lock):
+                time.sleep(app.draw_work_s())
+            self._delivered.add(names["job"].value)
+
+    async def probe(self, client: AsyncClient) -> None:
+        queue = AsyncWorkQueue(client, self.name)
+        while any(self._JOB_KEY.fullmatch(pair.key) for pair in await client.kv_list(f"{self.name}/")):
+            with contextlib.suppress(NoJobError):
+                async with await queue.take(wait=5.0) as job:
+                    self._delivered.add(job.value)
+        if (lost := self._acknowledged - self._delivered) and not self.beliefs.is_restored:
+            self.beliefs.fail(self.name, f"has lost the jobs {sorted(lost)}")
+
+
+class Barrier(Program):
+    """Each round needs a call of each party. Party 0 is slow, and party 1 sometimes has the wrong count."""
+
+    name = "import"
+    apps = 4
+
+    def __init__(self, beliefs: Beliefs) -> None:
+        super().__init__(beliefs)
+        self._calls: Counter[int] = Counter()
+        self._rounds: Counter[int] = Counter()
+
+    async def call(self, app: App) -> None:
+        if app.number == 0:
+            await asyncio.sleep(app.rng.uniform(0.0, 20.0))
+        parties = 2 if app.number == 1 and app.rng.happens(0.4) else self.apps
+        app.maybe_cancel()
+        self._calls[app.number] += 1
+        await AsyncBarrier(app.client, self.name, parties, party=str(app.number)).arrive(app.draw_wait())
+        self._rounds[app.number] += 1
+        app.counts["barriers passed"] += 1
+        absent = [party for party in range(self.apps) if self._calls[party] < self._rounds[app.number]]
+        if absent and not self.beliefs.is_restored:  # a restore returns the barrier to an earlier round
+            self.beliefs.fail(self.name, f"has let {app.name} pass without the parties {absent}")
+
+
+class RateLimit(Program):
+    name = "mail-api"
+    _PER_SECOND, _WINDOW_S = 10, 2.0
+    _MOMENT_S = 1.0
+    """For how long the limit may be exceeded after a join. A fault can keep the join from the others for longer."""
+
+    def __init__(self, beliefs: Beliefs) -> None:
+        super().__init__(beliefs)
+        self._permits: deque[float] = deque()
+        self._checked_from = 0.0
+
+    async def call(self, app: App) -> None:
+        async with AsyncRateLimit(app.client, self.name, self._PER_SECOND, ttl=TTL_S) as limit:
+            moment_s = math.inf if app.proxy.fault_rate else self._MOMENT_S
+            self._checked_from = max(self._checked_from, time.monotonic() + moment_s)
+            while True:
+                calls = [self._take_permit(app, limit) for _ in range(app.rng.choice([1, 60]))]
+                for error in filter(None, await asyncio.gather(*calls, return_exceptions=True)):
+                    if not isinstance(error, asyncio.CancelledError):
+                        raise error
+
+    async def _take_permit(self, app: App, limit: AsyncRateLimit) -> None:
+        app.maybe_cancel()
+        await limit.wait()
+        if (now := time.monotonic()) < self._checked_from:
+            return
+        app.counts["permits"] += 1
+        self._permits.append(now)
+        while self._permits[0] <= now - self._WINDOW_S:
+            self._permits.popleft()
+        if len(self._permits) > self._PER_SECOND * self._WINDOW_S + self.apps:  # each member's share is rounded up
+            self.beliefs.fail(self.name, f"has given {len(self._permits)} permits in {self._WINDOW_S} s")
+
+
+PROGRAMS = (
+    Locks,
+    SharedSession,
+    ReadWriteLock,
+    Semaphore,
+    FencedSemaphore,
+    Election,
+    Shards,
+    Queue,
+    Barrier,
+    RateLimit,
+)
