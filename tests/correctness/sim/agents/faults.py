@@ -180,7 +180,8 @@ class Faults:
             self._record(name, "connections reset")
             server.socket.disconnect()
         else:
-            faults = self._server_faults.total if self._rng.happens(0.7) else self._server_faults.partial
+            is_total = self._rng.happens(0.7) or len(self._cluster.servers) == 1
+            faults = self._server_faults.total if is_total else self._server_faults.partial
             kind = self._rng.choice(list(faults))
             self._record(name, kind)
             undo = faults[kind](server)

@@ -6,6 +6,7 @@
     probe    the applications stop but keep their clients, and a new client must get what they held
 
 The holders are counted in all phases. Every fourth seed holds the cluster at feature level 15.
+Every seventh has three servers, and the others have one, which takes half the CPU time.
 """
 
 import asyncio
@@ -44,9 +45,12 @@ _TUNING = dataclasses.replace(
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     options = ServerOptions(level=levels.SUPPORTED if seed % 4 else _OLD_LEVEL, tick_s=0.25)
+    servers = 1 if seed % 7 else 3
 
     async def simulate(outcome: Outcome) -> None:
-        async with SimulatedCluster(3, seed=seed, options=options, tuning=_TUNING, trace_file=trace_file) as cluster:
+        async with SimulatedCluster(
+            servers, seed=seed, options=options, tuning=_TUNING, trace_file=trace_file
+        ) as cluster:
             with tracing(cluster, frames=trace_file is not None), virtual_processes():
                 await _Simulation(cluster, SeededRandom(f"holders/{seed}"), options.level, outcome).run()
 
