@@ -34,7 +34,7 @@ class App(Process):
         self.counts: Counter[str] = Counter()
         self.proxy = Proxy(rng.branch("proxy"), self.record_fault)
         self.environ = {"COORD_HTTP": self.url, "COORD_TOKEN": token}
-        timeout = rng.choice([0.5, 1.0, 2.0, 10.0])
+        timeout = rng.choice([0.3, 0.5, 1.0, 10.0])
         self.client: AsyncClient | AsyncHttpClient = (
             host.client(token, timeout=timeout)
             if kind == SOCKET
@@ -89,7 +89,7 @@ class App(Process):
         return self.rng.choice([None, 0.0, 0.3, 3.0])
 
     def draw_work_s(self) -> float:
-        return self.rng.choice([0.1, 0.5, 2.0, 6.0]) * self.rng.uniform(0.5, 1.5)
+        return self.rng.choice([0.1, 0.3, 1.0, 2.0, 6.0]) * self.rng.uniform(0.5, 1.5)
 
     async def work(self) -> None:
         await asyncio.sleep(self.draw_work_s())

@@ -60,7 +60,7 @@ class Program:
             pass
 
     def is_hit_by_late_request(self, belief: Belief) -> bool:
-        """Return whether the exception for clusters below level 16 applies (docs/reference/locks.md)."""
+        """Return whether the exception under "Below level 16" in docs/reference/feature-levels.md applies."""
         return self.beliefs.level < _NAMED_GRANTS_LEVEL and belief.app.proxy.late_request_at >= belief.since
 
 
@@ -118,9 +118,9 @@ class ReadWriteLock(Program):
         app.maybe_cancel()
         shared = app.rng.happens(0.8)
         async with app.client.lock(self.name, ttl=3 * TTL_S, wait=app.draw_wait(), shared=shared) as lock:
-            for _ in range(app.rng.randint(1, 6)):
+            for _ in range(app.rng.randint(1, 10)):
                 with self.beliefs.holding(app, lock, shared=shared, is_excused=self.is_hit_by_late_request):
-                    await asyncio.sleep(app.draw_work_s() / (8 if shared else 2))
+                    await asyncio.sleep(app.draw_work_s() / (8 if shared else 1))
                 shared = await self._convert(app, lock, shared)
             app.maybe_cancel()
 

@@ -33,7 +33,7 @@ class Proxy:
         if not self._rng.happens(self.fault_rate):
             return "", 0.0
         self._on_fault(fault := self._rng.choice(_FAULTS))
-        return fault, self._rng.uniform(0.0, MAX_DELAY_S)
+        return fault, self._rng.uniform(0.0, self._rng.choice([2.0, MAX_DELAY_S]))
 
 
 class ProxiedConnection(asyncio.Protocol):

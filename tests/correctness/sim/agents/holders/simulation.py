@@ -1,12 +1,12 @@
-"""One run of two programs, each in several applications.
+"""One run of one program in several applications.
 
     start    without faults, the applications start one after another
     faults   of servers, agents, links and single requests; calls are cancelled; an operator may
              destroy a session, and restore a backup
     probe    the applications stop but keep their clients, and a new client must get what they held
 
-The holders are counted in all phases. Every fourth seed holds the cluster at feature level 15.
-Every seventh has three servers, and the others have one, which takes half the CPU time.
+The holders are counted in all phases. Consecutive seeds take the programs in turn. Every third seed
+holds the cluster at feature level 15. Every seventh has three servers, and the others have one, which is cheaper.
 """
 
 import asyncio
@@ -26,13 +26,13 @@ from tests.correctness.sim.agents.cluster import TUNING, SimulatedCluster
 from tests.correctness.sim.agents.faults import Faults
 from tests.correctness.sim.agents.holders.apps import HTTP, SOCKET, THREADS, App
 from tests.correctness.sim.agents.holders.beliefs import Beliefs
-from tests.correctness.sim.agents.holders.programs import PROGRAMS, Program
+from tests.correctness.sim.agents.holders.programs import PROGRAMS
 from tests.correctness.sim.agents.holders.proxy import MAX_DELAY_S
 from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.agents.server import ServerOptions
 from tests.correctness.sim.randomness import SeededRandom
 
-_START_S, _FAULTS_S = 5.0, 25.0
+_START_S, _FAULTS_S = 4.0, 30.0
 _PROBE_S = 90.0
 """Enough for an election, the longest timeout and TTL, and a worker's search for abandoned jobs."""
 _OLD_LEVEL = 15
@@ -44,7 +44,7 @@ _TUNING = dataclasses.replace(
 
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
-    options = ServerOptions(level=levels.SUPPORTED if seed % 4 else _OLD_LEVEL, tick_s=0.25)
+    options = ServerOptions(level=levels.SUPPORTED if seed % 3 else _OLD_LEVEL, tick_s=0.25)
     servers = 1 if seed % 7 else 3
 
     async def simulate(outcome: Outcome) -> None:
@@ -52,19 +52,19 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
             servers, seed=seed, options=options, tuning=_TUNING, trace_file=trace_file
         ) as cluster:
             with tracing(cluster, frames=trace_file is not None), virtual_processes():
-                await _Simulation(cluster, SeededRandom(f"holders/{seed}"), options.level, outcome).run()
+                await _Simulation(cluster, seed, options.level, outcome).run()
 
     return run_virtually(simulate)
 
 
 class _Simulation:
-    def __init__(self, cluster: SimulatedCluster, rng: SeededRandom, level: int, outcome: Outcome) -> None:
+    def __init__(self, cluster: SimulatedCluster, seed: int, level: int, outcome: Outcome) -> None:
         self._cluster = cluster
-        self._rng = rng
+        self._rng = SeededRandom(f"holders/{seed}")
         self._outcome = outcome
         self._beliefs = Beliefs(cluster, self._fail, level)
-        self._programs = [kind(self._beliefs) for kind in rng.sample(PROGRAMS, 2)]
-        self._apps: dict[App, Program] = {}
+        self._program = PROGRAMS[seed % len(PROGRAMS)](self._beliefs)
+        self._apps: list[App] = []
         outcome.scenario = f"holders, level {level}"
 
     async def run(self) -> None:
@@ -77,7 +77,7 @@ class _Simulation:
                 for app in self._apps:
                     app.stop()
                 await asyncio.sleep(MAX_DELAY_S)
-                await asyncio.gather(*map(self._probe, self._programs))
+                await self._probe()
                 for task in tasks:
                     task.cancel()
         finally:
@@ -93,22 +93,22 @@ class _Simulation:
         hosts = [cluster.add_host(name) for name in ("h1", "h2")]
         for host in hosts:
             await host.start()
-        for program in self._programs:
-            name = program.name
-            rules = {"lock_prefix": {name: "write"}, "key_prefix": {name: "write"}, "session_prefix": {"": "write"}}
-            await cluster.put_token(name, rules)
-            kinds = [HTTP, HTTP, SOCKET, THREADS if program.heading else HTTP]
-            for number in range(program.apps):
-                app = App(cluster, rng.choice(hosts), name, number, rng.choice(kinds), rng.branch(f"{name}/{number}"))
-                self._apps[app] = program
+        name = self._program.name
+        rules = {"lock_prefix": {name: "write"}, "key_prefix": {name: "write"}, "session_prefix": {"": "write"}}
+        await cluster.put_token(name, rules)
+        kinds = [HTTP, HTTP, SOCKET, THREADS if self._program.heading else HTTP]
+        self._apps = [
+            App(cluster, rng.choice(hosts), name, number, rng.choice(kinds), rng.branch(number))
+            for number in range(self._program.apps)
+        ]
 
     async def _start(self, app: App) -> None:
         await asyncio.sleep(app.number * 0.5)
-        await self._apps[app].run(app)
+        await self._program.run(app)
 
     async def _inject_faults(self) -> None:
         rng = self._rng.branch("plan")
-        faults, fault_rate = Faults(self._cluster, self._rng.branch("faults")), rng.choice([0.01, 0.08, 0.15])
+        faults, fault_rate = Faults(self._cluster, self._rng.branch("faults")), rng.choice([0.02, 0.15, 0.15, 0.3])
         for app in self._apps:
             app.proxy.fault_rate = fault_rate
         async with asyncio.TaskGroup() as group:
@@ -151,7 +151,8 @@ class _Simulation:
             await client.follow(archives.restore(backup.meta.info, backup.chunks()))
             self._outcome.counts["restores"] += 1
 
-    async def _probe(self, program: Program) -> None:
+    async def _probe(self) -> None:
+        program = self._program
         try:
             async with asyncio.timeout(_PROBE_S):
                 await program.probe(self._cluster.client(program.name, timeout=_PROBE_S))
