@@ -84,6 +84,8 @@ class App(Process):
     def _cancel(self, task: "asyncio.Task[Any]") -> None:
         if task.cancel():
             self.record_fault("call cancelled")
+            if self.kind == HTTP and self.rng.happens(self.proxy.fault_rate):
+                self.proxy.cut_off(self.rng.uniform(0.0, 2.0))  # so that the cleanup fails too
 
     def draw_wait(self) -> float | None:
         return self.rng.choice([None, 0.0, 0.3, 3.0])

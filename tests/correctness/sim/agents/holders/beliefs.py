@@ -47,6 +47,8 @@ class Beliefs:
         subject = belief.name.partition("/")[0]
         self._cluster.record(belief.app.name, f"holds {belief.name}{' shared' * belief.is_shared}")
         belief.app.counts[f"held: {subject}"] += 1
+        if not belief.is_shared:
+            belief.app.proxy.deliver_delayed()
         self.current = [each for each in (*self.current, belief) if each.is_held()]
         holders = [
             each

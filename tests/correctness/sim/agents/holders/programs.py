@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import itertools
 import math
-import re
 import time
 from collections import Counter, deque
 from functools import partial
@@ -112,16 +111,19 @@ class SharedSession(Program):
 
 
 class ReadWriteLock(Program):
+    """Application 0 upgrades and downgrades all the time. If all did, few upgrades would succeed."""
+
     name = "data"
 
     async def call(self, app: App) -> None:
         app.maybe_cancel()
         shared = app.rng.happens(0.8)
         async with app.client.lock(self.name, ttl=3 * TTL_S, wait=app.draw_wait(), shared=shared) as lock:
-            for _ in range(app.rng.randint(1, 10)):
+            for conversions in reversed(range(20 if app.number == 0 else app.rng.choice([1, 1, 1, 3]))):
                 with self.beliefs.holding(app, lock, shared=shared, is_excused=self.is_hit_by_late_request):
-                    await asyncio.sleep(app.draw_work_s() / (8 if shared else 1))
-                shared = await self._convert(app, lock, shared)
+                    await asyncio.sleep(app.draw_work_s() / (10 if shared else 2))
+                if conversions:
+                    shared = await self._convert(app, lock, shared)
             app.maybe_cancel()
 
     async def _convert(self, app: App, lock: AsyncLock, shared: bool) -> bool:
@@ -219,7 +221,6 @@ class Shards(Program):
 class Queue(Program):
     name = "mails"
     heading = "Work queue"
-    _JOB_KEY = re.compile(r"mails/\d+-[0-9a-f]+")
 
     def __init__(self, beliefs: Beliefs) -> None:
         super().__init__(beliefs)
@@ -247,7 +248,7 @@ class Queue(Program):
 
     async def probe(self, client: AsyncClient) -> None:
         queue = AsyncWorkQueue(client, self.name)
-        while any(self._JOB_KEY.fullmatch(pair.key) for pair in await client.kv_list(f"{self.name}/")):
+        while any(not pair.key.endswith("/.lock") for pair in await client.kv_list(f"{self.name}/")):
             with contextlib.suppress(NoJobError):
                 async with await queue.take(wait=5.0) as job:
                     self._delivered.add(job.value)
@@ -256,7 +257,7 @@ class Queue(Program):
 
 
 class Barrier(Program):
-    """Each round needs a call of each party. Party 0 is slow, and party 1 sometimes has the wrong count."""
+    """Each round needs a call of each party. Party 0 is slow, and party 1 gives up soon and may have the wrong count."""
 
     name = "import"
     apps = 4
@@ -268,11 +269,13 @@ class Barrier(Program):
 
     async def call(self, app: App) -> None:
         if app.number == 0:
-            await asyncio.sleep(app.rng.uniform(0.0, 20.0))
-        parties = 2 if app.number == 1 and app.rng.happens(0.4) else self.apps
+            await asyncio.sleep(app.rng.choice([2.0, 25.0]))
+        parties, wait = (
+            (app.rng.choice([2, self.apps]), app.rng.choice([0.3, 1.0])) if app.number == 1 else (self.apps, None)
+        )
         app.maybe_cancel()
         self._calls[app.number] += 1
-        await AsyncBarrier(app.client, self.name, parties, party=str(app.number)).arrive(app.draw_wait())
+        await AsyncBarrier(app.client, self.name, parties, party=str(app.number)).arrive(wait)
         self._rounds[app.number] += 1
         app.counts["barriers passed"] += 1
         absent = [party for party in range(self.apps) if self._calls[party] < self._rounds[app.number]]

@@ -2,8 +2,8 @@
 
     start    without faults, the applications start one after another
     faults   of servers, agents, links and single requests; calls are cancelled; an operator may
-             destroy a session, and restore a backup
-    probe    the applications stop but keep their clients, and a new client must get what they held
+             destroy a session, and restore a backup; towards the end, the applications stop
+    probe    their clients are still open, and a new client must get what they held
 
 The holders are counted in all phases. Consecutive seeds take the programs in turn. Every third seed
 holds the cluster at feature level 15. Every seventh has three servers, and the others have one, which is cheaper.
@@ -32,7 +32,7 @@ from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.agents.server import ServerOptions
 from tests.correctness.sim.randomness import SeededRandom
 
-_START_S, _FAULTS_S = 4.0, 30.0
+_START_S, _FAULTS_S = 4.0, 24.0
 _PROBE_S = 90.0
 """Enough for an election, the longest timeout and TTL, and a worker's search for abandoned jobs."""
 _OLD_LEVEL = 15
@@ -74,8 +74,6 @@ class _Simulation:
                 tasks = [group.create_task(app.run_task(self._start(app))) for app in self._apps]
                 await asyncio.sleep(_START_S)
                 await self._inject_faults()
-                for app in self._apps:
-                    app.stop()
                 await asyncio.sleep(MAX_DELAY_S)
                 await self._probe()
                 for task in tasks:
@@ -114,22 +112,16 @@ class _Simulation:
         async with asyncio.TaskGroup() as group:
             group.create_task(faults.run(_FAULTS_S) if rng.happens(0.5) else asyncio.sleep(_FAULTS_S))
             for app in self._apps:
+                app.loop.call_later(rng.uniform(0.8, 1.0) * _FAULTS_S, app.stop)
                 if app.kind != SOCKET and rng.happens(0.3):
-                    group.create_task(self._cut_off(app, rng.uniform(0, _FAULTS_S / 2), rng.uniform(0, _FAULTS_S / 2)))
+                    app.loop.call_later(rng.uniform(0, _FAULTS_S / 2), app.proxy.cut_off, rng.uniform(0, _FAULTS_S / 2))
             if rng.happens(0.2):
                 group.create_task(self._destroy_session(rng.branch("destroy")))
-            if rng.happens(0.25):
+            if rng.happens(0.3):
                 group.create_task(self._restore(rng.branch("restore")))
         for app in self._apps:
             app.proxy.fault_rate = 0.0
         self._outcome.counts.update(faults.counts)
-
-    async def _cut_off(self, app: App, after_s: float, seconds: float) -> None:
-        await asyncio.sleep(after_s)
-        app.record_fault("cut off from its agent")
-        app.proxy.is_cut_off = True
-        await asyncio.sleep(seconds)
-        app.proxy.is_cut_off = False
 
     async def _destroy_session(self, rng: SeededRandom) -> None:
         await asyncio.sleep(rng.uniform(0, _FAULTS_S))
