@@ -5,8 +5,9 @@
              destroy a session, and restore a backup; towards the end, the applications stop
     probe    their clients are still open, and a new client must get what they held
 
-The holders are counted in all phases. Consecutive seeds take the programs in turn. Every third seed
-holds the cluster at feature level 15. Every seventh has three servers, and the others have one, which is cheaper.
+The holders are counted in all phases. Consecutive seeds take the programs in turn. Every third
+seed holds the cluster at feature level 15. Every seventh has three servers; the others have one,
+which is cheaper.
 """
 
 import asyncio
