@@ -279,6 +279,7 @@ JOBS = (
             f"{SIM} --budgets --seeds 1..4 --seconds 10 --jobs 1 --quiet --no-floors",
             f"{SIM}.stream --seeds 1..3 --seconds 15",
             f"{SIM}.agents --seeds 7..14 --jobs 1",
+            f"{SIM}.agents --only holders --seeds 15..16 --jobs 1",  # the two programs that those seeds omit
             f"{SIM}.agents.operator --seeds 1..5 --jobs 1",
         ),
         minutes=5,
@@ -368,6 +369,12 @@ JOBS = (
         f"{SIM}.agents --seeds 1..100 --jobs 2",
         f"{SIM}.agents.versions --seeds 1..40 --jobs 2",
         paths=CONSENSUS + PROTOCOL + core("state") + agent("containers dns etcd services") + tests("correctness/sim"),
+    ),
+    extended(
+        "holders",
+        "programs with locks and recipes believe that they hold no more than the manual allows",
+        f"{SIM}.agents --only holders --seeds 1..500 --jobs 2",
+        paths=core("client/_async client/recipes state/locks") + tests("correctness/sim/agents/holders"),
     ),
     extended(
         "operator",
