@@ -81,6 +81,15 @@ def highest_field_level(kind: type[msgspec.Struct]) -> int:
     return max((field.level for held in _held(kind, set()) for field in _later(held)), default=0)
 
 
+def known_fields(kind: type[msgspec.Struct], level: int) -> int:
+    """Return how many of a struct's first fields a server of this level can read, whatever they hold."""
+    hints, later = get_type_hints(kind), {field.name: field.level for field in _later(kind)}
+    for position, name in enumerate(kind.__struct_fields__):
+        if max([later.get(name, 0), *map(highest_field_level, _structs_in((hints[name],)))]) > level:
+            return position
+    return len(kind.__struct_fields__)
+
+
 def _shortened(value: Any) -> Any:
     if isinstance(value, msgspec.Struct) and not _has_later(type(value)):
         return value

@@ -10,7 +10,7 @@ import math
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,7 +53,7 @@ from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Transacted
-from coordd.messages.versioned_fields import without_dispensable
+from coordd.messages.versioned_fields import known_fields, without_dispensable
 from coordd.messages.write_batch import WriteBatch
 from coordd.raft.output import Refusal
 from coordd.server.consensus.node import Node
@@ -78,7 +78,9 @@ from coordd.state.commands import frees_space
 from coordd.types import Index
 
 _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
-"""Commands that only need authorization, once all servers know all of their fields."""
+"""Commands that only need authorization, if all servers can read their bytes."""
+_FIXARRAY = 0x90
+"""The first byte of a msgpack array of up to 15 items is this plus its length. Other arrays have a higher one."""
 _MAX_NUMBER = (1 << 63) - 1
 _MAX_ADDED_BYTES = 64 * 1024
 """Bytes that the leader may add to a client's command without exceeding the size limit."""
@@ -138,7 +140,7 @@ class Writes:
         except UNREADABLE as error:
             raise InvalidError(f"unreadable command: {error}", reason=reasons.UNREADABLE_COMMAND) from error
         check_command(command, len(raw))
-        if self._admit_ordinary(token, (command,)):
+        if self._admit_ordinary(token, ((command, raw),)):
             self._add(body, raw, waiter, now, author=self._author_of(token))
             return None
         return self._handle_special(token, body, command, waiter, now)
@@ -154,20 +156,22 @@ class Writes:
                 if not 0 <= write.number <= _MAX_NUMBER:
                     break
                 check_command(command := command_decoder.decode(write.command), len(write.command))
-                commands.append(command)
+                commands.append((command, write.command))
         return self._admit_ordinary(batch.token, commands, until)
 
-    def _admit_ordinary(self, token: str, commands: Iterable[Command], until: float = math.inf) -> int:
+    def _admit_ordinary(self, token: str, commands: Iterable[tuple[Command, bytes]], until: float = math.inf) -> int:
         """Return how many of the first commands are allowed, and can be logged as they are. Single
         and batched writes pass this one step, in a held upgrade too. `_handle_special` takes the
         others, and reports their errors."""
         machine, count = self._node.machine, 0
         if self._node.lacks_space():
             return 0
-        known, is_sharded = features.fully_known(machine.feature_level), machine.has_shard_map
+        max_header, is_sharded = _max_headers(machine.feature_level), machine.has_shard_map
         try:
-            for command in commands:
-                if type(command) not in _ORDINARY or type(command) not in known or (count and self._clock() >= until):
+            for command, raw in commands:
+                if type(command) not in max_header or raw[0] > max_header[type(command)]:
+                    break
+                if count and self._clock() >= until:
                     break
                 if is_sharded and (self._barrier.intents.blocks(command) or self.coordinator.spans(command)):
                     break
@@ -496,6 +500,17 @@ _SPECIAL: dict[type, _Special] = {
     RegisterClient: _Special(allows_client=False),
     Transaction: _Special(filters_result=True),
 }
+
+
+@cache
+def _max_headers(level: int) -> dict[type, int]:
+    """Return the highest first byte with which each ordinary command may be logged unchanged. An older
+    server stops at an array with more fields than it knows, even if those have their defaults."""
+    return {
+        kind: 0xFF if kind in features.fully_known(level) else _FIXARRAY + 1 + known_fields(kind, level)  # 1: the tag
+        for kind in _ORDINARY
+        if features.INTRODUCED[kind] <= level
+    }
 
 
 def _entry_without_client(state_time: int, command: bytes) -> bytes:

@@ -17,6 +17,7 @@ from coordd.messages.codec import decode_body, decode_reply, decode_request, enc
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, MoveKeys
 from coordd.messages.local import decode_local_request
+from coordd.messages.lock import AcquireLocks, LockUser, ReleaseLocks, WantedLock
 from coordd.messages.write_batch import MAX_FRAME_BYTES, MAX_WRITES, BatchedWrite, WriteBatch, encode_batch
 from coordd.server.requests.audit import Audit
 from coordd.server.requests.client_handler import SocketReplies
@@ -341,3 +342,27 @@ def test_held_upgrade_admits_each_command_by_its_own_level(make_server: MakeServ
     assert server.node.machine.feature_level == level
     batch = batch_of([c.KvPut("a", b"1"), c.KvDelete("a"), keyspace.KvChange(keyspace.Put("a", b"1"))], token="")
     assert server.clients.writes.count_ordinary(batch, server.now + 1) == (2 if level == 1 else 3)
+
+
+ACQUIRE = ["lm", "s", [WantedLock("a")], 0, LockUser(), False]
+RELEASE = ["ln", "s", ["a"]]
+"""The longest arrays that 0.6.0 can read."""
+
+
+@pytest.mark.parametrize("level", [4, 15, 16])
+def test_lock_commands_are_ordinary_only_if_every_server_can_read_their_bytes(
+    make_server: MakeServer, level: int
+) -> None:
+    server = make_server()
+    upgrade(server, level)
+
+    def is_ordinary(command: bytes) -> bool:
+        batch = WriteBatch(1, "", CLIENT, 1, (BatchedWrite(FIRST_ID, 10_000, 1, command),))
+        return server.clients.writes.count_ordinary(batch, server.now + 1) == 1
+
+    encode = msgspec.msgpack.encode
+    old = [c.encode(AcquireLocks("s", (WantedLock("a"),))), c.encode(ReleaseLocks("s", ("a",))), encode(ACQUIRE[:3])]
+    assert set(map(is_ordinary, old)) == {level >= 5}
+    new = [[*ACQUIRE, None], [*ACQUIRE, 7], [*RELEASE, []], [*RELEASE, [], 0], [*RELEASE, [7], 9]]
+    with_long_header = [b"\xdc\x00" + bytes([len(fields)]) + encode(fields)[1:] for fields in new]
+    assert set(map(is_ordinary, [*map(encode, new), *with_long_header])) == {level >= 16}
