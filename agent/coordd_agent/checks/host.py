@@ -56,8 +56,14 @@ async def process(spec: CheckSpec, network: Network) -> Outcome:
 
 def _process_names() -> Counter[str]:
     """Count running processes by name, excluding zombies."""
-    running = (item.info for item in psutil.process_iter(["name", "status"]))
-    return Counter(info["name"] for info in running if info["status"] != psutil.STATUS_ZOMBIE)
+    return Counter(item.info["name"] for item in psutil.process_iter(["name"]) if _is_running(item))
+
+
+def _is_running(item: psutil.Process) -> bool:
+    try:  # the status is that of the main thread, which may exit first
+        return item.status() != psutil.STATUS_ZOMBIE or item.num_threads() > 1
+    except psutil.Error as error:
+        return isinstance(error, psutil.AccessDenied)
 
 
 async def listener(spec: CheckSpec, network: Network) -> Outcome:

@@ -7,6 +7,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -318,6 +319,19 @@ def test_process_check_counts_live_processes_by_name(tmp_path: Path) -> None:
     os.waitid(os.P_PID, running.pid, os.WEXITED | os.WNOWAIT)
     assert look()[0] == "critical", "a zombie does not count"
     running.wait()
+
+    code = (
+        "import ctypes, pathlib, threading, time\n"
+        f"pathlib.Path('/proc/self/comm').write_text({name!r})\n"
+        "threading.Thread(target=time.sleep, args=(600,)).start()\n"
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-c", code]) as threaded:
+        try:
+            wait_for(lambda: psutil.Process(threaded.pid).status() == psutil.STATUS_ZOMBIE)
+            assert look()[0] == "passing", "only the main thread has exited"
+        finally:
+            threaded.kill()
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
