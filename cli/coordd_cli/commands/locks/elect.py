@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd.errors import DeniedError, NotFoundError
-from coordd.messages.keyspace import LEASE
+from coordd.messages.keyspace import is_lease
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes.advice import shell_command
 from coordd.processes.platforms import require_linux
@@ -80,7 +80,7 @@ def _refuse_etcd(call: Call, name: str) -> None:
     key."""
     with suppress(DeniedError):
         result = call.link.client.read(ListLocks(name)).value
-        if isinstance(result, Locks) and any(lock.holder.startswith(LEASE) for lock in result.locks):
+        if isinstance(result, Locks) and any(is_lease(lock.holder) for lock in result.locks):
             listen = shell_command("etcdctl elect {} --listen", name)
             raise NotFoundError(f"an etcd client leads {name!r}: see `{listen}`")
 

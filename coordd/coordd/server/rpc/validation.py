@@ -25,7 +25,7 @@ from coordd.messages.command import Command, CreateSession, Register
 from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter, RenewDatacenter
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.event import FireEvent
-from coordd.messages.keyspace import LEASE, lease_number
+from coordd.messages.keyspace import is_lease, lease_number
 from coordd.messages.nesting import MAX_DEPTH, is_nested_deeply
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.services.query_sizes import size_refusal
@@ -82,7 +82,7 @@ def _registration(command: Register) -> None:
 
 
 def _session(command: CreateSession) -> None:
-    if command.id.startswith(LEASE) and not lease_number(command.id):
+    if is_lease(command.id) and not lease_number(command.id):
         raise InvalidError(
             f"session id {command.id[:64]!a} has the prefix of an etcd lease, but no lease ID: use another id"
         )
