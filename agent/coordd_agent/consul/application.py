@@ -124,6 +124,11 @@ class Application:
         incoming.stats = self._unrouted
         if reason := self._browsers.rejection_reason(incoming.headers):
             return reply.plain(403, reason)
+        if incoming.body and reserve.is_background(incoming):
+            incoming.is_background = incoming.cancel_on_disconnect = True
+            if incoming.crowded is not None:
+                incoming.keep_alive = False
+                return incoming.crowded
         if incoming.crowded is not None:
             return self._from_reserve(incoming, incoming.crowded)
         return self._within_rate_limit(incoming)
@@ -142,7 +147,7 @@ class Application:
     def _within_rate_limit(self, incoming: Incoming) -> PendingReply:
         if self._rates.per_second:
             token = incoming.token or self._default_token()
-            if not self._rates.allow(token, other_host(incoming.address)):
+            if not self._rates.allow(token, other_host(incoming.address), is_background=incoming.is_background):
                 return self._only_management(incoming, reply.plain(429, _RATE_LIMITED))
         return self._admitted(incoming)
 
@@ -371,7 +376,7 @@ class Application:
         invariant(not unauthorized, "an endpoint has not authorized its caller", path=endpoint.path)
         if caller.is_idle_poll:
             incoming.is_idle_poll = True
-            self._rates.refund(request.token, other_host(incoming.address))
+            self._rates.refund(request.token, other_host(incoming.address), is_background=incoming.is_background)
         return self._answer_reply(outcome, request)
 
     async def _answer_reply(self, answer: Answer, request: Request) -> Reply:

@@ -134,6 +134,8 @@ class Connection(asyncio.Protocol):
         """The value of `Incoming.crowded` for all requests of this connection."""
         self.on_pooled: Callable[[Connection], None] = lambda connection: None
         """Called after each reply to `coordd.client`, which loses no call if its idle connection is closed."""
+        self.on_background: Callable[[Connection], None] = lambda connection: None
+        """Called when the connection begins to answer a background request."""
         self._answers = answers
         self._idle_s = idle_s
         self._on_begin = on_begin
@@ -448,6 +450,8 @@ class Connection(asyncio.Protocol):
             elif isinstance(answer, Future):
                 answer.then(self._answered)
             else:
+                if incoming.is_background:
+                    self.on_background(self)
                 loop = asyncio.get_running_loop()
                 self._task = EagerTask(self._wait_for(answer, incoming), loop)
                 if self._ready:  # pipelined requests take turns with other connections
@@ -578,6 +582,20 @@ class Connection(asyncio.Protocol):
         self._cancel()
         if self._transport is not None:
             self._transport.abort()
+
+    def evict(self, reply: Reply) -> bool:
+        """Close the connection if it is idle, or if it answers a background request, which then gets
+        `reply`. Return whether it was closed."""
+        if self.is_idle:
+            self.abort()
+            return True
+        if (request := self._answering) is None or not request.is_background:
+            return False
+        self._cancel()
+        request.keep_alive = False
+        self._write(reply, request)
+        asyncio.get_running_loop().call_soon(self.abort)  # the client may not be reading
+        return True
 
     def _cancel(self) -> None:
         if self._task is not None:

@@ -2,6 +2,7 @@
 
 With `per_second = 100` a token bucket holds 200 requests, and 100 are added each second. Management
 tokens have no limit, so that operators get through a flood. An idle poll of a subscription is refunded.
+Background queries have separate buckets, so they never cause the refusal of another request.
 """
 
 import time
@@ -22,9 +23,10 @@ def other_host(address: str) -> str:
     return "" if address.startswith("127.") or address == "::1" else address
 
 
-def _keys(token: str, host: str) -> list[tuple[str, Hashable]]:
-    keys: list[tuple[str, Hashable]] = [("token", token_key(token))] if token else []
-    return [*keys, ("host", host)] if host else keys
+def _keys(token: str, host: str, is_background: bool) -> list[tuple[str, Hashable]]:
+    of_token, of_host = ("background token", "background host") if is_background else ("token", "host")
+    keys: list[tuple[str, Hashable]] = [(of_token, token_key(token))] if token else []
+    return [*keys, (of_host, host)] if host else keys
 
 
 class RateLimiter:
@@ -37,15 +39,15 @@ class RateLimiter:
         self._unbounded = unbounded
         self._clock = clock
         self._buckets = LruCache[tuple[str, Hashable], tuple[float, float]](MAX_BUCKETS)
-        """By kind ("token" or "host") and name: the requests left, and when that was calculated."""
+        """By kind, such as "token" or "host", and name: the requests left, and when that was calculated."""
 
-    def allow(self, token: str, host: str) -> bool:
+    def allow(self, token: str, host: str, *, is_background: bool = False) -> bool:
         """Count a request, and return whether it is allowed. `host` is "" for this host, whose
         programs are limited by their tokens alone."""
         if not self.per_second or self._unbounded(token):
             return True
         now = self._clock()
-        filled = [(key, self._filled(key, now)) for key in _keys(token, host)]
+        filled = [(key, self._filled(key, now)) for key in _keys(token, host, is_background)]
         allowed = all(left >= 1 for _, left in filled)
         for key, left in filled:
             self._buckets.put(key, (left - allowed, now))
@@ -53,11 +55,11 @@ class RateLimiter:
             record_refusal("rate", f"more than {self.per_second} requests per second", setting="http.requests_per_s")
         return allowed
 
-    def refund(self, token: str, host: str) -> None:
+    def refund(self, token: str, host: str, *, is_background: bool = False) -> None:
         """Undo `allow`. This may overfill a bucket, so that polls which end together can all be repeated."""
         if self.per_second and not self._unbounded(token):
             now = self._clock()
-            for key in _keys(token, host):
+            for key in _keys(token, host, is_background):
                 self._buckets.put(key, (self._filled(key, now) + 1, now))
 
     def _filled(self, key: tuple[str, Hashable], now: float) -> float:

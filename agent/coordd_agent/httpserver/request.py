@@ -64,6 +64,9 @@ class Incoming(msgspec.Struct):
 
     _token: str | None = None
 
+    is_background: bool = False
+    """Whether the request may be ended with status 429 to free its connection. The handler sets this."""
+
     def record(self, status: int, seconds: float | None) -> None:
         """Count the request in the metrics of its route. Further calls have no effect."""
         if (stats := self.stats) is not None:

@@ -1,6 +1,7 @@
 """The HTTP server: accepts connections, limits their number and enforces their timeouts.
 
 At a limit, a new connection replaces an idle one from the pool of a `coordd.client`, if there is one.
+Otherwise it replaces one with a background query, such as the session watch of `coordctl lock`.
 
 Up to 64 connections over the limits are accepted (`crowded`). They serve only management tokens, so
 that an operator can still diagnose an overload, and existing locks (`consul/reserve.py`).
@@ -224,6 +225,8 @@ class HttpServer:
         """The surplus connections. They are in `_connections` too."""
         self._pooled: dict[str, dict[Connection, None]] = {}
         """The candidates for eviction by address, least recently used first. Some may be busy again."""
+        self._background: dict[str, dict[Connection, None]] = {}
+        """The same for connections with a background query, which are evicted only if none is idle."""
         self._counts = counts or ConnectionCounts()
         self._descriptors = descriptors_for_connections()
         self._retry: asyncio.TimerHandle | None = None
@@ -266,7 +269,8 @@ class HttpServer:
             self._unregister(handshake)
             self._register(connection, is_recorded=handshake.crowded is not None)
             if isinstance(connection, Connection):
-                connection.on_pooled = self._add_pooled
+                connection.on_pooled = partial(self._add_candidate, self._pooled)
+                connection.on_background = partial(self._add_candidate, self._background)
 
         return self._protocol_factory(self._answers, self._settings.idle_s, begun, self._unregister, self.memory)
 
@@ -294,7 +298,7 @@ class HttpServer:
                 return  # the evicted descriptor is closed in the loop's next iteration
 
     def _make_room(self, address: str) -> bool:
-        """Evict an idle connection if one more from this address would exceed a limit. Return whether one was."""
+        """Evict a connection if one more from this address would exceed a limit. Return whether one was."""
         if (limit := self._reached_limit(address)) is None:
             return False
         servers = (
@@ -303,27 +307,28 @@ class HttpServer:
         return any(server._evict(address if limit.name == "connections_per_address" else None) for server in servers)
 
     def _evict(self, address: str | None) -> bool:
-        """Close an idle pooled connection of this address, or of any. Return whether there was one."""
-        while candidates := self._pooled.get(address or next(iter(self._pooled), "")):
-            self._remove_pooled(connection := next(iter(candidates)))
-            if connection.is_idle:
-                self._unregister(connection)
-                connection.abort()
-                return True
+        """Close an idle pooled or a background connection of this address, or of any. Return whether there was one."""
+        for by_address in (self._pooled, self._background):
+            while candidates := by_address.get(address or next(iter(by_address), "")):
+                self._remove_candidate(connection := next(iter(candidates)))
+                if connection.evict(plain(429, _TOO_MANY)):
+                    self._unregister(connection)
+                    return True
         return False
 
-    def _add_pooled(self, connection: Connection) -> None:
+    def _add_candidate(self, by_address: dict[str, dict[Connection, None]], connection: Connection) -> None:
         if connection in self._crowded:
             connection.close()  # the reserve for management tokens is not for idle connections
         elif connection in self._connections:
-            self._remove_pooled(connection)
-            self._pooled.setdefault(connection.address, {})[connection] = None
+            self._remove_candidate(connection)
+            by_address.setdefault(connection.address, {})[connection] = None
 
-    def _remove_pooled(self, connection: Connection) -> None:
-        if (candidates := self._pooled.get(connection.address)) is not None:
-            candidates.pop(connection, None)
-            if not candidates:
-                del self._pooled[connection.address]
+    def _remove_candidate(self, connection: Connection) -> None:
+        for by_address in (self._pooled, self._background):
+            if (candidates := by_address.get(connection.address)) is not None:
+                candidates.pop(connection, None)
+                if not candidates:
+                    del by_address[connection.address]
 
     def _register(self, connection: Counted, *, is_recorded: bool = False) -> None:
         """Count a connection. `is_recorded` means that the metrics already include its
@@ -362,7 +367,7 @@ class HttpServer:
             return
         del self._connections[connection]
         if isinstance(connection, Connection):
-            self._remove_pooled(connection)
+            self._remove_candidate(connection)
         if connection in self._crowded:
             self._crowded.discard(connection)
         else:

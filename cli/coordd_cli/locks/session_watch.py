@@ -5,7 +5,8 @@ blocking query on the session's locks shortens that overlap to a moment.
 
 An empty result may be stale or filtered, so it only triggers a renewal. The job is stopped if the
 servers refuse that renewal. The regular renewals don't depend on the watch, and have priority: the
-watch backs off after any failure, and sends nothing while renewals fail.
+watch backs off after any failure, and sends nothing while renewals fail. It is a background query,
+which an agent ends with status 429 when another request needs its connection.
 """
 
 import contextlib
@@ -46,13 +47,14 @@ def session_watched(client: "Client | HttpClient", held: "Lock", ttl: float) -> 
 
 def _watch(client: "Client | HttpClient", held: "Lock", wait: float, over: threading.Event) -> None:
     index, delay, backoff = 0, _START_DELAY_S, Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
+    query = ListSessionLocks(held.session, background=True)
     while not over.wait(delay):
         sent_at, delay = clock(), backoff.next_with_jitter()
         if client.renewer.error is not None:
             continue
         try:
-            # With index 0, the read could use a connection of the agent's reserve.
-            result = client.ask(request_types.read(ListSessionLocks(held.session), index=index or 1, wait=wait))
+            # With index 0, the read could use a connection of an older agent's reserve.
+            result = client.ask(request_types.read(query, index=index or 1, wait=wait))
             locks = request_types.expect(result.value, SessionLocks)
             if not (locks.held or locks.lost or over.is_set()) and _has_ended(client, held.session):
                 client.renewer.lose(held._held(), "its session has ended")

@@ -182,6 +182,8 @@ class ListSessionLocks(Wire, frozen=True, tag="qla"):
     it gets the lock but not when others do."""
 
     session: str
+    background: bool = False
+    """The client can do without the result, so the query yields to other requests at an agent's HTTP limits."""
 
 
 class GetLockGraph(Wire, frozen=True, tag="qlg"):

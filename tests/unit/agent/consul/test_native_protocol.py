@@ -2,6 +2,7 @@
 
 import asyncio
 import queue
+import hashlib
 import shutil
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -14,13 +15,17 @@ import pytest
 
 from coordd.client import AsyncHttpClient, Fence, request_types
 from coordd.client.http_client import HttpClient, Tls
+from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, LockLostError, TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, ReplyBody, Request, Subscribe, View
+from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, Read, ReplyBody, Request, Subscribe, View
 from coordd.messages.codec import decode_reply
 from coordd.messages.command import AclBootstrap, Command, Done, KvPut, RegisterClient, ServiceDefinition
 from coordd.messages.local import CheckSpec, LocalRequest, RegisterService, encode_local_request
+from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import KvGet, KvPairs
 from coordd.services.check_kinds import KINDS, Kind
+from coordd_agent.httpserver import server as server_module
+from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import await_reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer
@@ -310,6 +315,64 @@ async def test_locks_are_renewed_and_released_at_the_connection_limit(real_io: N
         assert await asyncio.wait_for(waiting, 60)
         assert waiter.error is None
         await waiter.release()
+
+
+@pytest.mark.parametrize("settings", [HttpSettings(connections=2), HttpSettings(connections_per_address=2)])
+async def test_background_query_yields_its_connection_after_idle_ones(
+    real_io: None, cluster: UnitCluster, consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, settings: HttpSettings
+) -> None:
+    monkeypatch.setattr(server_module, "other_host", lambda address: address)
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with (
+        HttpServer(consul.application, settings, listener) as server,
+        AsyncHttpClient(server.address, timeout=600) as client,
+    ):
+
+        async def start(query: ListSessionLocks) -> "asyncio.Task[ReplyBody]":
+            before = consul.requests.waiting
+            task = asyncio.create_task(client.request(Read(query, index=cluster.state.index, wait_ms=600_000)))
+            await eventually(lambda: consul.requests.waiting > before)
+            return task
+
+        async def put() -> None:
+            async with AsyncHttpClient(server.address, timeout=30) as other:
+                assert (await other.kv_put("a", "1")).ok
+
+        watch = await start(ListSessionLocks("s", background=True))
+        await client.kv_get("a")
+        await put()
+        assert not watch.done()
+        await eventually(lambda: len(server) == 1)
+        waiter = await start(ListSessionLocks("s"))
+        await put()
+        with pytest.raises(RateLimitedError):
+            await watch
+        await eventually(lambda: consul.requests.waiting == 1)
+        assert not waiter.done()
+        waiter.cancel()
+
+
+async def background_status(consul: ConsulApi, token: str, crowded: bool = False) -> int:
+    read = Read(ListSessionLocks("s", background=True))
+    body = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 10_000, read))
+    incoming = Incoming("POST", b"/v1/coordd/request", b"", {"host": "localhost", "x-consul-token": token}, body)
+    incoming.crowded = plain(429, "full") if crowded else None
+    return (await await_reply(consul.application.answer(incoming))).status
+
+
+async def test_background_query_never_uses_the_reserve(cluster: UnitCluster, consul: ConsulApi) -> None:
+    cluster.state.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    consul.agent.acl_enabled = True
+    assert await background_status(consul, "root") == 200
+    assert await background_status(consul, "root", crowded=True) == 429
+
+
+async def test_background_queries_have_a_rate_limit_of_their_own(consul: ConsulApi) -> None:
+    consul.application._rates = RateLimiter(1, lambda token: False, clock=lambda: 0.0)
+    assert [await background_status(consul, "job") for _ in range(3)] == [200, 200, 429]
+    incoming = Incoming("GET", b"/v1/status/leader", b"", {"host": "localhost", "x-consul-token": "job"}, b"")
+    assert (await await_reply(consul.application.answer(incoming))).status == 200
 
 
 async def test_consul_sessions_are_renewed_and_destroyed_at_the_connection_limit(consul: ConsulApi) -> None:

@@ -287,6 +287,9 @@ def test_forced_release_stops_the_watching_holder_first(cli: Cli, server: SmallC
     holder = start("a", "--ttl", "12s", "--", "sh", "-c", "echo $$; exec sleep 600")
     pid = first_line(holder)
     wait_for(lambda: watches(server))
+    assert all(
+        getattr(body.query, "background", False) for body in server.seen if isinstance(body, Read) and body.waits
+    )
     waiter = start("a", "--", "sh", "-c", f"test ! -e /proc/{pid}")
     wait_for(lambda: locks(cli, "waiting")["a"])
     assert cli.run("lock", "release", "a", "--reason", "repair").returncode == 0
