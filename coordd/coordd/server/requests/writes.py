@@ -77,7 +77,7 @@ from coordd.state.access.scopes import narrowed
 from coordd.state.commands import frees_space
 from coordd.types import Index
 
-_ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
+_ORDINARY: frozenset[type] = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
 """Commands that only need authorization, if all servers can read their bytes."""
 _FIXARRAY = 0x90
 """The first byte of a msgpack array of up to 15 items is this plus its length. Other arrays have a higher one."""

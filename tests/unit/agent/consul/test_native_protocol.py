@@ -1,8 +1,8 @@
 """`HttpClient`, which tunnels the native protocol through the agent's HTTP API."""
 
 import asyncio
-import queue
 import hashlib
+import queue
 import shutil
 import socket
 from collections.abc import AsyncIterator, Callable
