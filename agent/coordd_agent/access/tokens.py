@@ -161,7 +161,7 @@ class Tokens:
         self.read()
 
     def read(self) -> None:
-        """Read the token files again. Raises: ConfigError, in which case nothing has changed; StorageError."""
+        """Read the token files again. Raises: ConfigError or StorageError, in which case nothing has changed."""
         http = self._settings.http
         files: dict[Use, Path | None] = {
             "agent": self._settings.token_file,
@@ -169,11 +169,11 @@ class Tokens:
             "default": http.token_file if http is not None else None,
         }
         users = _tokens_in(self._settings.etcd.users_dir)
-        self._set = {use: read_token(file) for use, file in files.items() if file is not None}
-        self._users = users
-        self._empty_files = {use for use, token in self._set.items() if not token}
+        tokens = {use: read_token(file) for use, file in files.items() if file is not None}
+        empty_files = {use for use, token in tokens.items() if not token}
         if self._settings.token_file is None and self._settings.join_token_file is not None:
-            self._set["agent"] = kept_token(self._settings.data_dir)
+            tokens["agent"] = kept_token(self._settings.data_dir)
+        self._set, self._users, self._empty_files = tokens, users, empty_files
 
     def renewal(self) -> str:
         """Return instructions for the operator in case the agent's token is no longer valid."""

@@ -8,7 +8,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
-from coordd.errors import BusyError, ConfigError, ConflictError, NotFoundError, RequestError
+from coordd.errors import BusyError, ConfigError, ConflictError, NotFoundError, RequestError, StorageError
 from coordd.messages.acl import AclConfigure
 from coordd.messages.client import AgentBeat, Request
 from coordd.messages.command import AclDeleteToken, AgentRun, Deregister, Register, ServiceDefinition
@@ -229,6 +229,17 @@ def test_empty_token_file_does_not_borrow_the_default_token(tmp_path: Path, capl
     assert tokens.agent == tokens.dns == "from Consul's API"
     tokens.read()
     assert tokens.dns == ""
+
+
+def test_failed_reload_keeps_the_enrolled_token(tmp_path: Path) -> None:
+    saved = tmp_path / "token"
+    saved.write_text("enrolled")
+    tokens = Tokens(AgentSettings(servers=SERVERS, data_dir=tmp_path, join_token_file=tmp_path / "join"))
+    saved.unlink()
+    saved.mkdir()
+    with pytest.raises(StorageError):
+        tokens.read()
+    assert tokens.agent == "enrolled"
 
 
 def test_certificate_users_have_their_tokens_in_a_directory(tmp_path: Path) -> None:
