@@ -65,6 +65,15 @@ for call in (lambda: client.ask(read), lambda: sleep(0.01), lock, lambda: client
     assert other.dead, "the call has blocked other greenlets"
 """
 
+RATE_LIMIT_FROM_BEFORE_PATCH = f"""
+limit = RateLimit(connect(timeout={TIMEOUT_S}), "app-rate", 200, ttl=3600)
+{PATCH}
+import gevent
+
+with limit:
+    gevent.joinall([gevent.spawn(limit.wait) for _ in range(20)], raise_error=True)
+"""
+
 FORK = f"""
 import gc, os, traceback
 from greenlet import greenlet
@@ -262,6 +271,11 @@ def test_contract_holds(deployment: Deployment, environment: dict[str, str], pre
 def test_client_from_before_the_patch_blocks_no_greenlet(environment: dict[str, str]) -> None:
     with python(environment, "-c", IMPORT + USED_BEFORE_PATCH) as program:
         assert program.wait(2 * TIMEOUT_S) == 0
+
+
+def test_rate_limit_from_before_the_patch_serves_greenlets(environment: dict[str, str]) -> None:
+    with python(environment, "-c", IMPORT + RATE_LIMIT_FROM_BEFORE_PATCH) as program:
+        assert program.wait(TIMEOUT_S) == 0
 
 
 @both_schemes

@@ -41,6 +41,8 @@ class _Round(msgspec.Struct, frozen=True):
 class _Arrival:
     round: int = 0
     """The round in which the party has arrived, or may have if a reply was lost. 0: in none."""
+    is_unanswered: bool = False
+    """Whether the last write got no reply, and may still take effect."""
 
 
 class AsyncBarrier:
@@ -101,7 +103,7 @@ class AsyncBarrier:
                 )
             if now.round != arrival.round:
                 return
-            if is_over and await self._remove() == arrival.round:
+            if is_over and await self._remove(arrival) == arrival.round:
                 raise TimedOutError(f"barrier {self.name!r}: not all {self._parties} have arrived within {wait} s")
             index = result.index
 
@@ -111,8 +113,9 @@ class AsyncBarrier:
         return await self._client.read(KvGet(self.name), index=index, wait=wait)
 
     async def _withdraw(self, arrival: _Arrival) -> None:
+        limit = for_timeout(timeout_of(self._client) if arrival.round else 0.0)
         try:
-            await retry(self._status, for_timeout(timeout_of(self._client) if arrival.round else 0.0), self._remove)
+            await retry(self._status, limit, partial(self._remove, arrival))
         except CoorddError as error:
             self._status.failed(error)
 
@@ -126,22 +129,27 @@ class AsyncBarrier:
             if now.arrived and now.parties not in (0, self._parties):
                 raise ConflictError(f"barrier {self.name!r} is for {now.parties} parties, not {self._parties}")
             in_doubt, arrival.round = arrival.round, now.round
+            arrival.is_unanswered = True
             try:
-                if await self._write(pair, self._after_arrival(now)):
-                    return
+                is_written = await self._write(pair, self._after_arrival(now))
             except CoorddError as error:
                 if not error.may_have_taken_effect:
                     arrival.round = in_doubt
                 raise
+            arrival.is_unanswered = False
+            if is_written:
+                return
             arrival.round = in_doubt
 
-    async def _remove(self) -> int:
-        """Remove this party from the current round, and return the number of that round."""
+    async def _remove(self, arrival: _Arrival) -> int:
+        """Remove this party from the current round, and return the number of that round. If its
+        arrival may still take effect, change the key anyway, so that the late write fails."""
         while True:
             pair = await self._client.kv_get(self.name)
             now = _round_in(self.name, pair)
             without = _Round(now.round, self._others(now), now.parties)
-            if self.party not in now.arrived or await self._write(pair, without):
+            may_count = self.party in now.arrived or (arrival.is_unanswered and arrival.round == now.round)
+            if not may_count or await self._write(pair, without):
                 return now.round
 
     def _others(self, now: _Round) -> tuple[str, ...]:
@@ -154,9 +162,9 @@ class AsyncBarrier:
 
     async def _write(self, pair: KvPair | None, then: _Round) -> bool:
         """Replace the barrier's key. Return False if it has changed since `pair` was read."""
-        return (
-            await self._client.kv_put(self.name, msgspec.json.encode(then), cas=pair.modify_index if pair else 0)
-        ).ok
+        index = pair.modify_index if pair else 0
+        # An identical put would keep the key's index, and a late write would still match it. So the flags change.
+        return (await self._client.kv_put(self.name, msgspec.json.encode(then), flags=index, cas=index)).ok
 
 
 def _round_in(name: str, pair: KvPair | None) -> _Round:

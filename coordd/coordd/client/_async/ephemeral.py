@@ -21,6 +21,7 @@ from typing import Self
 
 from coordd.backoff import Backoff
 from coordd.client import request_types
+from coordd.client._async.cleanup import clean_up
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, join, shielded, start, wait
 from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple
@@ -29,7 +30,7 @@ from coordd.client.connections import forks
 from coordd.client.recipes.locks import MIN_TTL_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
-from coordd.errors import ConfigError, ConflictError, CoorddError, InvalidError, NotFoundError
+from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import Ok, ReplyBody
 from coordd.messages.command import KvPut, ServiceDefinition, Step
@@ -48,6 +49,10 @@ _ATTEMPT_S = 2.0
 """Timeout of a service's requests in the background. The end of the block waits for them."""
 _AGENT_DOWN_S = 1.0
 """Timeout where the agent may be down. A request on its socket would wait for it to return."""
+
+
+class _DeniedPutError(ConflictError, DeniedError):
+    """Released programs catch a missing permission for the key as ConflictError."""
 
 
 @dataclass
@@ -169,9 +174,9 @@ class AsyncEphemeralKey(_AsyncEphemeral):
         await self._create_session(block)
         try:
             await self._put(block, take_over=True)
-        except CoorddError:
+        except BaseException:
             with suppress(CoorddError):
-                await self._end(block)
+                await clean_up(self._client, partial(self._end, block))
             raise
 
     async def _renew(self, block: _Block) -> None:
@@ -190,7 +195,8 @@ class AsyncEphemeralKey(_AsyncEphemeral):
         block.may_exist = True
 
     async def _put(self, block: _Block, *, take_over: bool) -> None:
-        """Set the key, unless a session holds it and `take_over` is False. Raises: ConflictError."""
+        """Set the key, unless a session holds it and `take_over` is False. Raises: ConflictError,
+        DeniedError."""
         key, refused = self.key, ""
         put = Step(change=KvPut(key, self._value, acquire=block.id))
         for _ in range(_TRIES):
@@ -208,6 +214,8 @@ class AsyncEphemeralKey(_AsyncEphemeral):
             if not isinstance(done, Transacted) or not done.errors:
                 return
             refused = done.errors[0].text
+            if isinstance(error := error_of(done.errors[0]), DeniedError):
+                raise _DeniedPutError(f"key {key!r} can't be put: {refused}", reason=error.reason)
         raise ConflictError(f"key {key!r} can't be put: {refused}")
 
 

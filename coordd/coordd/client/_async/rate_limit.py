@@ -79,18 +79,22 @@ class AsyncRateLimit:
                 delay = max(0.0, self._next_at - began) + len(self._waiters) * self._interval
                 if timeout is not None and delay > timeout:
                     raise self._exceeded_error(delay)
-                if not self._waiters:
-                    if not delay:
-                        self._next_at = began + self._interval
-                        return
-                    turn.set()
+                if not self._waiters and not delay:
+                    self._next_at = began + self._interval
+                    return
                 self._waiters[turn] = None
+            self._wake_first()
             await self._take_permit(turn, began, math.inf if timeout is None else began + timeout)
         finally:
             with self._mutex:
                 self._waiters.pop(turn, None)
-                if self._waiters:
-                    next(iter(self._waiters)).set()
+            self._wake_first()
+
+    def _wake_first(self) -> None:
+        with self._mutex:
+            first = next(iter(self._waiters), None)
+        if first is not None and not first.is_set():
+            first.set()  # outside the mutex, since gevent may switch to another greenlet here
 
     @property
     def _interval(self) -> float:

@@ -23,10 +23,11 @@ from coordd.client._async.cleanup import clean_up
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
-from coordd.client._async.retrying import for_timeout, step_policy
+from coordd.client._async.retrying import Limit, for_timeout, step_policy
 from coordd.client._async.shell import Event, Worker, join, sleep, start, wait
 from coordd.client.arguments import as_count, as_name
 from coordd.client.recipes.shards import ShardChange
+from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, LockLostError
 
 _WATCH_S = 5.0
@@ -79,7 +80,8 @@ class AsyncShards:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        """Release all shards. The work on them must have ended."""
+        """Release all shards. The work on them must have ended. If a release times out, the remaining
+        shards are released in the background, or expire after `ttl` seconds."""
         try:
             await self._leave()
         except BaseException:  # otherwise the client would keep renewing the remaining shards
@@ -101,7 +103,8 @@ class AsyncShards:
     async def changes(self) -> AsyncGenerator[ShardChange]:
         """Yield the shards to start with, and then each change. It continues through any outage that
         the membership survives. A lost shard is yielded as `leaving` before another member can gain
-        it. A later call continues with the changes that the earlier one has not yielded.
+        it, unless its session was destroyed. A later call continues where the earlier one stopped,
+        and repeats the `leaving` shards of a change at which the loop was left.
 
         Raises: LockLostError if this process is no longer a member, after yielding all its shards
         as `leaving`.
@@ -185,10 +188,16 @@ class AsyncShards:
         group.status.succeeded()
 
     async def _release(self, shards: list[int]) -> None:
-        limit = for_timeout(timeout_of(self._client))
+        timeout = timeout_of(self._client)
+        limit = for_timeout(timeout)
         for shard in shards:
+            began = clock()
             if (lock := self._held.pop(shard, None)) is not None:
                 await release_or_log(lock, limit)
+            if self._is_leaving and clock() - began >= timeout:  # in an outage, each shard would take as long
+                remaining, self._held = self._held, {}
+                start(partial(_release_all, [*remaining.values()], limit), "coordd-cleanup")
+                return
 
     async def _take(self, shard: int) -> None:
         lock = self._client.lock(f"{self.name}/{shard}", ttl=self._ttl, wait=0)
@@ -197,6 +206,11 @@ class AsyncShards:
         except (ConflictError, LockLostError):  # another process still has it, or the grant came too late
             return
         self._held[shard] = lock
+
+
+async def _release_all(locks: list[AsyncLock], limit: Limit) -> None:
+    for lock in locks:
+        await release_or_log(lock, limit)
 
 
 def owners(members: tuple[str, ...], count: int) -> list[str]:

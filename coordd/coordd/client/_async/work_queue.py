@@ -28,7 +28,7 @@ from coordd.client.protocol.blocking_query import SLOW_WAIT_S
 from coordd.client.recipes import jobs
 from coordd.client.settings import clock
 from coordd.client.transactions import if_key
-from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NoJobError
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, LockLostError, NoJobError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Step
 from coordd.messages.query import Keys, KvList, Transacted
@@ -201,14 +201,14 @@ class AsyncWorkQueue:
         lock = self._client.lock(key, ttl=self._ttl, wait=0)
         try:
             await lock.acquire()
-        except ConflictError:  # another worker was faster
+        except (ConflictError, LockLostError):  # another worker was faster, or the grant came too late
             return None
         try:
             pair = await self._client.kv_get(key)
         except BaseException:  # otherwise the job would stay locked
             await clean_up(self._client, lambda: release_or_log(lock))
             raise
-        if pair is None:  # another worker has already done the job
+        if pair is None or not lock.left:  # another worker has already done the job, or may have taken it
             await release_or_log(lock)
             return None
         return AsyncJob(self._client, lock, pair.value or b"", pair.flags, self)

@@ -2,8 +2,11 @@
 
 import asyncio
 
+import pytest
+
 from coordd.client import AsyncEphemeralKey
-from coordd.errors import ConflictError
+from coordd.errors import ConflictError, DeniedError
+from coordd.messages.query import Transacted
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 
@@ -44,3 +47,21 @@ async def test_ephemeral_key_reports_and_spares_a_permanent_key_in_its_place(clu
         await eventually(lambda: isinstance(key.error, ConflictError))
     assert await client.kv_get("workers/1") is not None
     assert key.error is None
+
+
+async def test_denied_ephemeral_key_raises_denied_error(cluster: UnitCluster) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("reader", {"key_prefix": {"": "read"}, "session_prefix": {"": "write"}})
+    with pytest.raises(DeniedError, match="workers/1") as raised:
+        await AsyncEphemeralKey(cluster.client("reader"), "workers/1").__aenter__()
+    assert isinstance(raised.value, ConflictError)  # as in 0.6.0
+
+
+async def test_cancelled_start_leaves_no_ephemeral_key(cluster: UnitCluster) -> None:
+    other = cluster.client()
+    cluster.proxy.on_reply = lambda _, reply: None if isinstance(getattr(reply, "result", reply), Transacted) else reply
+    starting = asyncio.create_task(AsyncEphemeralKey(cluster.agent_client, "workers/1", ttl=3600).__aenter__())
+    await eventually(lambda: other.kv_get("workers/1"))
+    assert starting.cancel()
+    await asyncio.sleep(1)
+    assert await other.kv_get("workers/1") is None

@@ -9,14 +9,14 @@ import pytest
 
 from coordd.client import AsyncBarrier, AsyncClient, AsyncRateLimit, AsyncShards, AsyncWorkQueue, run_once_async
 from coordd.client.recipes import elections
-from coordd.errors import ConflictError, LockLostError, NoJobError, NoLeaderError, TimedOutError
-from coordd.messages.client import Request
-from coordd.messages.command import KvDeleteTree, KvPut
+from coordd.errors import ConflictError, DeniedError, LockLostError, NoJobError, NoLeaderError, TimedOutError
+from coordd.messages.client import Read, ReplyBody, Request, Write
+from coordd.messages.command import KvDeleteTree, KvPut, command_decoder
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.query import KvGet, KvList, ListLocks
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.proxy import command_of, query_of
+from tests.unit.agent.support.proxy import Forward, command_of, query_of
 
 pytestmark = pytest.mark.slow
 
@@ -119,6 +119,19 @@ async def test_cancelled_exit_releases_all_shards(
     assert await locked(other) == []
 
 
+async def test_exit_in_an_outage_does_not_wait_for_each_shard(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient
+) -> None:
+    shards = await AsyncShards(client, "index", 12, ttl=300).__aenter__()
+    await anext(shards.changes())
+    cluster.proxy.pause()
+    async with asyncio.timeout(5 * client.timeout):
+        await shards.__aexit__(None, None, None)
+    cluster.proxy.resume()
+    await asyncio.sleep(30)
+    assert await locked(other) == []
+
+
 # --- work queues -----------------------------------------------------------------------------------------------------
 
 
@@ -163,6 +176,27 @@ async def test_running_worker_finds_a_stranded_job_among_jobs_in_progress(
                     value = job.value
                     await asyncio.sleep(1)
     assert all(query.keys_only for query in cluster.proxy.queries if isinstance(query, KvList))
+
+
+@pytest.mark.parametrize("late", [AcquireLocks, KvGet])
+async def test_worker_skips_a_job_that_it_lost_while_taking_it(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient, late: type
+) -> None:
+    async def delay(body: Any, forward: Forward) -> ReplyBody:
+        reply = await forward(body)
+        if isinstance(body.query if isinstance(body, Read) else command_decoder.decode(body.command), late):
+            cluster.proxy.pause()
+            await asyncio.sleep(4)
+            cluster.proxy.resume()
+        return reply
+
+    await AsyncWorkQueue(other, "mails").put("x")
+    cluster.proxy.intercept(Read if late is KvGet else Write, delay)
+    taking = asyncio.create_task(AsyncWorkQueue(client, "mails", ttl=1).take(wait=30))
+    await asyncio.sleep(0.5)
+    async with await AsyncWorkQueue(other, "mails").take():
+        with pytest.raises(NoJobError):
+            await taking
 
 
 async def test_job_whose_dead_letter_is_denied_is_postponed(
@@ -245,6 +279,48 @@ async def test_party_with_another_count_does_not_open_the_barrier(cluster: UnitC
     await asyncio.sleep(1)
     assert not any(party.done() for party in waiting)
     await asyncio.gather(*waiting, *arrive("ad"))
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_late_write_of_a_cancelled_party_does_not_count(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient, is_first: bool
+) -> None:
+    async def delay(body: Any, forward: Forward) -> ReplyBody:
+        if isinstance(command_decoder.decode(body.command), KvPut):
+            cluster.proxy.intercept(Write, None)
+            await asyncio.sleep(3)
+        return await forward(body)
+
+    if not is_first:
+        await AsyncBarrier(other, "import", 1).arrive()
+    for _ in range(2):
+        cluster.proxy.intercept(Write, delay)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(AsyncBarrier(client, "import", 2).arrive(), 1)
+        await asyncio.sleep(3)
+        with pytest.raises(TimedOutError):
+            await AsyncBarrier(other, "import", 2).arrive(wait=1)
+
+
+async def test_late_withdrawal_does_not_remove_a_party_that_arrived_again(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient
+) -> None:
+    async def delay(body: Any, forward: Forward) -> ReplyBody:
+        cluster.proxy.intercept(Write, None)
+        await asyncio.sleep(3)
+        return await forward(body)
+
+    first = cluster.spawn(AsyncBarrier(client, "import", 2, party="a").arrive())
+    await asyncio.sleep(1)
+    cluster.proxy.intercept(Write, delay)
+    first.cancel()
+    await asyncio.sleep(1)
+    restarted = cluster.spawn(AsyncBarrier(other, "import", 2, party="a").arrive())
+    await asyncio.sleep(1)
+    cluster.proxy.error = DeniedError("the first process has exited")
+    await asyncio.sleep(2)
+    await AsyncBarrier(other, "import", 2, party="b").arrive(wait=1)
+    await restarted
 
 
 async def test_barrier_warns_if_its_key_is_deleted(other: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
