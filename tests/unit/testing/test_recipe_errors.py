@@ -33,7 +33,7 @@ def fail_once(
     monkeypatch: pytest.MonkeyPatch,
     owner: type,
     name: str,
-    error: Exception,
+    error: BaseException,
     when: Callable[..., bool] = lambda *_: True,
 ) -> None:
     """Make the first call of a method that satisfies `when` raise `error`."""
@@ -54,6 +54,15 @@ def test_shards_taken_before_an_error_are_reported(
     fail_once(monkeypatch, Lock, "acquire", error, lambda lock: lock.name == "index/2")
     with Shards(client, "index", 4, ttl=TTL) as shards, closing(shards.changes()) as changes:
         assert sorted(next(changes).gained) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
+def test_signal_in_a_background_greenlet_reaches_the_loop_of_shards(
+    client: Client, monkeypatch: pytest.MonkeyPatch, kind: type[BaseException]
+) -> None:
+    fail_once(monkeypatch, Lock, "acquire", kind(), lambda lock: lock.name == "index/0")
+    with Shards(client, "index", 1, ttl=TTL) as shards, pytest.raises(kind):
+        next(shards.changes())
 
 
 def test_job_is_released_if_reading_it_fails(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

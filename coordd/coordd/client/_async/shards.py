@@ -24,7 +24,7 @@ from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import Limit, for_timeout, step_policy
-from coordd.client._async.shell import Event, Worker, join, sleep, start, wait
+from coordd.client._async.shell import IS_ASYNC, Event, Worker, join, sleep, start, wait
 from coordd.client.arguments import as_count, as_name
 from coordd.client.recipes.shards import ShardChange
 from coordd.client.settings import clock
@@ -44,8 +44,8 @@ class _Round:
     done: Event = field(default_factory=Event)
     is_writing: bool = True
     """Whether a shard may be being taken or released, which the end of the block must wait for."""
-    error: Exception | None = None
-    """A permanent error, for `changes` to raise."""
+    error: BaseException | None = None
+    """A permanent error or an interrupt, for `changes` to raise."""
 
 
 class AsyncShards:
@@ -160,6 +160,10 @@ class AsyncShards:
             current.is_writing = False
             if not self._is_leaving:
                 await self._rebalance(current)
+        except (KeyboardInterrupt, SystemExit) as error:  # under gevent, a signal handler runs in any greenlet
+            if IS_ASYNC:
+                raise
+            current.error = error
         except Exception as error:
             if not (isinstance(error, CoorddError) and step_policy().retries(error)):
                 current.error = error
