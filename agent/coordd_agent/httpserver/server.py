@@ -26,6 +26,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
+from coordd.client.connections.http_base import RESERVE_HEADER
 from coordd.errors import InUseError
 from coordd.quotas import OF_HOST
 from coordd.settings.config import split_address
@@ -89,6 +90,12 @@ class ProtocolFactory(Protocol):
         memory: BodyMemory,
         /,
     ) -> asyncio.Protocol: ...
+
+
+def connection_limit_reply() -> Reply:
+    reply = plain(429, _TOO_MANY)
+    reply.headers[RESERVE_HEADER] = "1"
+    return reply
 
 
 def bind(address: str, setting: str = "http.address") -> socket.socket:
@@ -342,9 +349,9 @@ class HttpServer:
             record_refusal(limit.name, limit.reason, setting=limit.setting)
         self._crowded.add(connection)
         if len(self._crowded) > MANAGEMENT_CONNECTIONS or sum(map(len, _LISTENERS)) > self._descriptors:
-            connection.refuse(plain(429, _TOO_MANY))
+            connection.refuse(connection_limit_reply())
         else:
-            connection.crowded = plain(429, _TOO_MANY)
+            connection.crowded = connection_limit_reply()
             connection.deadline = time.monotonic() + FIRST_REQUEST_TIMEOUT_S
 
     def _reached_limit(self, address: str) -> _Limit | None:

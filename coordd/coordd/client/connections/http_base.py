@@ -13,7 +13,7 @@ import base64
 import os
 import re
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import (
     AgentUnreachableError,
     ConfigError,
+    ConflictError,
     CoorddError,
     DeniedError,
     InvalidError,
@@ -37,18 +38,25 @@ from coordd.errors import (
 )
 from coordd.limits.reader import as_regular_file, read_file
 from coordd.messages import reasons
-from coordd.messages.client import PROTOCOL_VERSION, Error, ReplyBody, Request
+from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Request, Write
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
+from coordd.messages.command import command_decoder
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
+from coordd.messages.entry import UNREADABLE
+from coordd.messages.lock import AcquireLocks, ReleaseLocks
+from coordd.messages.versioned_fields import fields_level
 
 PATH = "/v1/coordd/request"
 KEEP_ALIVE_HEADER = "X-Coordd-Keep-Alive"
 """Marks the responses of an agent that closes idle connections when it reaches a connection limit."""
+RESERVE_HEADER = "X-Coordd-Reserve"
+"""Marks status 429 at the connection limit of an agent whose reserve admits commands that name a grant."""
 WAIT_S = blocking_query.WAIT_S
 """Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
 MIN_REPEAT_S = 0.001
+_CONNECTION_LIMIT = "too many concurrent connections"
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
 
 
@@ -166,10 +174,11 @@ class HttpAgent:
         frame = encode_request(Request(PROTOCOL_VERSION, id=1, token="", budget_ms=int(timeout * 1000), body=body))
         return self._headers | ({"X-Consul-Token": token} if token else {}), frame
 
-    def decode(self, ask: ClientRequest[Any], status: int, content: bytes) -> ReplyBody:
-        """Return the reply in a response. Raises: ConflictError if the agent is too old for the
-        request, InvalidError if no agent could read it, TransportError if the response is not an
-        agent's, OutcomeUnknownError if a write gets a 5xx status."""
+    def decode(self, ask: ClientRequest[Any], status: int, content: bytes, headers: Collection[str] = ()) -> ReplyBody:
+        """Return the reply in a response, whose header names are in lower case. Raises: ConflictError
+        if the agent is too old for the request, InvalidError if no agent could read it,
+        TransportError if the response is not an agent's, OutcomeUnknownError if a write gets a 5xx
+        status."""
         if status != 200:
             text = content[:200].decode(errors="replace")
             if status == 400 and reasons.derive(InvalidError.code, text) == reasons.UNREADABLE_REQUEST:
@@ -179,6 +188,12 @@ class HttpAgent:
             if status >= 500 and policy_of(ask.body).has_effect:
                 raise _ServerStatusError(f"the agent's answer was lost: {self.address} answered {status} {text}")
             if status == 429:
+                if _CONNECTION_LIMIT in text and RESERVE_HEADER.lower() not in headers and _names_grant(ask.body):
+                    raise ConflictError(
+                        f"the agent at {self.address} is at its connection limit, and too old to admit a command "
+                        "of feature level 16 beyond it: upgrade the agent",
+                        reason=reasons.AGENT_TOO_OLD,
+                    )
                 raise blocking_query.RateLimitedError(f"{self.address} answered {status} {text}")
             raise AgentUnreachableError(f"{self.address} answered {status} {text}: is it an agent of coordd?")
         return decode_reply(content).body
@@ -197,6 +212,14 @@ class HttpAgent:
         if policy_of(ask.body).has_effect:
             return OutcomeUnknownError(f"the agent's answer was lost: {reason}")
         return NoLeaderError(f"the agent did not answer: {reason}")
+
+
+def _names_grant(body: Body) -> bool:
+    try:
+        command = command_decoder.decode(body.command) if isinstance(body, Write) else None
+    except UNREADABLE:
+        return False
+    return isinstance(command, AcquireLocks | ReleaseLocks) and fields_level(command) > 0
 
 
 def _parts(address: str) -> tuple[str, str, str, str]:

@@ -68,7 +68,7 @@ class Exchange:
     def reply(self) -> ReplyBody:
         """Return the reply in the complete response. Raises: as `HttpAgent.decode`."""
         response, body = self._response, self._ask.body
-        reply = self._agent.decode(self._ask, response.status, b"".join(response.chunks))
+        reply = self._agent.decode(self._ask, response.status, b"".join(response.chunks), response.headers)
         is_poll = type(body) is Read and body.seen is not None
         self._keeps_connection = response.stays_open and (is_poll or KEEP_ALIVE_HEADER.lower() in response.headers)
         return reply

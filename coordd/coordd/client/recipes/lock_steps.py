@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
-from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.client.recipes import semaphores
 from coordd.client.recipes.locks import Hold, Phase
 from coordd.errors import (
@@ -249,12 +248,11 @@ def _unsettled(hold: Hold) -> BusyError:
 
 
 def _write_named(command: AcquireLocks | ReleaseLocks, unnamed: AcquireLocks | ReleaseLocks) -> Steps[Any]:
-    """Send a command of feature level 16, or `unnamed` if that is refused. An older agent admits
-    only `unnamed` to its reserve of connections, so status 429 counts as a refusal too."""
+    """Send a command of feature level 16, or `unnamed` if the servers or the agent are too old for it."""
     try:
         return (yield request_types.write(command))
-    except (ConflictError, InvalidError, RateLimitedError) as error:
-        if not isinstance(error, RateLimitedError) and not _is_unsupported(error):
+    except (ConflictError, InvalidError) as error:
+        if not _is_unsupported(error):
             raise
     return (yield request_types.write(unnamed))
 

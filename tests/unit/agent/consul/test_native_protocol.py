@@ -17,18 +17,38 @@ from coordd.client import AsyncHttpClient, Fence, request_types
 from coordd.client.http_client import HttpClient, Tls
 from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, LockLostError, TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, Read, ReplyBody, Request, Subscribe, View
+from coordd.messages.client import (
+    PROTOCOL_VERSION,
+    Error,
+    InfoRequest,
+    Ok,
+    Read,
+    ReplyBody,
+    Request,
+    Subscribe,
+    View,
+    Write,
+)
 from coordd.messages.codec import decode_reply
-from coordd.messages.command import AclBootstrap, Command, Done, KvPut, RegisterClient, ServiceDefinition
-from coordd.messages.local import CheckSpec, LocalRequest, RegisterService, encode_local_request
-from coordd.messages.lock import ListSessionLocks
+from coordd.messages.command import (
+    AclBootstrap,
+    Command,
+    Done,
+    KvPut,
+    RegisterClient,
+    ServiceDefinition,
+    command_decoder,
+)
+from coordd.messages.levels import level_of
+from coordd.messages.local import CheckSpec, LocalRequest, RegisterService, decode_local_request, encode_local_request
+from coordd.messages.lock import AcquireLocks, ListSessionLocks, ReleaseLocks
 from coordd.messages.query import KvGet, KvPairs
 from coordd.services.check_kinds import KINDS, Kind
 from coordd_agent.httpserver import server as server_module
 from coordd_agent.httpserver.rate_limit import RateLimiter
-from coordd_agent.httpserver.reply import await_reply, plain
+from coordd_agent.httpserver.reply import PendingReply, await_reply, plain
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.httpserver.server import HttpServer
+from coordd_agent.httpserver.server import HttpServer, connection_limit_reply
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
@@ -373,6 +393,45 @@ async def test_background_queries_have_a_rate_limit_of_their_own(consul: ConsulA
     assert [await background_status(consul, "job") for _ in range(3)] == [200, 200, 429]
     incoming = Incoming("GET", b"/v1/status/leader", b"", {"host": "localhost", "x-consul-token": "job"}, b"")
     assert (await await_reply(consul.application.answer(incoming))).status == 200
+
+
+@pytest.mark.parametrize("refuser", ["full reserve", "rate limit", "agent of 0.6.0"])
+async def test_only_an_older_agents_429_makes_a_lock_omit_its_grant(
+    real_io: None, consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, refuser: str
+) -> None:
+    """An agent of 0.6.0 can't classify a command of level 16, so it never admits one to its reserve."""
+    refusals = {
+        "full reserve": connection_limit_reply(),
+        "rate limit": plain(429, "rate limit exceeded, try again later or against a different server"),
+        "agent of 0.6.0": plain(
+            429, "Your IP is issuing too many concurrent connections, please rate limit your calls"
+        ),
+    }
+    is_old, answer = refuser == "agent of 0.6.0", consul.application.answer
+    named: list[bool] = []
+
+    def refuse(incoming: Incoming) -> PendingReply:
+        body = decode_local_request(incoming.body).body
+        command = command_decoder.decode(body.command) if isinstance(body, Write) else None
+        if isinstance(command, AcquireLocks | ReleaseLocks):
+            named.append(level_of(command) >= 16)
+            if named[-1] and (is_old or len(named) % 2):
+                return refusals[refuser]
+        return answer(incoming)
+
+    monkeypatch.setattr(consul.application, "answer", refuse)
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with (
+        HttpServer(consul.application, HttpSettings(), listener) as server,
+        AsyncHttpClient(server.address, timeout=30) as client,
+        client.lock("a", ttl=3600) as first,
+    ):
+        named.clear()
+        async with client.lock("b", ttl=3600, shared=True, same_session_as=first) as lock:
+            await lock.upgrade(wait=5)
+            await lock.downgrade()
+        assert named == [True, not is_old] * 4
 
 
 async def test_consul_sessions_are_renewed_and_destroyed_at_the_connection_limit(consul: ConsulApi) -> None:

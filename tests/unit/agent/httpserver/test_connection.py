@@ -353,7 +353,9 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: in
     async with serving(HttpSettings(connections=16)) as (server, _):
         others = [await connect(server) for _ in range(16)]
         await eventually(lambda: len(server) == 16)
-        assert (await talk(server)).startswith(b"HTTP/1.1 429 ")
+        refusal = await talk(server)
+        assert refusal.startswith(b"HTTP/1.1 429 ")
+        assert b"X-Coordd-Reserve: 1" in refusal
         for _, writer in others:
             writer.close()
         await eventually(lambda: not len(server))
