@@ -1,6 +1,7 @@
 """A client for threads that reaches its agent over HTTP, for programs that can't open the agent's
 socket. `http_base.py` lists the differences to `Client`."""
 
+import logging
 import os
 import socket
 import ssl
@@ -44,6 +45,7 @@ __all__ = ["ANSWER_S", "PATH", "WAIT_S", "HttpClient", "HttpSubscribed", "Tls"]
 T = TypeVar("T")
 
 AT_ONCE = 8
+_log = logging.getLogger("coordd.client")
 
 
 class _Cancellation:
@@ -156,8 +158,12 @@ class HttpClient(AnyClient):
         return self._connected
 
     def close(self) -> None:
-        """Close the subscriptions and the idle connections, and stop renewing the locks that are held."""
-        self.renewer.abandon("its client was closed")
+        """Close the subscriptions and the idle connections. Locks stay renewed until they are released."""
+        if not self.renewer.is_idle:
+            _log.warning(
+                "a client was closed while it holds or awaits a lock, which stays renewed until it is released "
+                "or the process exits: release the lock before you close its client"
+            )
         for subscribed in tuple(self._subscribed):
             subscribed.close()
         self._executor.get().shutdown(wait=False, cancel_futures=True)

@@ -264,16 +264,17 @@ def test_unanswered_renewal_is_sent_again_over_http(kind: type[HttpClient | Asyn
     hold.check()
 
 
-def test_closed_http_client_renews_no_lock(clock: Clock) -> None:
+def test_closed_http_client_warns_and_keeps_renewing(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     client, hold = HttpClient("unused"), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    client.close()
+    assert not caplog.messages
     held = client.renewer._renewals
     held.add(hold, list)
     client.close()
     clock.now += TTL / 2
-    assert held.due() == []
-    clock.now += TTL / 2
-    assert held.take_lost() == [list]
-    assert "closed" in hold.guard.why
+    assert held.due() == [hold]
+    (warning,) = caplog.messages
+    assert "release" in warning
 
 
 @pytest.mark.parametrize(

@@ -74,10 +74,6 @@ class AsyncRenewer:
             self._renewals.remove(hold)
         self.resume()
 
-    def abandon(self, why: str) -> None:
-        with self._mutex:
-            self._renewals.abandon(why)
-
     def retire(self, hold: Hold, phase: Phase, retry: Callable[[], Awaitable[None]]) -> None:
         """End a hold with FAILED or RELEASED, and stop renewing it. If its session lives on, and may
         hold or await the lock, call `retry` until an attempt of `clean_up` has succeeded."""
