@@ -74,6 +74,9 @@ class AsyncLock(LockState):
     """A lock, taken at the beginning of a `with` block and released at its end.
 
     If the lock is lost, `lost` is set and `on_lost` is called before another client can take it.
+    The exception is a destroyed session, or a deregistered `node`: the next holder then starts at
+    once, and this one notices at its next renewal, normally within a third of the TTL.
+
     asyncio calls `on_lost` from the event loop, threads call it on a thread of its own. Long work
     should call `check` between its steps, and pass `token` as a fence to whatever it writes to.
 
@@ -340,6 +343,8 @@ class AsyncLock(LockState):
         except BaseException:
             self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
             raise
+        if hold.unanswered_at > -math.inf:  # a late request may still upgrade the lock
+            self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
 
     async def release(self) -> None:
         """Release the lock, or stop a pending `acquire`. While the agent is down, this retries for

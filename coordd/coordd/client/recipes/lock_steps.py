@@ -11,8 +11,9 @@ waits, and finally `release`, or `give_up` if the caller stops waiting. There ar
 
 Over HTTP, a request that has timed out may still arrive. A session that ends with its lock is safe
 from that, but a shared session may have acquired the same name again. So from feature level 16 on,
-its commands name their grant, as do all upgrades and downgrades. Without a token, as when a waiter
-gives up, the steps first read what the session has. Older servers get the commands without names.
+its commands name their grant, as do all upgrades, downgrades and requests for a shared lock. Without a
+token, as when a waiter gives up, the steps first read what the session has. Older servers get the
+commands without names.
 """
 
 import getpass
@@ -234,13 +235,16 @@ def _release_in_shared_session(hold: Hold) -> Steps[None]:
 def _read_own(hold: Hold) -> Steps[tuple[Index, SessionLocks, bool]]:
     """Return the index, the session's entries for the hold's names, and whether some may be hidden."""
     answer = yield request_types.read(ListSessionLocks(hold.session))
-    locks, names = request_types.expect(answer.value, SessionLocks), hold.names
-    own = SessionLocks(
+    return answer.index, _own(hold, request_types.expect(answer.value, SessionLocks)), answer.filtered
+
+
+def _own(hold: Hold, locks: SessionLocks) -> SessionLocks:
+    names = hold.names
+    return SessionLocks(
         tuple(lock for lock in locks.held if lock.name in names),
         tuple(lock for lock in locks.waiting if lock.name in names),
         tuple(lock for lock in locks.lost if lock.name in names),
     )
-    return answer.index, own, answer.filtered
 
 
 def _unsettled(hold: Hold) -> BusyError:
@@ -265,7 +269,7 @@ def _acquire(
     # The servers remove the request from the queue after this time. A waiter without a deadline needs no such
     # limit: if it dies, its session ends.
     wait_ms = _FOREVER_MS if wait is None else int(min(wait * 1000, _FOREVER_MS))
-    converts = hold.token if hold.tokens or settings.session else None
+    converts = hold.token if hold.tokens or hold.names_first_request else None
     command = AcquireLocks(hold.session, wanted, wait_ms, _user(settings.purpose), settings.refuse_circle, converts)
     try:
         granted = yield from _send_acquire(hold, command)
@@ -283,7 +287,7 @@ def _acquire(
     while True:
         left = _time_left(hold, deadline, clock)
         answer = yield request_types.read(ListSessionLocks(hold.session), index=index, wait=left)
-        index, locks = answer.index, request_types.expect(answer.value, SessionLocks)
+        index, locks = answer.index, _own(hold, request_types.expect(answer.value, SessionLocks))
         held = {(lock.name, lock.shared): lock.token for lock in locks.held}
         if all((entry.name, entry.shared) in held for entry in wanted):
             return tuple(held[entry.name, entry.shared] for entry in wanted)

@@ -206,6 +206,7 @@ class Hold:
         process: int | None = None,
         releasing: bool = False,
         renewal_error: CoorddError | None = None,
+        names_first_request: bool = False,
     ) -> None:
         self.settings, self.guard, self.session = settings, guard, session
         self.names = tuple(wanted.name for wanted in settings.wanted)
@@ -222,6 +223,9 @@ class Hold:
         """The id of the holder's process. A forked child has a copy of the hold, but not the lock."""
         self.renewal_error = renewal_error
         """Why the last renewal failed, or None if it succeeded."""
+        self.names_first_request = names_first_request
+        """Whether the request for the lock says that it may change no grant. If it arrived late, it could
+        otherwise undo an upgrade, or change a later lock of a shared session."""
         self.unanswered_at = -math.inf
         """When a request for the lock last ended without an answer. It may still take effect."""
         self._phases = [Phase.HELD if tokens else Phase.NEW]
@@ -290,7 +294,8 @@ class Hold:
 def new_hold(settings: LockSettings, clock: Callable[[], float]) -> Hold:
     """Begin an attempt. The guard counts from now on, before anything is sent."""
     own, guard = not settings.session, Guard(settings.ttl, clock, waits=not settings.as_consul)
-    return Hold(settings, guard, settings.session or str(uuid.uuid4()), ends_session=own)
+    session, is_named = settings.session or str(uuid.uuid4()), not own or settings.wanted[0].shared
+    return Hold(settings, guard, session, ends_session=own, names_first_request=is_named)
 
 
 class LockState:

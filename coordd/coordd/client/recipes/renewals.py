@@ -72,8 +72,6 @@ class Renewals:
         self._clock = clock
         self._resends = resends
         self._cleanups: dict[Hold, Cleanup] = {}
-        self._abandoned: set[Hold] = set()
-        """The locks that are no longer renewed, but whose loss is still to be reported."""
         self._held: dict[Hold, Callable[[], None]] = {}
         self._sessions: dict[str, dict[str, Hold]] = {}
         """The same locks as session → name → hold."""
@@ -123,13 +121,6 @@ class Renewals:
             return False
         return hold.ends_session or any(name in others and others[name].phase >= Phase.WAITING for name in hold.names)
 
-    def abandon(self, why: str) -> None:
-        """Stop renewing the present locks. Each is lost when its last renewal runs out."""
-        self._abandoned.update(self._held)
-        self._cleanups.clear()
-        for hold in self._held:
-            hold.guard.doubt(why)
-
     def add_cleanup(self, hold: Hold, retry: Callable[[], Any]) -> None:
         """Record that a lock must be released, or be made shared if it is held."""
         if hold.ends_session and hold not in self._held:  # the session expires even if the release fails
@@ -164,10 +155,13 @@ class Renewals:
     def admit(self, hold: Hold) -> Cleanup | None:
         """Let a hold request its locks, or return a cleanup of the same name that must succeed first."""
         is_new = hold.phase < Phase.WAITING
-        for other, cleanup in self._cleanups.items():
+        for other, cleanup in list(self._cleanups.items()):
             is_earlier = is_new and other.session == hold.session and not set(hold.names).isdisjoint(other.names)
             if not cleanup.is_settled and (other is hold or is_earlier):
                 return cleanup
+            if is_earlier and other.names == hold.names:  # its checks could confirm a forced release of this hold
+                hold.unanswered_at = max(hold.unanswered_at, other.unanswered_at)
+                del self._cleanups[other]
         if hold.phase is Phase.HELD:
             self._cleanups.pop(hold, None)  # it would undo the upgrade that begins now
         hold.advance(Phase.WAITING)
@@ -183,7 +177,6 @@ class Renewals:
             for cleanup in list(self._cleanups.values()):
                 if cleanup.hold.session == hold.session and cleanup.due_at < math.inf:  # not a running one
                     del self._cleanups[cleanup.hold]
-        self._abandoned.discard(hold)
         return self._held.pop(hold)
 
     @property
@@ -236,7 +229,7 @@ class Renewals:
 
     def _until_due(self, hold: Hold, sent_at: float | None, now: float) -> float:
         """Return the seconds until a lock's next renewal. `sent_at` is the start of an unanswered one."""
-        if hold in self._abandoned or (sent_at is not None and not self._resends):
+        if sent_at is not None and not self._resends:
             return math.inf
         resend = 0.0 if sent_at is None else sent_at + _RESEND_FRACTION * hold.settings.ttl - now
         return max(hold.guard.until_renewal, resend)

@@ -177,6 +177,14 @@ async def test_late_shared_request_does_not_downgrade_the_next_grant(client: Del
             assert not await is_free(other, "b", shared=True)
 
 
+async def test_late_shared_request_does_not_undo_an_upgrade(client: Delaying, other: AsyncClient) -> None:
+    client.delays = is_shared
+    async with client.lock("b", ttl=TTL, shared=True) as lock:
+        await lock.upgrade()
+        await client.deliver()
+        assert not await is_free(other, "b", shared=True)
+
+
 async def test_late_downgrade_spares_the_next_upgrade(client: Delaying, other: AsyncClient) -> None:
     async with client.lock("b", ttl=TTL) as lock:
         client.delays = is_shared
@@ -202,14 +210,45 @@ async def test_failed_cancellation_of_an_upgrade_is_retried(client: Delaying, ot
             await client.kv_put("data", "1", fence=lock.fence)
 
 
-async def test_late_upgrade_is_undone(client: Delaying, other: AsyncClient) -> None:
+@pytest.mark.parametrize("downgrades", [False, True])
+async def test_late_upgrade_is_undone(client: Delaying, other: AsyncClient, downgrades: bool) -> None:
     async with client.lock("b", ttl=TTL, shared=True) as lock:
         client.delays = is_exclusive
         with pytest.raises(OutcomeUnknownError):
             await lock.upgrade(wait=0)
+        if downgrades:
+            await lock.downgrade()
         await client.deliver()
         async with other.lock("b", shared=True, wait=TTL):
             lock.check()
+
+
+async def test_late_request_does_not_undo_a_downgrade(client: Delaying, other: AsyncClient) -> None:
+    client.delays = is_exclusive
+    async with client.lock("b", ttl=TTL) as lock:
+        await lock.downgrade()
+        await client.deliver()
+        async with other.lock("b", shared=True, wait=TTL):
+            lock.check()
+
+
+async def test_check_for_a_late_request_spares_the_next_lock_after_a_forced_release(
+    client: Delaying, other: AsyncClient
+) -> None:
+    async with client.lock("a", ttl=TTL) as a:
+        client.delays = is_exclusive
+        async with client.lock("b", ttl=TTL, same_session_as=a):
+            pass
+        b = client.lock("b", ttl=TTL, same_session_as=a)
+        await b.acquire()
+        await other.write(ForceLockRelease("b", "repair"))
+        await asyncio.sleep(TTL * 0.8)
+        assert b.lost.is_set()
+        assert not await is_free(other, "b"), "the holder has not released it, and its TTL has not passed"
+        await b.release()
+        await client.deliver()
+        async with other.lock("b", wait=TTL):
+            a.check()
 
 
 async def test_refused_upgrade_leaves_no_error(client: Delaying, other: AsyncClient) -> None:
@@ -221,6 +260,26 @@ async def test_refused_upgrade_leaves_no_error(client: Delaying, other: AsyncCli
         assert lock.error is None
         with pytest.raises(LockTakenError):
             await upgrading
+
+
+@pytest.mark.parametrize("upgrades", [False, True])
+async def test_forced_release_does_not_end_the_wait_for_another_lock_of_its_session(
+    client: Delaying, other: AsyncClient, upgrades: bool
+) -> None:
+    a = client.lock("a", ttl=TTL)
+    await a.acquire()
+    b = client.lock("b", ttl=TTL, shared=upgrades, same_session_as=a)
+    async with other.lock("b", shared=True):
+        if upgrades:
+            await b.acquire()
+        waiter = asyncio.create_task(b.upgrade() if upgrades else b.acquire())
+        await asyncio.sleep(1)
+        await other.write(ForceLockRelease("a", "repair"))
+        await asyncio.sleep(TTL)
+    await waiter
+    assert not await is_free(other, "b", shared=True)
+    await a.release()
+    await b.release()
 
 
 async def test_session_is_not_joined_after_its_last_lock(client: Delaying) -> None:
