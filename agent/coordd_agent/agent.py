@@ -540,7 +540,8 @@ class Agent:
     def _token_validated(self) -> None:
         self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
         self._cache.renew_hidden()
-        self._unwritable.set_rules(self._permissions.rules)
+        awaits_token = self._configured.enrols and self._permissions.state == "anonymous"
+        self._unwritable.set_rules(None if awaits_token else self._permissions.rules)
 
     async def _permissions_changed(self) -> None:
         if self._authorizers.enabled:
