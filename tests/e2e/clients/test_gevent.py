@@ -74,6 +74,29 @@ with limit:
     gevent.joinall([gevent.spawn(limit.wait) for _ in range(20)], raise_error=True)
 """
 
+SIGNAL_IN_RENEWER = f"""
+import signal, time
+
+client = connect(timeout={TIMEOUT_S})
+with client.lock("app-signal", ttl=3600) as lock:
+    renewals = client.renewer._renewals
+
+    def interrupt():
+        del renewals.due
+        signal.raise_signal(signal.SIGINT)
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    renewals.due = interrupt
+    try:
+        client.renewer.resume()
+        time.sleep({TIMEOUT_S / 4})
+        raise SystemExit("the interrupt was lost")
+    except KeyboardInterrupt:
+        client.renewer.lose(lock._held(), "a test")
+    assert lock.lost.wait({TIMEOUT_S / 4})
+    raise SystemExit
+"""
+
 FORK = f"""
 import gc, os, traceback
 from greenlet import greenlet
@@ -275,6 +298,11 @@ def test_client_from_before_the_patch_blocks_no_greenlet(environment: dict[str, 
 
 def test_rate_limit_from_before_the_patch_serves_greenlets(environment: dict[str, str]) -> None:
     with python(environment, "-c", IMPORT + RATE_LIMIT_FROM_BEFORE_PATCH) as program:
+        assert program.wait(TIMEOUT_S) == 0
+
+
+def test_signal_in_the_renewer_reaches_the_program_and_losses_are_still_reported(environment: dict[str, str]) -> None:
+    with python(environment, "-c", PATCH + IMPORT + SIGNAL_IN_RENEWER) as program:
         assert program.wait(TIMEOUT_S) == 0
 
 

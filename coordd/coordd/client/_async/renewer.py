@@ -11,9 +11,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
-from coordd.client._async.shell import Event, Future, Worker, has_ended, notify, sleep, start, wait
+from coordd.client._async.shell import IS_ASYNC, Event, Future, Worker, has_ended, notify, sleep, start, wait
 from coordd.client.background import TaskStatus
-from coordd.client.connections.green import PatchLocal
+from coordd.client.connections.green import PatchLocal, raise_in_main
 from coordd.client.recipes.locks import Hold, Phase
 from coordd.client.recipes.renewals import Cleanup, Renewals
 from coordd.client.request_types import ClientRequest
@@ -162,6 +162,10 @@ class AsyncRenewer:
             try:
                 if not await self._run_once():
                     return
+            except (KeyboardInterrupt, SystemExit) as error:  # under gevent, a signal handler runs in any greenlet
+                if IS_ASYNC:
+                    raise
+                raise_in_main(error)
             except Exception as error:  # without this worker, no holder would learn of its loss
                 self._status.report(error)
                 await sleep(_MAX_SLEEP_S)

@@ -39,6 +39,12 @@ def spawn(function: Callable[[], object]) -> None:
     _thread.start_new_thread(function, ())
 
 
+def raise_in_main(error: BaseException) -> None:
+    """Schedule an exception in gevent's main greenlet. Do nothing without gevent."""
+    if is_patched() and (gevent := sys.modules.get("gevent")) is not None:
+        gevent.kill(gevent.get_hub().parent, error)
+
+
 def silence_exit_in_child() -> None:
     """Keep the current thread's greenlet from printing a KeyError when it exits in a forked child.
     `threading` unregisters the thread at the fork, and again at its exit."""
