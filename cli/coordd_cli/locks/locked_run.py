@@ -137,6 +137,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
             why = held.why_at_risk  # the command ends a moment before the lock is lost
             _release(call, held)
     if survivors:
+        call.link.client.renewer.remove(held._held())  # or closing an HTTP client would warn that it stays renewed
         state = f"was lost: {held.why_lost}" if held.why_lost else "is not released, and expires after its TTL"
         raise (LockLostError if outcome.lock_lost else CoorddError)(
             f"these processes can't be killed: {survivors}; lock {held.name!r} {state}"

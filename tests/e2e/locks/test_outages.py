@@ -2,6 +2,8 @@
 
 import json
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -129,3 +131,18 @@ def test_wait_that_starts_without_the_agent(host: Host, start: Start, over: str)
 def test_empty_run_id_is_refused(start: Start) -> None:
     status, output = start("lock", "job", "--once", "", "--", "echo", "worked").result()
     assert (status, "--once needs a RUN_ID" in output, "worked" in output) == (2, True, False)
+
+
+@pytest.mark.usefixtures("start")
+def test_lock_of_an_unkillable_command_is_not_reported_as_renewed(host: Host) -> None:
+    code = """
+from coordd_cli.locks.supervisor import Outcome, Supervisor
+from coordd_cli.main import main
+Supervisor.run = lambda *_: Outcome(0, False, "sleep (7)", frozenset())
+main()
+"""
+    command = [sys.executable, "-c", code, "lock", "job-unkillable", "--ttl", "1h", "--", "true"]
+    done = subprocess.run(command, env=host.environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert done.returncode == 1
+    assert "is not released, and expires after its TTL" in done.stderr
+    assert "stays renewed" not in done.stderr

@@ -199,8 +199,10 @@ class AsyncShards:
             if (lock := self._held.pop(shard, None)) is not None:
                 await release_or_log(lock, limit)
             if self._is_leaving and clock() - began >= timeout:  # in an outage, each shard would take as long
-                remaining, self._held = self._held, {}
-                start(partial(_release_all, [*remaining.values()], limit), "coordd-cleanup")
+                remaining, self._held = [*self._held.values()], {}
+                for lock in remaining:
+                    lock._stop_renewing()
+                start(partial(_release_all, remaining, limit), "coordd-cleanup")
                 return
 
     async def _take(self, shard: int) -> None:

@@ -127,6 +127,7 @@ async def test_exit_in_an_outage_does_not_wait_for_each_shard(
     cluster.proxy.pause()
     async with asyncio.timeout(5 * client.timeout):
         await shards.__aexit__(None, None, None)
+    assert client.renewer.is_idle
     cluster.proxy.resume()
     await asyncio.sleep(30)
     assert await locked(other) == []
