@@ -327,7 +327,7 @@ class AsyncLock(LockState):
             await self._follow(status, limit, lock_steps.upgrade(hold, wait, clock), self._ask_for_grant)
         except BaseException:
             if hold.phase is Phase.HELD:
-                self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
+                self._keep_shared(hold)
                 await run_to_completion(self._clean_up, hold, "cancelling the upgrade of", lock_steps.stay_shared(hold))
             raise
 
@@ -341,9 +341,14 @@ class AsyncLock(LockState):
         try:
             await self._follow(status, limit, lock_steps.downgrade(hold), self._client.ask)
         except BaseException:
-            self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
+            self._keep_shared(hold)
             raise
         if hold.unanswered_at > -math.inf:  # a late request may still upgrade the lock
+            self._keep_shared(hold)
+
+    def _keep_shared(self, hold: Hold) -> None:
+        """Make the lock shared in the background, unless the servers would refuse every attempt."""
+        if not (hold.settings.wanted[0].places or hold.uses_legacy_commands):
             self._client.renewer.add_cleanup(hold, partial(self._retry_cleanup, hold))
 
     async def release(self) -> None:

@@ -339,3 +339,26 @@ async def test_contender_with_another_limit_leaves_no_session(client: Delaying, 
             await lock.acquire()
         with pytest.raises(NotFoundError):
             await other.renew_session(lock.session)
+
+
+@pytest.mark.parametrize("change", ["upgrade", "downgrade"])
+@pytest.mark.parametrize("fenced", [False, True])
+async def test_refused_change_of_a_semaphore_is_not_retried(client: Delaying, fenced: bool, change: str) -> None:
+    async with client.lock("pool", ttl=TTL, limit=2, fenced=fenced) as lock:
+        with pytest.raises(ConflictError):
+            await getattr(lock, change)()
+        sent: list[Any] = []
+        client.refuses = sent.append
+        await asyncio.sleep(TTL)
+        assert not any(map(is_shared, sent))
+        assert lock.error is None
+
+
+async def test_refused_downgrade_below_level_5_is_not_retried(client: Delaying) -> None:
+    too_old = InvalidError("unreadable command", reason="UNREADABLE_COMMAND")
+    client.refuses = lambda body: too_old if isinstance(body, AcquireLocks) else None
+    async with client.lock("a", ttl=TTL) as lock:
+        with pytest.raises(InvalidError):
+            await lock.downgrade()
+        await asyncio.sleep(TTL)
+        assert lock.error is None
