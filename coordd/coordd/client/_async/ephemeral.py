@@ -278,10 +278,19 @@ class AsyncService(_AsyncEphemeral):
         block.id = uuid.uuid4().hex
         try:
             return await self._register(block, None if self._wait_for_agent else _AGENT_DOWN_S)
+        except BaseException as error:
+            if isinstance(error, CoorddError) and error.retryable and not self._wait_for_agent:
+                return error
+            if block.may_exist or not isinstance(error, CoorddError):
+                await clean_up(self._client, partial(self._undo_begin, block))
+            raise
+
+    async def _undo_begin(self, block: _Block) -> None:
+        try:
+            with suppress(NotFoundError):
+                await self._send(DeregisterService(self.id, block.id), _AGENT_DOWN_S)
         except CoorddError as error:
-            if self._wait_for_agent or not error.retryable:
-                raise
-            return error
+            TaskStatus(self._removal).failed(error)
 
     async def _renew(self, block: _Block) -> None:
         if block.is_registered:

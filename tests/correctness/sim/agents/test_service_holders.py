@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from coordd.client import AsyncService, request_types
-from coordd.errors import DeniedError, DiskFullError, InvalidError, NotFoundError
+from coordd.errors import DeniedError, DiskFullError, InvalidError, NotFoundError, OutcomeUnknownError
 from coordd.messages.client import Body
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import (
@@ -102,6 +102,31 @@ async def test_instance_stays_until_its_last_process_leaves(app: Application) ->
         await third.leave()
     assert await app.host.resolve("web.service.consul")
     await second.leave()
+    assert await app.status() == "gone"
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_failed_start_leaves_no_holder(
+    app: Application, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool, is_shared: bool
+) -> None:
+    first = await app.start() if is_shared else None
+    client = app.host.client()
+    ask = client.ask
+
+    async def lose_reply(request: Any) -> Any:
+        reply = await ask(request)
+        if isinstance(request.body, RegisterService):
+            await asyncio.sleep(TTL / 3 if is_cancelled else 0)
+            raise OutcomeUnknownError("the reply was lost")
+        return reply
+
+    monkeypatch.setattr(client, "ask", lose_reply)
+    with pytest.raises(TimeoutError if is_cancelled else OutcomeUnknownError):
+        await asyncio.wait_for(AsyncService(client, "web", port=80, ttl=600).start(), 1)
+    if first is not None:
+        assert await app.status() == "passing"
+        await first.leave()
     assert await app.status() == "gone"
 
 
