@@ -32,8 +32,9 @@ class AsyncRateLimit:
     """A limit of `per_second` for all processes that are in a `with` block of this name. All must
     give the same rate.
 
-    The limit may be exceeded for a moment when a process joins. A process that can't reach the
-    cluster for longer than `ttl` must stop, because the others use its part.
+    When a process joins, the limit may be exceeded until the others have noticed. That normally takes
+    a moment, but a process that can't reach the cluster keeps its earlier part for up to `ttl` seconds.
+    It must then stop, because the others use its part.
     """
 
     def __init__(self, client: AsyncRequests, name: str, per_second: float, *, ttl: float = 15.0) -> None:
