@@ -83,7 +83,7 @@ async def test_plain_put_is_not_routed(consul: ConsulApi, monkeypatch: pytest.Mo
 
 async def test_plain_put_is_rate_limited(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     consul.application._rates = RateLimiter(1, lambda token: False)
-    monkeypatch.setattr(RateLimiter, "allow", lambda *_: False)
+    monkeypatch.setattr(RateLimiter, "allow", lambda *_, **__: False)
     assert (await consul.put("/v1/kv/a", b"1")).status == 429
 
 
