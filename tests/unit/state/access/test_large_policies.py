@@ -142,7 +142,7 @@ def test_backup_with_the_largest_policies_fits_into_commands_and_needs_level_15(
     older = StateHarness(level=levels.LARGE_POLICIES - 1)
     refusal = older.run(BeginRestore("r", info))
     assert isinstance(refusal, c.Failure)
-    assert "the backup has feature level 15, but the cluster is at 14" in refusal.text
+    assert f"the backup has feature level {levels.SUPPORTED}, but the cluster is at 14" in refusal.text
 
 
 def test_responses_do_not_repeat_large_policies() -> None:
