@@ -13,11 +13,5 @@ EXPECTED: dict[str, str] = {
     "tests/unit/cli/test_dns_query.py::test_resolve_command": (
         "a script that polled for a name through a forced terminal got a hint before the error"
     ),
-    "tests/unit/testing/virtual_time/test_outages.py::test_retried_release_spares_*": (
-        "a lock was acquired while its release was pending, with the old fencing token, and a late release freed it"
-    ),
-    "tests/unit/testing/virtual_time/test_outages.py::test_shards_end_with_their_membership_in_a_lasting_outage": (
-        "a member that was cut off never got its shards as `leaving`, so its work continued beside the next owner's"
-    ),
 }
 """Maps a test id, in which `*` matches anything, to the wrong result or security hole that was corrected."""

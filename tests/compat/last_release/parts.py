@@ -51,6 +51,8 @@ PARTS = {
             "test_commands.py::test_command_imports_no_other_command",
             "test_commands.py::test_help_loads_neither_zeromq_nor_rich",
             "watching/test_handler.py",
+            # It opens a new server's state file with the release's code, which can't read a higher feature level.
+            "host/test_sql.py::test_copy_in_a_read_only_directory",
             # These patch the library in the test's process, while the command runs in another.
             "test_explanations.py::test_errors_of_an_outage_point_to_members",
             "test_explanations.py::test_failed_explanation_is_left_out",
