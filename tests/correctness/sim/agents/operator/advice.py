@@ -228,7 +228,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^`join` is outdated: .*set it to the current servers \((?P<hosts>.*)\), and restart the agent": update_agent_join,
     r"^`join` leads to another cluster .*the current servers \((?P<hosts>.*)\), and restart": update_agent_join,
     r"on this host is running or has just stopped; retry once it counts as failed": nothing,
-    r"^(no token yet|the stored token can't be verified yet): no (server|leader|response)": nothing,
+    r"^(no token yet|the stored token can't be verified yet): (no (server|leader|response)|the connection was lost)": nothing,
     r"^the agent has no token: it is anonymous until it enrols": nothing,
     r"^[\w ]+ has the address \S+ too": nothing,  # an earlier node of the same host, until that fails
     r"^subscription denied; answers continue from the cache": nothing,
