@@ -166,7 +166,7 @@ SUBJECTS = (
     subject(
         "members",
         "bootstrap, joins, moves and recovery",
-        4,
+        7,
         MANUAL + MEMBERS + STARTUP + core("transport server/peers"),
     ),
     subject(
@@ -317,6 +317,7 @@ JOBS = (
         "chart",
         "what the Helm chart renders, and the manifest that is generated from it",
         pytest(2, "extended and not processes", CHART_TESTS),
+        minutes=1,
         paths=CHART_TESTS
         + below("configs", "helm containers/kubernetes.yaml")
         + core("server/settings.py server/join_settings.py settings")
@@ -374,12 +375,14 @@ JOBS = (
         "holders",
         "programs with locks and recipes believe that they hold no more than the manual allows",
         f"{SIM}.agents --only holders --seeds 1..500 --jobs 2",
+        minutes=4,
         paths=core("client/_async client/recipes state/locks") + tests("correctness/sim/agents/holders"),
     ),
     extended(
         "operator",
         "a simulated operator follows the manual and all advice",
         f"{SIM}.agents.operator --seeds 1..200 --jobs 2",
+        minutes=5,
         paths=MEMBERS + BACKUPS + IDENTITY + tests("correctness/sim/agents/operator"),
     ),
     with_new_seed("raft", tests("unit/raft")),
@@ -495,6 +498,7 @@ JOBS = (
         f"{GUARANTEES} --seconds 30 --seed 1",
         f"{GUARANTEES} --seconds 20 --skip-read-index",
         f"{GUARANTEES} --target etcd --seed 1",
+        minutes=4,
         paths=ETCD + core("state/stream") + tests("correctness/etcd_guarantees"),
     ),
     third_party(
