@@ -447,6 +447,7 @@ JOBS = (
         "rm -rf build/release; git clone -q . build/release; make -C build/release release;"
         " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
         f"pytest -q -m extended {' '.join(PACKAGE_TESTS)}",
+        minutes=8,
         paths=("release", "systemd", "package_version.py", "pyproject.toml", "requirements.lock", *PACKAGE_TESTS),
         packages="lintian",
         conda_forge="helm",
