@@ -202,9 +202,26 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
         with opened(temporary) as backup:
             meta = backup.first.meta
         file = name(meta)
-        replace_with(temporary, file)
+        if owner is None:
+            replace_with(temporary, file)
+        else:  # in a shared directory, another save may have chosen the same name
+            while not _rename_if_unused(temporary, file):
+                file = name(meta)
         sync_directory(temporary.parent)  # before an older backup is removed
     return _Saved(file, meta, errors)
+
+
+def _rename_if_unused(temporary: Path, file: Path) -> bool:
+    """Rename a file, or return False if the new name exists. Without hard links, replace that name."""
+    try:
+        os.link(temporary, file, follow_symlinks=False)
+    except FileExistsError:
+        return False
+    except OSError:
+        replace_with(temporary, file)
+    else:
+        temporary.unlink()
+    return True
 
 
 def _give_away(descriptor: int, path: Path, directory: Path) -> None:

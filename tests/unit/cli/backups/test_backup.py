@@ -342,3 +342,21 @@ def test_rejected_timeline_does_not_prevent_a_restore() -> None:
     archive.timeline_commands.return_value = [BringPast(1), BringPast(2)]
     _import_timeline(ask, archive)
     ask.assert_called_once_with(request_types.write(BringPast(1)))
+
+
+def test_save_keeps_a_backup_that_took_its_name_meanwhile(
+    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    taken: list[Path] = []
+
+    def taken_after_the_check(path: Path) -> bool:
+        existed = path.exists()
+        if path.suffix == ".snap" and not taken:
+            taken.append(path)
+            path.write_bytes(b"another cluster's backup")
+        return existed
+
+    monkeypatch.setattr("coordd_cli.backups.files.exists", taken_after_the_check)
+    cli("backup", "save", "--keep", "5", str(tmp_path))
+    assert taken[0].read_bytes() == b"another cluster's backup"
+    assert [path.suffix for path in tmp_path.iterdir()] == [".snap", ".snap"]
