@@ -124,7 +124,7 @@ class Renderer:
         self._deferred: list[tuple[str, str]] = []
 
     def defer_warnings(self) -> None:
-        """With JSON output, hold back notes that begin with "warning: ", so that a failed command's
+        """Hold back notes that begin with "warning: " if the output is JSON, so that a failed command's
         stderr is one JSON object. The caller must call `flush_warnings` when the command exits."""
         self._defers_warnings = self.json
 

@@ -70,7 +70,7 @@ class Listeners:
 
     @property
     def join_port(self) -> int:
-        """The number of the join port, or 0 if the server has none."""
+        """Return the number of the join port, or 0 if the server has none."""
         return int(self.meeting.address.rpartition(":")[2]) if self.meeting is not None else 0
 
     def _log_refused_key(self, listener: str, key: str) -> None:

@@ -98,7 +98,7 @@ class LockSettings:
 
     @property
     def warning(self) -> str:
-        """A description of an option that does not have its full effect, or ""."""
+        """Describe an option that does not have its full effect, or return ""."""
         if self.lock_delay > 0 and self.as_consul:
             return "lock_delay has no effect on a Consul-compatible semaphore; use fenced=True"
         if self.lock_delay > MAX_LOCK_DELAY_S:
