@@ -81,11 +81,20 @@ class Metrics:
         )
 
     @property
+    def _rejected_files(self) -> str:
+        """Return a message if service files are rejected, or "". It omits the errors, which may quote secrets."""
+        if not (files := self.registry.registered.files.rejected):
+            return ""
+        more = f" and {len(files) - 1} more" if len(files) > 1 else ""
+        return f"rejected in services_dir: {files[0]}{more}; `coordctl reload` shows why"
+
+    @property
     def _problem(self) -> str:
         """Return the problem that is most likely the cause of any others, or ""."""
         admission = self.guard.problem or self._enrolment_problem
         catalog = self.anti_entropy.problem or (self.unwritable.problem if self.unwritable is not None else "")
-        return admission or catalog or self.cache.problem or self._detour or self.join_check.problem
+        servers = self.cache.problem or self._detour or self.join_check.problem
+        return admission or catalog or servers or self._rejected_files
 
     def info(self) -> Info:
         now = time.monotonic()

@@ -19,7 +19,8 @@ from coordd_agent.checks.tls import require_usable
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.services.config_warnings import definition_warnings
-from coordd_agent.services.registrations import NO_REGISTRATIONS, apply_files
+from coordd_agent.services.file_definitions import apply_files
+from coordd_agent.services.registrations import NO_REGISTRATIONS
 from coordd_agent.services.services_files import definition_files, read_all
 from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
 

@@ -266,6 +266,7 @@ MOVED: Mapping[str, Mapping[str, str]] = {
         "WAIT_MS": "coordd_agent.etcd.watch_delivery:WAIT_MS",
         "follow": "coordd_agent.etcd.watch_delivery:follow",
     },
+    "coordd_agent.services.registrations": {"apply_files": "coordd_agent.services.file_definitions:apply_files"},
     "coordd_agent.services.store": {"MAX_FILE_BYTES": "coordd.limits:AGENT_STATE_FILE.size"},
     "coordd_cli.main": {"app": "coordd_cli.program:app", "options": "coordd_cli.program:options"},
     "coordd_cli.sync.source": {

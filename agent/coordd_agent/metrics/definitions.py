@@ -284,8 +284,8 @@ AGENT_METRICS: tuple[Metric, ...] = (
     _label("token", "Whether the servers accept the agent's token."),
     _label(
         "problem",
-        "Why a cluster is refused, enrolment or anti-entropy fails, no token may write a service, or the leader "
-        "is reached only through followers; or empty.",
+        "Why a cluster is refused, enrolment or anti-entropy fails, no token may write a service, the leader "
+        "is reached only through followers, or a service file is rejected; or empty.",
     ),
     _gauge("uptime_ms", "milliseconds", "Time since the agent started."),
     _gauge("memory_bytes", "bytes", "Resident memory."),

@@ -106,6 +106,15 @@ class Persistence:
     def results(self) -> bytes | None:
         return read_small(self.directory / RESULTS_FILE)
 
+    def load_results(self, restore: Callable[[bytes], None]) -> None:
+        """Pass the saved check results to `restore`. An unreadable file is logged and ignored,
+        because the catalog has the results too."""
+        try:
+            if content := self.results:
+                restore(content)
+        except StorageError as error:
+            log.warning("%s is not used: %s", self.directory / RESULTS_FILE, error)
+
     def identity(self, *, with_token: bool) -> Saved:
         """Raises: StorageError."""
         try:

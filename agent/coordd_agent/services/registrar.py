@@ -14,18 +14,20 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
-from coordd.errors import CoorddError, DiskFullError, RequestError, StorageError
+from coordd import limits
+from coordd.errors import BusyError, CoorddError, DiskFullError, RequestError, StorageError
 from coordd.messages.validation import dns_fault
+from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
     LocalCheck,
     LocalService,
     Registrations,
-    apply_files,
     from_bytes,
     only_withdraws,
     remove_service,
@@ -45,6 +47,7 @@ MIN_CRITICAL_S = 60.0
 """Minimum time before a critical service is deregistered, as in Consul. The service may only be
 restarting."""
 REAP_INTERVAL_S = 5.0
+_MAINTENANCE_ENDED = "maintenance of service %s ended with its deregistration; it returns to DNS if it registers again"
 
 
 class _Waiting(NamedTuple):
@@ -105,8 +108,13 @@ class Registrar:
 
     async def _apply(self, waiting: list[_Waiting]) -> None:
         registered, errors = _applied(self._registry.registered, waiting)
+        content = to_bytes(registered)
+        if len(content) > limits.AGENT_STATE_FILE.size:
+            waiting = [_Waiting(partial(_within_file_limit, pending.change), pending.done) for pending in waiting]
+            registered, errors = _applied(self._registry.registered, waiting)
+            content = to_bytes(registered)
         try:
-            await self._save(to_bytes(registered))
+            await self._save(content)
         except StorageError as error:
             registered, errors = _applied(self._registry.registered, waiting, self._refusal_for(error))
             self._dirty = True
@@ -168,6 +176,14 @@ def _applied(
     return known, errors
 
 
+def _within_file_limit(change: Change, known: Registrations) -> Registrations:
+    """Apply a change, unless the agent could not read the saved result at its next start. Raises: RequestError."""
+    changed, limit = change(known), limits.AGENT_STATE_FILE
+    if len(to_bytes(changed)) > limit.size:
+        raise BusyError(f"this agent's registrations would exceed {limit.amount}, which is its limit; deregister some")
+    return changed
+
+
 def _warn_of_invalid_dns_names(registered: Registrations, before: Registrations) -> None:
     known = {service.definition.name for service in before.services.values()}
     for name in sorted({service.definition.name for service in registered.services.values()} - known):
@@ -185,6 +201,9 @@ def _log_changes(registered: Registrations, before: Registrations) -> None:
         log.info("service %s %s", key, what)
     if len(changed) > MAX_LINES:
         log.info("%d more services registered or deregistered", len(changed) - MAX_LINES)
+    ended = [key for key in before.maintenance if key in was and key not in now and before.services[key].container]
+    for key in ended[:MAX_LINES]:
+        log.warning(_MAINTENANCE_ENDED, key)
 
 
 def _resolve(done: "asyncio.Future[None]", error: RequestError | None) -> None:
@@ -254,16 +273,21 @@ class CriticalServices:
 
     async def _deregister(self, service_id: str, check_id: str) -> None:
         """Deregister a service, unless it recovers or registers again while the change waits in the queue."""
-        is_removed = False
+        is_removed = ends_maintenance = False
 
         def change(known: Registrations) -> Registrations:
-            nonlocal is_removed
+            nonlocal is_removed, ends_maintenance
             timer = self._timers.get(check_id)
             is_removed = timer is not None and timer.is_current(known) and timer.is_due(time.monotonic())
             if not is_removed:
                 return known
-            return (suspend_service if known.services[service_id].holders else remove_service)(known, service_id)
+            if known.services[service_id].holders:
+                return suspend_service(known, service_id)
+            ends_maintenance = service_id in known.maintenance
+            return remove_service(known, service_id)
 
         await self._registrar.change(change)
         if is_removed:
             log.warning("service %s deregistered: its check %s was critical for too long", service_id, check_id)
+            if ends_maintenance:
+                log.warning(_MAINTENANCE_ENDED, service_id)

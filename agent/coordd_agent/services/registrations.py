@@ -6,22 +6,26 @@ takes effect, and a failed change has no side effects.
 Services and checks come from files (`services_dir`), from requests over the local socket or HTTP,
 and from container labels. If two sources use the same id:
 
-- A file replaces a request's registration.
+- A file replaces a request's registration (`file_definitions.py`).
 - The local socket refuses to change a file's definition, because the next reload would undo the
   change.
 - An HTTP request overrides a file's definition until the next reload, as in Consul, whose clients
   register themselves under ids that also appear in files.
 - A container never replaces anything.
+
+A file's standalone check, which names its service by id, applies to a service from any source.
 """
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import reduce
 from typing import TypeVar
 
 import msgspec
 
 from coordd import limits
-from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, RequestError, StorageError
+from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, StorageError
 from coordd.messages.command import FieldValue, LaterFields, ServiceDefinition
 from coordd.messages.local import CheckSpec
 from coordd.messages.validation import (
@@ -107,6 +111,28 @@ class FileContent(msgspec.Struct, frozen=True):
     """Checks of the host itself, or of a service that may be defined in another file."""
 
 
+class FileDefinitions(msgspec.Struct, frozen=True):
+    """The content of a file, and its validated definitions by id."""
+
+    content: FileContent
+    services: Mapping[str, LocalService]
+    checks: Mapping[str, LocalCheck]
+    standalone: tuple[LocalCheck, ...]
+    """The checks that are defined outside of a service."""
+
+
+@dataclass(frozen=True)
+class LoadedFiles:
+    """The outcome of the last reload, which requests don't change. It is not saved, and it does not
+    count when registrations are compared."""
+
+    accepted: Mapping[str, FileDefinitions] = field(default_factory=dict, compare=False)
+    """The last accepted content of each file."""
+    rejected: tuple[str, ...] = field(default=(), compare=False)
+    standalone: Mapping[str, Mapping[str, LocalCheck]] = field(default_factory=dict, compare=False)
+    """The standalone checks of `accepted`, by service id and check id."""
+
+
 class Registrations(msgspec.Struct, frozen=True):
     services: Mapping[str, LocalService] = {}
     checks: Mapping[str, LocalCheck] = {}
@@ -114,6 +140,12 @@ class Registrations(msgspec.Struct, frozen=True):
     """Maintenance reasons by service id, with "" for the whole host."""
     kept_maintenance: Mapping[str, KeptMaintenance] = {}
     """By service id, oldest first. It applies again when the service returns."""
+    files: LoadedFiles = LoadedFiles()
+    orphaned_checks: Mapping[str, LocalCheck] = {}
+    """Checks that requests added to services which a rejected file may define. They are saved, but
+    not in effect."""
+    orphaned_maintenance: Mapping[str, str] = {}
+    """Likewise, the maintenance of those services."""
 
     def checks_of(self, service_id: str) -> dict[str, LocalCheck]:
         return {key: check for key, check in self.checks.items() if check.service_id == service_id}
@@ -143,7 +175,7 @@ def register(
     """Register a service, replacing any with the same id. Raises: InvalidError, ConflictError,
     BusyError.
 
-    The service keeps its holders if it still has their check.
+    The service keeps its holders if it still has their check, and the standalone checks of files.
 
     `keep_checks` keeps the service's existing checks in addition to the new ones. `as_consul`
     selects Consul's semantics:
@@ -151,9 +183,10 @@ def register(
     - A check id that another service uses moves to this service.
     - Check targets are not validated.
     - A service that a file defines is replaced until the next reload.
-    - Maintenance mode ends unless the checks are kept, because Consul implements it as a check.
+    - Unless the checks are kept, standalone checks are removed too. So is maintenance mode, which
+      Consul implements as a check.
     """
-    checks = _validated_checks(definition, tuple(specs), later, any_target=as_consul)
+    checks = validated_checks(definition, tuple(specs), later, any_target=as_consul)
     before = known.services.get(definition.id)
     if before is None and len(known.services) >= MAX_SERVICES:
         raise BusyError(f"this agent has {MAX_SERVICES} services, which is its limit; deregister some")
@@ -161,26 +194,50 @@ def register(
         raise ConflictError(
             f"service {definition.id} is defined in the configuration file {before.file}; change it there"
         )
+    replaces_all = as_consul and not keep_checks
+    standalone = {} if replaces_all else known.files.standalone.get(definition.id, {})
     others = {
         key: check
         for key, check in known.checks.items()
-        if check.service_id != definition.id or (keep_checks and key not in checks)
+        if check.service_id != definition.id or (key not in checks and (keep_checks or standalone.get(key) == check))
     }
     for key in checks.keys() & others.keys():
         if not as_consul:
-            raise ConflictError(f"check id {key} is in use by {_owner(others[key])}")
+            raise ConflictError(f"check id {key} is in use by {describe_owner(others[key])}")
         del others[key]
-    own = sum(check.service_id == definition.id for check in others.values()) + len(checks)
-    if own > _MAX_CHECKS_PER_SERVICE:
+    kept = [key for key, check in others.items() if check.service_id == definition.id and key not in standalone]
+    if len(kept) + len(checks) > _MAX_CHECKS_PER_SERVICE:
         raise InvalidError(f"service {definition.id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
-    known = _with_kept_maintenance(known, definition)
-    if as_consul and not keep_checks:
+    known = _with_kept_maintenance(_claim_orphans(known, definition.id), definition)
+    if replaces_all:
         known = _without_maintenance(known, definition.id)
     all_checks = others | {key: LocalCheck(spec, definition.id) for key, spec in checks.items()}
     shared = all_checks.get(holder_check(definition.id))
     holders = before.holders if before and shared and shared.spec.ttl_ms else {}
     service = LocalService(definition, token=token, later=dict(later), holders=holders)
-    return msgspec.structs.replace(known, services={**known.services, definition.id: service}, checks=all_checks)
+    changed = msgspec.structs.replace(known, services={**known.services, definition.id: service}, checks=all_checks)
+    return with_standalone_checks(changed, [definition.id]) if standalone and before is None else changed
+
+
+def with_standalone_checks(known: Registrations, service_ids: Iterable[str]) -> Registrations:
+    """Add the files' standalone checks to these new services, unless their check ids are in use."""
+    standalone = known.files.standalone
+    added = {key: check for service_id in service_ids for key, check in standalone.get(service_id, {}).items()}
+    return msgspec.structs.replace(known, checks={**added, **known.checks}) if added else known
+
+
+def _claim_orphans(known: Registrations, service_id: str) -> Registrations:
+    """Give a new service the orphaned maintenance of its id, and drop the orphaned checks of that id."""
+    if not (known.orphaned_checks or known.orphaned_maintenance):
+        return known
+    orphaned = dict(known.orphaned_maintenance)
+    claimed = {service_id: orphaned.pop(service_id)} if service_id in orphaned else {}
+    return msgspec.structs.replace(
+        known,
+        maintenance={**claimed, **known.maintenance},
+        orphaned_checks={key: check for key, check in known.orphaned_checks.items() if check.service_id != service_id},
+        orphaned_maintenance=orphaned,
+    )
 
 
 def _with_kept_maintenance(known: Registrations, definition: ServiceDefinition) -> Registrations:
@@ -218,8 +275,19 @@ def checks_with(known: Registrations, check_id: str) -> dict[str, LocalCheck]:
     exact = {check_id: known.checks[check_id]} if check_id in known.checks else {}
     prefix = _qualified_id(check_id, "")
     return exact | {
-        key: check for key, check in known.checks.items() if key.startswith(prefix) and key == prefix + check.service_id
+        key: check
+        for key, check in known.checks.items()
+        if key.startswith(prefix) and key == prefix + check.service_id and not _has_default_id(known, check)
     }
+
+
+def _has_default_id(known: Registrations, check: LocalCheck) -> bool:
+    """Return whether a file, container or holder gave the check the id `service:ID`. In a request,
+    that id may also be the qualified form of the id `service`."""
+    key, service = check.spec.id, known.services.get(check.service_id)
+    if service is None or key != holder_check(check.service_id):
+        return False
+    return bool(check.file or service.holders) or key in service.container_checks
 
 
 def _qualified_id(check_id: str, service_id: str) -> str:
@@ -248,11 +316,12 @@ def deregister(known: Registrations, service_id: str) -> Registrations:
 
 def remove_service(known: Registrations, service_id: str) -> Registrations:
     """Remove a service and its checks, until the next reload if a file defines it."""
-    return Registrations(
-        {key: entry for key, entry in known.services.items() if key != service_id},
-        {key: check for key, check in known.checks.items() if check.service_id != service_id},
-        {key: reason for key, reason in known.maintenance.items() if key != service_id},
-        _kept_for_others(known, service_id),
+    return msgspec.structs.replace(
+        known,
+        services={key: entry for key, entry in known.services.items() if key != service_id},
+        checks={key: check for key, check in known.checks.items() if check.service_id != service_id},
+        maintenance={key: reason for key, reason in known.maintenance.items() if key != service_id},
+        kept_maintenance=_kept_for_others(known, service_id),
     )
 
 
@@ -283,7 +352,7 @@ def add_check(known: Registrations, spec: CheckSpec, service_id: str = "") -> Re
     until the next reload. Raises: InvalidError, NotFoundError, BusyError."""
     if service_id and service_id not in known.services:
         raise NotFoundError(f'ServiceID "{service_id}" does not exist')
-    if error := _check_error(spec, any_target=True):
+    if error := check_error(spec, any_target=True):
         raise InvalidError(f"check {spec.id}: {error}")
     if spec.id not in known.checks and len(known.checks) >= MAX_CHECKS:
         raise BusyError(f"this agent has {MAX_CHECKS} checks, which is its limit; deregister some")
@@ -336,104 +405,12 @@ def _without_maintenance(known: Registrations, service_id: str) -> Registrations
     return msgspec.structs.replace(known, maintenance=left, kept_maintenance=_kept_for_others(known, service_id))
 
 
-# --- by files ---------------------------------------------------------------------------------------------------------
-
-
-def apply_files(
-    known: Registrations, contents: Sequence[FileContent], unreadable: Iterable[str] = ()
-) -> tuple[Registrations, dict[str, str]]:
-    """Replace the registrations that came from files. Returns the new ones and the error of each
-    rejected file.
-
-    A file with an error is rejected as a whole. Its previous registrations stay, and so do those of
-    an unreadable file, unless another file uses their ids now.
-    """
-    now = Registrations(
-        {key: entry for key, entry in known.services.items() if not entry.file},
-        {key: check for key, check in known.checks.items() if not check.file},
-    )
-    errors: dict[str, str] = {}
-    for content in contents:
-        try:
-            now = _with_file(now, content)
-        except RequestError as error:
-            errors[content.file] = error.text
-    for file in [*unreadable, *errors]:
-        try:
-            now = _with_file(now, _content_of(known, file))
-        except RequestError:
-            continue  # the error of this file is known already
-    orphans = {
-        key: check for key, check in now.checks.items() if check.service_id and check.service_id not in now.services
-    }
-    for key, check in orphans.items():
-        if check.file:
-            errors.setdefault(check.file, f"check {key} belongs to service {check.service_id}, which is not registered")
-    checks = {key: check for key, check in now.checks.items() if key not in orphans}
-    maintenance = {key: reason for key, reason in known.maintenance.items() if not key or key in now.services}
-    return Registrations(now.services, checks, maintenance, known.kept_maintenance), errors
-
-
-def _with_file(known: Registrations, content: FileContent) -> Registrations:
-    """Add the content of a file. Raises: InvalidError, ConflictError."""
-    services, checks = dict(known.services), dict(known.checks)
-    for service in content.services:
-        service_id = service.definition.id
-        named = _validated_checks(service.definition, service.checks, service.later, any_target=True)
-        if (before := services.get(service_id)) is not None:
-            if before.file == content.file:
-                raise ConflictError(f"two services in this file have the id {service_id}: ids must be unique")
-            if before.file:
-                raise ConflictError(f"service {service_id} is defined in {before.file} too")
-            # Checks added by requests belonged to the registration being replaced.
-            checks = {key: check for key, check in checks.items() if check.service_id != service_id}
-        services[service_id] = LocalService(service.definition, content.file, service.token, service.later)
-        _add_all(checks, named, service_id, content.file)
-    for check in content.checks:
-        if error := _check_error(check.spec, any_target=True):
-            raise InvalidError(f"check {check.spec.id}: {error}")
-        _add_all(checks, {check.spec.id: check.spec}, check.service_id, content.file)
-    return msgspec.structs.replace(known, services=services, checks=checks)
-
-
-def _add_all(checks: dict[str, LocalCheck], specs: Mapping[str, CheckSpec], service_id: str, file: str) -> None:
-    """Add a file's checks, replacing checks with the same ids that requests registered. Raises:
-    ConflictError if a file already defines one of them."""
-    for key, spec in specs.items():
-        if key in checks and checks[key].file:
-            raise ConflictError(f"check id {key} is in use by {_owner(checks[key])} too")
-        checks[key] = LocalCheck(spec, service_id, file)
-
-
-def _content_of(known: Registrations, file: str) -> FileContent:
-    own = {key: entry for key, entry in known.services.items() if entry.file == file}
-    checks = [check for check in known.checks.values() if check.file == file]
-    services = tuple(
-        _with_checks(service, [check.spec for check in checks if check.service_id == key])
-        for key, service in own.items()
-    )
-    return FileContent(file, services, tuple(check for check in checks if check.service_id not in own))
-
-
-def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWithChecks:
-    return ServiceWithChecks(
-        service.definition,
-        tuple(specs),
-        service.token,
-        service.later,
-        service.container,
-        service.holders,
-        service.digest,
-        service.container_checks,
-    )
-
-
 # --- by containers ----------------------------------------------------------------------------------------------------
 
 
 def with_named_checks(service: ServiceWithChecks) -> ServiceWithChecks:
     """Return the service with an id and a name for each check. Raises: InvalidError."""
-    named = _validated_checks(service.definition, service.checks, service.later, any_target=False)
+    named = validated_checks(service.definition, service.checks, service.later, any_target=False)
     return msgspec.structs.replace(service, checks=tuple(named.values()))
 
 
@@ -449,10 +426,12 @@ def apply_containers(
     """
     kept = {key: entry for key, entry in known.services.items() if not entry.container or entry.container in undecided}
     unchanged = {entry.definition.id for entry in services if _is_same(known.services.get(entry.definition.id), entry)}
+    wanted = {entry.definition.id for entry in services} if known.files.standalone else set()
     checks = {
         key: check
         for key, check in known.checks.items()
         if check.service_id in kept
+        or (check.file and check.service_id in wanted)
         or (before := known.services.get(check.service_id)) is None
         or (check.service_id in unchanged and not _is_from_container(check, before))
     }
@@ -472,7 +451,9 @@ def apply_containers(
     gone = known.services.keys() - kept.keys()
     checks = {key: check for key, check in checks.items() if check.service_id not in gone}
     maintenance = {key: reason for key, reason in known.maintenance.items() if key not in gone}
-    changed = Registrations(kept, checks, maintenance, known.kept_maintenance)
+    changed = msgspec.structs.replace(known, services=kept, checks=checks, maintenance=maintenance)
+    if added := kept.keys() - known.services.keys():
+        changed = with_standalone_checks(reduce(_claim_orphans, added, changed), added)
     return known if changed == known else changed, errors
 
 
@@ -499,13 +480,13 @@ def _conflict(
     if len(services) >= MAX_SERVICES:
         return f"this agent has {MAX_SERVICES} services, which is its limit"
     taken = next((checks[key] for key in own if key in checks and checks[key].service_id != service_id), None)
-    return f"check id {taken.spec.id} is in use by {_owner(taken)}" if taken else None
+    return f"check id {taken.spec.id} is in use by {describe_owner(taken)}" if taken else None
 
 
 # --- validation -------------------------------------------------------------------------------------------------------
 
 
-def _validated_checks(
+def validated_checks(
     definition: ServiceDefinition, specs: tuple[CheckSpec, ...], later: Mapping[str, FieldValue], *, any_target: bool
 ) -> dict[str, CheckSpec]:
     """Validate a service, and return its checks by id, with default ids and names filled in.
@@ -524,7 +505,7 @@ def _validated_checks(
         standard = f"service:{definition.id}" + (f":{number}" if number > 1 else "")
         name = spec.name or f"Service '{definition.name}' check"
         check = msgspec.structs.replace(spec, id=spec.id or standard, name=name)
-        if error := _check_error(check, any_target):
+        if error := check_error(check, any_target):
             raise InvalidError(f"check {number} of service {definition.id}: {error}")
         if check.id in named:
             raise InvalidError(f"service {definition.id} has two checks with the id {check.id}")
@@ -532,7 +513,7 @@ def _validated_checks(
     return named
 
 
-def _check_error(spec: CheckSpec, any_target: bool) -> str | None:
+def check_error(spec: CheckSpec, any_target: bool) -> str | None:
     """Return why a check is invalid, or None. `any_target` accepts an invalid target, such as a URL
     without http://, as Consul does: the check is then critical. Targets in TOML files are validated
     on load."""
@@ -547,7 +528,7 @@ def _check_error(spec: CheckSpec, any_target: bool) -> str | None:
     )
 
 
-def _owner(check: LocalCheck) -> str:
+def describe_owner(check: LocalCheck) -> str:
     where = f" (in {check.file})" if check.file else ""
     return (f"service {check.service_id}" if check.service_id else "this host") + where
 
@@ -566,6 +547,19 @@ class _Saved(msgspec.Struct, frozen=True):
     kept_maintenance: dict[str, KeptMaintenance] = {}
 
 
+def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWithChecks:
+    return ServiceWithChecks(
+        service.definition,
+        tuple(specs),
+        service.token,
+        service.later,
+        service.container,
+        service.holders,
+        service.digest,
+        service.container_checks,
+    )
+
+
 def to_bytes(known: Registrations) -> bytes:
     """Serialize the state that must survive a restart: everything that does not come from files."""
     by_service: dict[str, list[CheckSpec]] = {key: [] for key, service in known.services.items() if not service.file}
@@ -575,8 +569,10 @@ def to_bytes(known: Registrations) -> bytes:
             by_service[check.service_id].append(check.spec)
         elif not check.file:
             rest.append(check)
+    rest += [check for key, check in known.orphaned_checks.items() if key not in known.checks]
     services = tuple(_with_checks(known.services[key], specs) for key, specs in by_service.items())
-    saved = _Saved(VERSION, services, tuple(rest), dict(known.maintenance), dict(known.kept_maintenance))
+    maintenance = {**known.orphaned_maintenance, **known.maintenance}
+    saved = _Saved(VERSION, services, tuple(rest), maintenance, dict(known.kept_maintenance))
     return msgspec.json.encode(saved)
 
 

@@ -69,6 +69,9 @@ class CheckRunner:
                 self._timers.pop(check_id, None)
                 self._aliases.pop(check_id, None)
                 changed.add(check_id)
+                # Only a longer TTL renews: a sidecar may keep registering an application that has died.
+                if now is not None and 0 < state.spec.ttl_ms < now.spec.ttl_ms:
+                    self._registry.set_deadline(check_id, wall_now + now.spec.ttl_ms / 1000)
         for check_id, state in wanted.items():
             if check_id not in self._tasks:
                 # A saved result may be out of date: the host may have been rebooted. As in Consul, a

@@ -221,6 +221,27 @@ def test_service_file_takes_over_and_removes_a_registered_service(agent: AgentPr
     wait_for(lambda: not services(agent), "the catalog to follow")
 
 
+def test_start_with_an_invalid_file_and_damaged_results_keeps_maintenance(agent: AgentProcess) -> None:
+    file, results = agent.services_dir / "web.toml", agent.data / "ttl-reports.json"
+    file.write_text('[[services]]\nname = "web"\n')
+    agent.start()
+    assert coordctl(agent.cluster, "services", "maintenance", "on", "web", agent=agent).returncode == 0
+    agent.kill()
+    file.write_text('[[services]]\nname = "web\n')
+    results.write_text("{")
+    agent.start()
+    assert any(str(results) in warning for warning in agent.events("warning"))
+
+    def problem() -> str:
+        return coordctl(agent.cluster, "info", "problem", agent=agent).stdout.strip()
+
+    wait_for(lambda: str(file) in problem() and not services(agent), "the file to be reported")
+    file.write_text('[[services]]\nname = "web"\n')
+    agent.reload()
+    wait_for(lambda: services(agent) == {"web"} and not problem(), "the repaired file to be loaded")
+    assert checks(agent)["_service_maintenance:web"] == "critical"
+
+
 def test_reload_prints_what_it_ignored_and_what_needs_a_restart(agent: AgentProcess) -> None:
     agent.start()
     (agent.services_dir / "a.hcl").write_text('service { name = "a.b" }\ncheks = []\n')

@@ -7,7 +7,8 @@ import pytest
 
 from coordd.errors import ConfigError
 from coordd.settings.config import load
-from coordd_agent.services.registrations import NO_REGISTRATIONS, apply_files
+from coordd_agent.services.file_definitions import apply_files
+from coordd_agent.services.registrations import NO_REGISTRATIONS
 from coordd_agent.services.services_files import read_files
 from coordd_agent.settings import AgentSettings, ServicesFile
 from tests.unit.settings import registration_settings

@@ -30,12 +30,12 @@ from coordd_agent.checks.schedule import (
     shorten,
 )
 from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.registrations import (
     FileContent,
     LocalCheck,
     ServiceWithChecks,
     add_check,
-    apply_files,
     deregister,
     set_maintenance,
 )

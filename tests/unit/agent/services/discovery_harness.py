@@ -159,8 +159,7 @@ class DiscoveryHarness:
         persistence.begin_run(run)
         self.anti_entropy = AntiEntropy(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
         self.runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
-        if results := persistence.results:
-            self.registry.restore_results(results, time.time())
+        persistence.load_results(lambda results: self.registry.restore_results(results, time.time()))
         self.registrar = Registrar(self.registry, persistence, None, self._files())
         self._critical = CriticalServices(self.registry, self.registrar)
         self._is_running = True

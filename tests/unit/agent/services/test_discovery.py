@@ -82,6 +82,13 @@ def test_registering_again_restarts_the_deregistration_timer(host: DiscoveryHarn
     assert statuses(host) == {}
 
 
+def test_reload_of_an_unchanged_file_restarts_the_deregistration_timer(host: DiscoveryHarness) -> None:
+    for _ in range(2):
+        reload(host, ServiceWithChecks(SHOP, (TCP,)))
+        host.wait(50)
+    assert statuses(host) == {"shop": "critical"}
+
+
 def test_registration_that_is_being_saved_prevents_deregistration(host: DiscoveryHarness) -> None:
     put(host, TCP)
     host.wait(65 - host.now - DISK_S / 2)
@@ -121,6 +128,22 @@ def test_expired_ttl_check_stays_critical_after_restart(
     host.report("ttl", "passing")
     host.wait(0.1)
     assert statuses(host) == {"shop": "passing"}
+
+
+@pytest.mark.parametrize(
+    ("after_s", "ttl_ms", "status"), [(6, 600_000, "passing"), (6, TTL.ttl_ms, "critical"), (12, 600_000, "critical")]
+)
+def test_only_a_longer_ttl_extends_an_unexpired_report(
+    host: DiscoveryHarness, after_s: int, ttl_ms: int, status: str
+) -> None:
+    put(host, TTL)
+    host.report("ttl", "passing")
+    host.wait(after_s)
+    put(host, msgspec.structs.replace(TTL, ttl_ms=ttl_ms))
+    host.wait(6)
+    assert statuses(host) == {"shop": status}
+    restart(host)
+    assert statuses(host) == {"shop": status}
 
 
 def test_restart_does_not_extend_the_initial_ttl(host: DiscoveryHarness) -> None:

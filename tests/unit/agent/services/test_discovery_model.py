@@ -148,7 +148,7 @@ class Discovery(RuleBasedStateMachine):
             check.set(check.status, now)
 
     def followed(self, key: str, registered: LocalCheck) -> ModelCheck:
-        """Return the check after a registration. A result stays, and so does the time at which it expires."""
+        """Return the check after a registration. A result stays, and so does its expiry unless the TTL grows."""
         spec, check = registered.spec, self.checks.get(key)
         if check is None:
             check = ModelCheck(registered, spec.status)
@@ -157,6 +157,9 @@ class Discovery(RuleBasedStateMachine):
             is_changed = (check.registered.spec, check.registered.service_id) != (spec, registered.service_id)
             if is_changed and not self.is_starting:
                 check.expires_at = math.inf
+        is_longer = 0 < check.registered.spec.ttl_ms < spec.ttl_ms
+        if is_longer and not self.is_starting:
+            check.expires_at = math.inf
         check.registered = registered
         check.expires_at = min(check.expires_at, self.host.now + spec.ttl_ms / 1000) if spec.ttl_ms else math.inf
         return check

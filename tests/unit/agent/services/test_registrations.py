@@ -5,11 +5,13 @@ import pytest
 
 from coordd.errors import ConflictError, InvalidError, NotFoundError, StorageError
 from coordd.messages.command import ServiceDefinition
-from coordd.messages.local import CheckSpec
+from coordd.messages.local import CheckSpec, RegisterService
 from coordd.services.service import SERVICE, Field
 from coordd.settings.config import Setting
 from coordd.settings.formats import Format
 from coordd_agent.services import registrations
+from coordd_agent.services.file_definitions import apply_files
+from coordd_agent.services.holders import join
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
     FileContent,
@@ -18,7 +20,7 @@ from coordd_agent.services.registrations import (
     ServiceWithChecks,
     add_check,
     apply_containers,
-    apply_files,
+    checks_with,
     deregister,
     from_bytes,
     register,
@@ -27,6 +29,7 @@ from coordd_agent.services.registrations import (
     set_maintenance,
     to_bytes,
     with_named_checks,
+    with_unique_ids,
 )
 
 WEB, DB = ServiceDefinition("web", "web", port=80), ServiceDefinition("db", "db")
@@ -99,6 +102,16 @@ def test_standalone_checks() -> None:
         remove_check(known, "x")
     with pytest.raises(NotFoundError, match='ServiceID "web" does not exist'):
         add_check(known, CheckSpec(id="c", name="c", tcp="h:1"), "web")
+
+
+def test_check_id_service_does_not_match_default_ids_of_files_containers_and_holders() -> None:
+    known = loaded(NO_REGISTRATIONS, in_file("a.toml", DB, TTL))
+    known, _ = apply_containers(known, [in_container("web", TTL)])
+    known = join(known, RegisterService(WEB, (TTL,), holder="worker"), set(), 0)
+    for key in "ab":
+        specs = with_unique_ids(known, key, [CheckSpec(id="service", ttl_ms=1000)])
+        known = register(known, ServiceDefinition(key, key), specs, as_consul=True)
+    assert list(checks_with(known, "service")) == ["service", "service:b"]
 
 
 def test_maintenance_keeps_its_first_reason() -> None:

@@ -8,19 +8,22 @@ from typing import Any
 
 import pytest
 
-from coordd.errors import InvalidError, NotFoundError, StorageError
+from coordd import limits
+from coordd.errors import BusyError, InvalidError, NotFoundError, StorageError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.services import check_log
 from coordd_agent.services import registrar as registrar_module
+from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.persistence import Persistence
-from coordd_agent.services.registrar import MAX_LINES, CriticalServices, Registrar
+from coordd_agent.services.registrar import MAX_LINES, Change, CriticalServices, Registrar
 from coordd_agent.services.registrations import (
     FileContent,
     Registrations,
     ServiceWithChecks,
-    apply_files,
+    apply_containers,
     deregister,
+    from_bytes,
     register,
     set_maintenance,
 )
@@ -196,6 +199,35 @@ async def test_invalid_file_is_logged_at_each_reload(tmp_path: Path, caplog: pyt
     assert all(f"{tmp_path / 'web.toml'}: is empty" in line for line in messages)
 
 
+async def test_maintenance_that_ends_with_a_container_is_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    registrar = Registrar(Registry(), Persistence(tmp_path), None, Files([], {}))
+    async with running(registrar.run()):
+        await registrar.change(lambda known: apply_containers(known, [ServiceWithChecks(WEB, container="c")])[0])
+        await registrar.change(partial(set_maintenance, service_id="web", reason="new disk"))
+        await registrar.change(lambda known: apply_containers(known, [])[0])
+    assert "maintenance of service web ended" in caplog.text
+
+
+# --- the size of the saved registrations ---
+
+
+async def test_change_that_exceeds_the_file_limit_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "AGENT_STATE_FILE", limits.AGENT_STATE_FILE._replace(size=8000))
+    registry, persistence = Registry(), Persistence(tmp_path)
+    registrar = Registrar(registry, persistence, None, Files([], {}))
+
+    def put(key: str, size: int) -> Change:
+        return partial(register, definition=ServiceDefinition(key, key), specs=[CheckSpec(udp="h:1", body="x" * size)])
+
+    async with running(registrar.run()):
+        changes = map(registrar.change, (put("a", 4000), put("b", 4000), put("c", 1)))
+        results = await asyncio.gather(*changes, return_exceptions=True)
+    assert [type(result) for result in results] == [type(None), BusyError, type(None)]
+    assert from_bytes(persistence.registrations or b"").services.keys() == registry.services.keys() == {"a", "c"}
+
+
 # --- deregistration of critical services ---
 
 
@@ -236,14 +268,18 @@ def test_success_restarts_the_timer() -> None:
     assert services.due(1111.0)
 
 
-async def test_service_is_deregistered_even_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_service_is_deregistered_even_if_a_file_defines_it(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(registrar_module, "MIN_CRITICAL_S", 0.05)
     monkeypatch.setattr(registrar_module, "REAP_INTERVAL_S", 0.01)
     registry, services = watched(1, 0)
     check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=1)
     file = FileContent("x.toml", (ServiceWithChecks(ServiceDefinition("db", "db"), (check,)),))
     registry.adopt(apply_files(registry.registered, [file])[0])
+    registry.adopt(set_maintenance(registry.registered, "db", "new disk"))
     async with running(services.run()):
         await eventually(lambda: registry.services.keys() == {"s0", "s1"})
+    assert "maintenance of service db ended" in caplog.text
     registry.adopt(apply_files(registry.registered, [file])[0])
     assert "db" in registry.services, "the next reload defines it again"

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.check import CheckSpec
-from coordd_agent.services.registrations import NO_REGISTRATIONS, Registrations, apply_files
+from coordd_agent.services.file_definitions import apply_files
+from coordd_agent.services.registrations import NO_REGISTRATIONS, Registrations
 from coordd_agent.services.services_files import read_files
 
 
