@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import io
 import os
 import signal
 from collections.abc import Sequence
@@ -11,7 +12,7 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus
 from coordd.services.check_kinds import IN_CONTAINER
 from coordd_agent.checks.network import Network
-from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome
+from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome, captured_header
 
 _MAX_WRITTEN_BYTES = 16 * 1024 * 1024
 """A program that writes more is killed, because reading its output costs the agent time."""
@@ -65,16 +66,14 @@ class Result(NamedTuple):
 async def run_program(arguments: Sequence[str]) -> Result:
     """Run a program. Its whole process group is killed when it exits or this call is cancelled.
     Raises: OSError if the program can't be started."""
-    start = asyncio.get_running_loop().subprocess_exec(
-        _Program, *arguments, stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.STDOUT, start_new_session=True
-    )
-    starting = asyncio.ensure_future(start)
+    program = _Program()
+    starting = asyncio.ensure_future(_start(arguments, program))
     try:
-        _, program = await asyncio.shield(starting)
+        await asyncio.shield(starting)
         await program.done.wait()
     finally:
         # Wait for the start even if cancelled. asyncio would kill only the program, not the processes that it has started.
-        transport, program = await starting
+        transport, pipe = await starting
         # The program may exit before the rest of its process group. The group id is not reused
         # while it has members.
         with contextlib.suppress(ProcessLookupError):
@@ -83,9 +82,45 @@ async def run_program(arguments: Sequence[str]) -> Result:
             async with asyncio.timeout(_KILL_WAIT_S):
                 await program.exited.wait()
                 await program.output_closed.wait()
+        pipe.close()
         transport.close()
     code = transport.get_returncode()
     return Result(-signal.SIGKILL if code is None else code, program.output())
+
+
+async def _start(
+    arguments: Sequence[str], program: "_Program"
+) -> tuple[asyncio.SubprocessTransport, asyncio.ReadTransport]:
+    """Start a program with a pipe as its output. For `subprocess.PIPE`, uvloop would pass a socket,
+    which a script can't open as /dev/stdout or /dev/stderr. Raises: OSError."""
+    loop = asyncio.get_running_loop()
+    read_end, write_end = os.pipe()
+    with contextlib.ExitStack() as on_error, io.FileIO(write_end, "w"):
+        reader = on_error.enter_context(io.FileIO(read_end))
+        pipe, _ = await loop.connect_read_pipe(lambda: _Output(program), reader)
+        on_error.pop_all()
+        on_error.callback(pipe.close)
+        transport, _ = await loop.subprocess_exec(
+            lambda: program,
+            *arguments,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=write_end,
+            stderr=write_end,
+            start_new_session=True,
+        )
+        on_error.pop_all()
+    return transport, pipe
+
+
+class _Output(asyncio.Protocol):
+    def __init__(self, program: "_Program") -> None:
+        self._program = program
+
+    def data_received(self, data: bytes) -> None:
+        self._program.add_output(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._program.output_closed.set()
 
 
 class _Program(asyncio.SubprocessProtocol):
@@ -98,15 +133,12 @@ class _Program(asyncio.SubprocessProtocol):
         self._kept = bytearray()
         self._written = 0
 
-    def pipe_data_received(self, fd: int, data: bytes) -> None:
+    def add_output(self, data: bytes) -> None:
         self._written += len(data)
         self._kept += data
         del self._kept[:-MAX_OUTPUT_BYTES]
         if self._written > _MAX_WRITTEN_BYTES:
             self.done.set()
-
-    def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        self.output_closed.set()
 
     def process_exited(self) -> None:
         self.exited.set()
@@ -115,5 +147,5 @@ class _Program(asyncio.SubprocessProtocol):
     def output(self) -> str:
         text = self._kept.decode(errors="replace")
         if self._written > len(self._kept):
-            return f"Captured {len(self._kept)} of {self._written} bytes\n...\n{text}"
+            return captured_header(len(self._kept), self._written) + text
         return text

@@ -18,6 +18,7 @@ from coordd.settings.passwords import mask_text
 
 MAX_OUTPUT_BYTES = 4096
 _ERROR_NUMBER = re.compile(r"\A\[Errno -?\d+\] ")
+_CAPTURED = re.compile(r"Captured \d+ of (\d{1,20}) bytes\n\.\.\.\n")
 FIRST_RESULT_S = 3.0
 """The first runs are spread over this time, or hundreds of checks would start at once."""
 
@@ -33,9 +34,21 @@ Report: TypeAlias = Callable[[str, CheckStatus, str], None]
 
 
 def shorten(text: str) -> str:
-    """Truncate to MAX_OUTPUT_BYTES of UTF-8, keeping the start, which says what went wrong."""
+    """Truncate to MAX_OUTPUT_BYTES of UTF-8, keeping the start, which says what went wrong. A
+    program's output that begins with `captured_header` keeps its end instead."""
     data = text.encode(errors="replace")
-    return text if len(data) <= MAX_OUTPUT_BYTES else data[:MAX_OUTPUT_BYTES].decode(errors="ignore")
+    if len(data) <= MAX_OUTPUT_BYTES:
+        return text
+    if header := _CAPTURED.match(text):
+        written = int(header[1])
+        kept = MAX_OUTPUT_BYTES - len(captured_header(MAX_OUTPUT_BYTES, written))
+        return captured_header(kept, written) + data[-kept:].decode(errors="ignore")
+    return data[:MAX_OUTPUT_BYTES].decode(errors="ignore")
+
+
+def captured_header(kept: int, written: int) -> str:
+    """Return Consul's notice that only the end of a program's output follows."""
+    return f"Captured {kept} of {written} bytes\n...\n"
 
 
 class Thresholds:
