@@ -1,12 +1,12 @@
 """Checks of this host: its disks, load, memory, processes and open ports."""
 
+import os
 from collections import Counter
 from pathlib import Path
 
 import psutil
 
 from coordd.messages.check import CheckSpec
-from coordd.processes.cgroup import cpus
 from coordd.processes.cgroup import memory as memory_usage
 from coordd.processes.file_access import exists
 from coordd.services.check_kinds import limits_of, split_port
@@ -16,6 +16,8 @@ from coordd_agent.checks.schedule import Outcome
 TABLES = Path("/proc/net")
 _LISTENING = {"tcp": "0A", "udp": "07"}
 """The state of a listening socket in the kernel's tables."""
+_KERNEL_NAME_BYTES = 15
+"""The kernel truncates the name of a process to this length."""
 
 
 def apply_thresholds(spec: CheckSpec, percent: float, text: str) -> Outcome:
@@ -38,8 +40,9 @@ async def disk(spec: CheckSpec, network: Network) -> Outcome:
 
 
 async def load(spec: CheckSpec, network: Network) -> Outcome:
-    """Check the five-minute load average per CPU."""
-    average, available = psutil.getloadavg()[1], cpus()
+    """Check the five-minute load average per CPU. The average is the host's, even in a container,
+    so a container's CPU quota does not apply."""
+    average, available = psutil.getloadavg()[1], psutil.cpu_count() or 1
     return apply_thresholds(spec, 100 * average / available, f"load: {average:.2f} on {available:g} CPUs")
 
 
@@ -56,7 +59,20 @@ async def process(spec: CheckSpec, network: Network) -> Outcome:
 
 def _process_names() -> Counter[str]:
     """Count running processes by name, excluding zombies."""
-    return Counter(item.info["name"] for item in psutil.process_iter(["name"]) if _is_running(item))
+    return Counter(name for item in psutil.process_iter(["name"]) if _is_running(item) for name in _names_of(item))
+
+
+def _names_of(item: psutil.Process) -> set[str]:
+    """Return the name of a process, and also the full name of a script whose name is truncated.
+    psutil only restores the full name of a binary."""
+    name = item.info["name"] or ""
+    if len(os.fsencode(name)) != _KERNEL_NAME_BYTES:
+        return {name}
+    try:
+        paths = item.cmdline()[1:3]  # the script follows its interpreter and at most one option
+    except psutil.Error:
+        return {name}
+    return {name, *[full for full in map(os.path.basename, paths) if full.startswith(name)][:1]}
 
 
 def _is_running(item: psutil.Process) -> bool:

@@ -13,6 +13,7 @@ import functools
 import ipaddress
 import os
 import socket
+import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -48,14 +49,15 @@ class Threads:
 
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function, or wait for the same call if it is already running. Raises: OSError if
-        too many calls are running; also what the function raises."""
+        too many calls are running; RuntimeError if no thread can be started; also what the function raises."""
         key = (function, arguments)
         running = self._running.get(key)
         if running is None:
             if len(self._running) >= self._maximum:
                 raise OSError(f"{self._maximum} other DNS lookups on this host are still running")
-            running = self._running[key] = asyncio.get_running_loop().create_future()
+            running = asyncio.get_running_loop().create_future()
             threading.Thread(target=self._work, args=(running, key), daemon=True).start()
+            self._running[key] = running  # only now, because a thread may fail to start
         result: T = (await asyncio.shield(running))()
         return result
 
@@ -135,19 +137,31 @@ class Network:
         addresses = await self.addresses(host, port)
         if public_only:
             addresses = without_link_local(host, addresses)
+        name = spec.tls_server_name or host
+        try:
+            stream = await self._open(addresses, spec, tls, name.removesuffix(".") or name, alpn)
+        except ssl.SSLCertVerificationError:
+            if not name.endswith("."):
+                raise
+            # RFC 5280 allows no trailing dot in a certificate's names, but some have one.
+            stream = await self._open(addresses, spec, tls, name, alpn)
+        try:
+            yield stream
+        finally:
+            stream.writer.transport.abort()
+
+    async def _open(
+        self, addresses: Sequence[Address], spec: CheckSpec, tls: bool, server_name: str, alpn: str
+    ) -> Stream:
         connected = await _connect_first(addresses, spec.timeout_ms / 1000 / len(addresses))
         secured: Mapping[str, Any] = {}
         if tls:
             secured = {
                 "ssl": tls_context(spec, alpn, self._tls),
-                "server_hostname": spec.tls_server_name or host,
+                "server_hostname": server_name,
                 "ssl_handshake_timeout": spec.timeout_ms / 1000,
             }
-        reader, writer = await asyncio.open_connection(sock=connected, limit=_MAX_LINE_BYTES, **secured)
-        try:
-            yield Stream(reader, writer)
-        finally:
-            writer.transport.abort()
+        return Stream(*await asyncio.open_connection(sock=connected, limit=_MAX_LINE_BYTES, **secured))
 
     def connect_to(
         self, host_port: str, spec: CheckSpec, alpn: str = ""

@@ -31,7 +31,7 @@ def memory(files: Path = _FILES) -> Memory:
     machine = psutil.virtual_memory()
     limit = _number(files, _LIMIT)
     if limit is None or limit >= machine.total:
-        return Memory(machine.total, machine.used)
+        return Memory(machine.total, machine.total - machine.available)  # in psutil 6.1, `used` omits shared memory
     # The kernel reclaims inactive page cache before it runs out of memory. The usage includes child cgroups, and in
     # cgroup v1 only the `total_` statistics do.
     statistics = dict(line.split() for line in _text(files, _STATISTICS).splitlines())

@@ -73,3 +73,10 @@ def test_machine_totals_apply_without_limits(tmp_path: Path, files: dict[str, st
     write(tmp_path, files)
     assert memory(tmp_path).total == psutil.virtual_memory().total
     assert cpus(tmp_path) == psutil.cpu_count()
+
+
+def test_shared_memory_counts_as_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In psutil 6.1, `used` leaves out shared memory."""
+    machine = psutil.virtual_memory()._replace(total=1000 * MIB, used=100 * MIB, available=100 * MIB)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: machine)
+    assert memory(tmp_path).percent == 90

@@ -8,21 +8,25 @@ import socket
 import ssl
 import subprocess
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
+import uvloop
 from hpack import Encoder
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame, SettingsFrame
 
 from coordd.messages.check import CheckSpec
+from coordd.processes import cgroup
 from coordd.services.check_kinds import KINDS, limits_of
 from coordd_agent.checks.host import apply_thresholds, disk, listener, load, memory, process
 from coordd_agent.checks.http2 import grpc, h2ping
 from coordd_agent.checks.network import Network, udp
 from coordd_agent.checks.programs import script, systemd
+from coordd_agent.checks.schedule import shorten
 from coordd_agent.services.runner import Probe, probe_of
 from tests.support.check_targets import Handler, answering, listening, refusing
 from tests.support.ports import own_ports
@@ -201,14 +205,29 @@ def shell(command: str) -> CheckSpec:
         ("kill -9 $$", "critical", "ended by signal 9"),
         ("seq 100000", "passing", "\n99999\n100000\n"),
         ("yes", "critical", "y\n"),
+        ("set -e; echo well >/dev/stdout", "passing", "well\n"),
+        ("echo down >/dev/stderr || exit 1; exit 2", "critical", "down\n"),
     ],
 )
-async def test_script_exit_code_sets_the_status(command: str, status: str, output: str) -> None:
-    outcome = await script(shell(command), NETWORK)
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_script_exit_code_sets_the_status(
+    new_loop: Callable[[], asyncio.AbstractEventLoop], command: str, status: str, output: str
+) -> None:
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        outcome = runner.run(script(shell(command), NETWORK))
     assert outcome.status == status
     assert outcome.output.endswith(output)
     assert len(outcome.output) < 5000
     assert outcome.output.startswith("Captured 4096 of ") == (command in ("yes", "seq 100000"))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("command", ["seq 100000", "yes é | head -n 9000", r"head -c 9000 /dev/zero | tr '\0' '\377'"])
+async def test_long_script_output_keeps_its_last_line(command: str) -> None:
+    output = shorten((await script(shell(f"{command}; echo the reason"), NETWORK)).output)
+    assert output.startswith("Captured ")
+    assert output.endswith("the reason\n")
+    assert len(output.encode()) <= 4096
 
 
 def has_ended(process: int) -> bool:
@@ -332,6 +351,50 @@ def test_process_check_counts_live_processes_by_name(tmp_path: Path) -> None:
             assert look()[0] == "passing", "only the main thread has exited"
         finally:
             threaded.kill()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "first_line", ["", "#!/bin/sh", "#!/bin/sh -e"], ids=["binary", "script", "script with option"]
+)
+async def test_process_check_finds_a_long_name(first_line: str, tmp_path: Path) -> None:
+    name = f"{os.getpid()}-with-a-long-name"
+    program = tmp_path / name
+    if first_line:
+        program.write_text(f"{first_line}\nread line\n")
+        program.chmod(0o700)
+    else:
+        program.symlink_to(shutil.which("sh") or "")
+    running = await asyncio.create_subprocess_exec(program, stdin=subprocess.PIPE)
+    try:
+        await eventually(lambda: psutil.Process(running.pid).cmdline())
+        assert await process(CheckSpec(process=name), NETWORK) == ("passing", f"1 processes are named {name}")
+        assert (await process(CheckSpec(process=name + "2"), NETWORK)).status == "critical"
+        if first_line:
+            assert (await process(CheckSpec(process=name[:15]), NETWORK)).status == "passing"
+    finally:
+        running.kill()
+        await running.wait()
+
+
+async def test_check_recovers_after_a_thread_could_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    spec, network = CheckSpec(disk="/"), Network(allow_link_local=False)
+    with monkeypatch.context() as patched:
+        patched.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(RuntimeError):
+            await disk(spec, network)
+    async with asyncio.timeout(20):
+        assert "% used" in (await disk(spec, network)).output
+
+
+async def test_load_of_the_host_is_divided_by_the_cpus_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cgroup, "_text", lambda files, names: "50000 100000")
+    monkeypatch.setattr(psutil, "cpu_count", lambda: 16)
+    monkeypatch.setattr(psutil, "getloadavg", lambda: (4.0, 4.0, 4.0))
+    assert await load(CheckSpec(load=True), NETWORK) == ("passing", "load: 4.00 on 16 CPUs")
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
