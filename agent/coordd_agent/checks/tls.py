@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from coordd.access.trusted_cas import load_trusted_cas
 from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
 from coordd_agent.settings import CheckSettings
@@ -61,11 +62,11 @@ def _tls_context(
         context.verify_mode = ssl.CERT_NONE
     elif ca:
         try:
-            context.load_verify_locations(ca.path)
+            load_trusted_cas(context, ca.path)
         except OSError as error:
             raise _unusable(f"CA file {ca.path}", error) from error
     else:
-        context.load_default_certs()
+        load_trusted_cas(context)
     if cert and key:
         try:
             # Without a password, OpenSSL would ask for one on the terminal if the key is encrypted.

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from coordd import limits
+from coordd.access.trusted_cas import load_trusted_cas
 from coordd.errors import ConfigError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
@@ -253,7 +254,7 @@ def _create_context(settings: TlsSettings) -> ssl.SSLContext:
         context.load_cert_chain(str(cert), key, password="")
     if ca is not None:
         with _as_config_error(f"client_ca_file {ca}"):
-            context.load_verify_locations(ca)
+            load_trusted_cas(context, ca)
         context.verify_mode = ssl.CERT_REQUIRED
     return context
 

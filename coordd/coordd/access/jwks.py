@@ -28,6 +28,7 @@ from coordd.access.key_sources import (
     Url,
     parse_url,
 )
+from coordd.access.trusted_cas import load_trusted_cas
 
 MAX_REDIRECTS = 3
 _MIN_RSA_BITS = 2048
@@ -165,12 +166,11 @@ def _get(url: Url, ca_cert: str, deadline: float) -> tuple[int, str, bytes]:
 def _tls_context(ca_cert: str) -> ssl.SSLContext:
     """Return a context that trusts only these certificates, or the system's if there are none."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, an intermediate CA is enough
     if not ca_cert:
-        context.load_default_certs()
+        load_trusted_cas(context)
         return context
     try:
-        context.load_verify_locations(cadata=ca_cert.encode("ascii", "ignore").decode())  # comments may be UTF-8
+        load_trusted_cas(context, pem=ca_cert.encode("ascii", "ignore").decode())  # comments may be UTF-8
     except (ssl.SSLError, ValueError) as error:
         raise FetchError("the CA certificate is not valid PEM") from error
     return context

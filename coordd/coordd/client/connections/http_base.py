@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coordd import limits
+from coordd.access.trusted_cas import load_trusted_cas
 from coordd.client import request_types, settings
 from coordd.client.protocol import blocking_query
 from coordd.client.protocol.calls import policy_of, require_decodable, require_forwardable
@@ -91,11 +92,10 @@ class Tls:
         if not self.verify:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         elif self.ca_file or self.ca_dir:
-            _load_pem(self.ca_file, context.load_verify_locations)
-            for file in _files(self.ca_dir):
-                _load_pem(file, context.load_verify_locations)
+            for file in (self.ca_file, *_files(self.ca_dir)):
+                _load_pem(file, lambda path: load_trusted_cas(context, path))
         else:
-            context.load_default_certs()
+            load_trusted_cas(context)
         if self.key_file and not self.cert_file:
             raise ConfigError(f"{self.key_file} is a client key, but no client certificate was given")
         # `load_cert_chain` would name the certificate in its error.
