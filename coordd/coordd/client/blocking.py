@@ -283,8 +283,9 @@ class Client(AnyClient):
         subscribed = Subscribed(self, callback)
         with self._lock:
             if self._views_thread is None:
-                self._views_thread = threading.Thread(target=self._run_callbacks, name="coordd-views", daemon=True)
-                self._views_thread.start()
+                thread = threading.Thread(target=self._run_callbacks, name="coordd-views", daemon=True)
+                thread.start()
+                self._views_thread = thread  # only now, because a thread may fail to start
 
         def begin(now: float) -> None:
             try:

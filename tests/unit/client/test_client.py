@@ -303,6 +303,20 @@ def test_failing_callback_does_not_end_the_subscription(caplog: pytest.LogCaptur
     assert "planted" in caplog.text
 
 
+def test_subscription_works_after_a_thread_could_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    views: list[View | CoorddError] = []
+    with fake_server(lambda r: [View(1, 7, 0, KvPairs(()))]) as server, Client([server.target]) as client:
+        with monkeypatch.context() as patched:
+            patched.setattr(threading.Thread, "start", refuse)
+            with pytest.raises(RuntimeError):
+                client.subscribe(KvGet("k"), views.append)
+        client.subscribe(KvGet("k"), views.append)
+        wait_for(lambda: bool(views))
+
+
 def test_close_fails_pending_calls() -> None:
     with fake_server(silent) as server:
         client = Client([server.target], timeout=60)
