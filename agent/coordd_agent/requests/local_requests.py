@@ -45,6 +45,7 @@ from coordd_agent.cluster.relay import error_reply
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS
 from coordd_agent.requests.control import Control
+from coordd_agent.services.alias_check import with_token
 from coordd_agent.services.config_warnings import definition_warnings, reload_with_warnings
 from coordd_agent.services.registrar import Change, Registrar
 from coordd_agent.services.registrations import Registrations, set_maintenance
@@ -148,6 +149,9 @@ class LocalRequests:
             require(authorizer, known, self.anti_entropy.node.name, body)
 
         authorize(self.registered)
+        if isinstance(body, RegisterService):
+            checks = tuple(with_token(spec, authorizer, token) for spec in body.checks)
+            body = msgspec.structs.replace(body, checks=checks)
         return visible(authorizer, await self._answer(body, authorize, budget_s, token))
 
     async def _answer(self, body: LocalBody, authorize: PermissionCheck, budget_s: float, token: str) -> ReplyBody:

@@ -49,3 +49,6 @@ class CheckSpec(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     listener: str = ""
     warning_above: float = 0.0
     critical_above: float = 0.0
+    alias_token: str | None = None
+    """The restricted token that registered an alias check; "" is the anonymous token. The agent sets
+    this field, and ignores a client's value."""

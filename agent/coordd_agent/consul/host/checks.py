@@ -29,6 +29,7 @@ from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.services.alias_check import with_token
 from coordd_agent.services.consul_checks import STATUSES, ConsulCheck, to_check
 from coordd_agent.services.registrations import (
     LocalCheck,
@@ -81,7 +82,7 @@ async def _register(request: Request) -> Answer[bytes]:
         before = known.checks.get(spec.id)
         from_another = before and owner_of(before.service_id, known, node) != owner_of(service_id, known, node)
         (own,) = [spec] if from_another else with_unique_ids(known, service_id, [spec])
-        return add_check(known, local.with_existing_status(own), service_id)
+        return add_check(known, local.with_existing_status(with_token(own, authorizer, request.token)), service_id)
 
     await local.change(authorized(authorize, change))
     return Answer()

@@ -23,6 +23,7 @@ from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import AgentService
 from coordd_agent.consul.services import documents
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.services.alias_check import with_token
 from coordd_agent.services.consul_definitions import ConsulService, tagged_address_error, to_service
 from coordd_agent.services.consul_fields import document
 from coordd_agent.services.consul_json import JsonError, parse_bool
@@ -73,9 +74,10 @@ async def _register(request: Request) -> Answer[bytes]:
     require_takes(request, wanted.checks)
     replace = request.first("replace-existing-checks", "false") in ("", "true")
     token, _ = await local.token_to_save(request.token, service, chosen)
+    checks = [with_token(spec, authorizer, request.token) for spec in wanted.checks]
 
     def change(known: Registrations) -> Registrations:
-        specs = tuple(map(local.with_existing_status, with_unique_ids(known, service.id, wanted.checks)))
+        specs = tuple(map(local.with_existing_status, with_unique_ids(known, service.id, checks)))
         return register(known, service, specs, keep_checks=not replace, as_consul=True, token=token, later=wanted.later)
 
     await local.change(authorized(authorize, change))
