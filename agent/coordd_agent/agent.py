@@ -140,7 +140,9 @@ class Agent:
         self._here = here = local_location(node.name, settings, settings.dns.zone_key)
         self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state, rng=deps.rng)
         self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
-        self._runner = CheckRunner(self._registry, settings.checks, self._spawn, self._client, node.name)
+        self._runner = CheckRunner(
+            self._registry, settings.checks, self._spawn, self._client, node.name, self._authorizers.of
+        )
         self._persistence.load_results(lambda results: self._registry.restore_results(results, time.time()))
         self._registrar = Registrar(self._registry, self._persistence, settings.services_dir, files)
         self._critical = CriticalServices(self._registry, self._registrar)

@@ -41,7 +41,13 @@ def probe_of(kind: Kind) -> Probe:
 
 class CheckRunner:
     def __init__(
-        self, registry: Registry, settings: CheckSettings, start_task: StartTask, cluster: ClusterClient, node: str
+        self,
+        registry: Registry,
+        settings: CheckSettings,
+        start_task: StartTask,
+        cluster: ClusterClient,
+        node: str,
+        authorizer_of: alias_check.AuthorizerOf | None = None,
     ) -> None:
         self._registry = registry
         self._settings = settings
@@ -50,6 +56,8 @@ class CheckRunner:
         self._start_task = start_task
         self._cluster = cluster
         self._node = node
+        self._authorizer_of = authorizer_of
+        self._readers: dict[str, alias_check.Reader] = {}
         self._aliases: dict[str, asyncio.Event] = {}
         """For each alias check with a local target, an event that is set when any local check
         changes."""
@@ -63,11 +71,16 @@ class CheckRunner:
         changed: set[str] = set()
         for check_id, (state, task) in list(self._tasks.items()):
             now = wanted.get(check_id)
-            if now is None or (now.spec, now.service_id) != (state.spec, state.service_id):
+            if (
+                now is None
+                or (now.spec, now.service_id) != (state.spec, state.service_id)
+                or self._has_new_reader(check_id)
+            ):
                 task.cancel()
                 del self._tasks[check_id]
                 self._timers.pop(check_id, None)
                 self._aliases.pop(check_id, None)
+                self._readers.pop(check_id, None)
                 changed.add(check_id)
                 # Only a longer TTL renews: a sidecar may keep registering an application that has died.
                 if now is not None and 0 < state.spec.ttl_ms < now.spec.ttl_ms:
@@ -126,10 +139,17 @@ class CheckRunner:
         def report(outcome: Outcome) -> None:
             self._report(check_id, outcome.status, shorten(outcome.output))
 
-        if spec.alias_node and spec.alias_node.lower() != self._node.lower():
-            return alias_check.follow_catalog(spec, self._cluster, report)
+        reader = self._readers[check_id] = alias_check.reader_of(self._registry.registered, check_id)
+        if not alias_check.is_local(spec, self._node):
+            return alias_check.follow_catalog(spec, self._cluster, report, reader)
         changed = self._aliases[check_id] = asyncio.Event()
-        return alias_check.follow_registry(check_id, spec, self._registry, changed, report)
+        return alias_check.follow_registry(
+            check_id, spec, self._registry, changed, report, self._node, reader, self._authorizer_of
+        )
+
+    def _has_new_reader(self, check_id: str) -> bool:
+        reader = self._readers.get(check_id)
+        return reader is not None and reader != alias_check.reader_of(self._registry.registered, check_id)
 
     @property
     def scripts_by_request(self) -> bool:
