@@ -140,9 +140,7 @@ class Agent:
         self._here = here = local_location(node.name, settings, settings.dns.zone_key)
         self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state, rng=deps.rng)
         self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
-        self._runner = CheckRunner(
-            self._registry, settings.checks, self._spawn, self._client, node.name, self._authorizers.of
-        )
+        self._runner = self._make_runner(node.name)
         self._persistence.load_results(lambda results: self._registry.restore_results(results, time.time()))
         self._registrar = Registrar(self._registry, self._persistence, settings.services_dir, files)
         self._critical = CriticalServices(self._registry, self._registrar)
@@ -196,6 +194,9 @@ class Agent:
         self._saved_members = self._saved_members if self._has_saved_servers else ()
         self._seeds = _named_by_address(remembered or self._configured_servers)
         return client
+
+    def _make_runner(self, node: str) -> CheckRunner:
+        return CheckRunner(self._registry, self._settings.checks, self._spawn, self._client, node, self._authorizers.of)
 
     def _make_heartbeats(self, beat: AgentBeat) -> Heartbeats:
         return Heartbeats(
