@@ -13,5 +13,8 @@ EXPECTED: dict[str, str] = {
     "tests/unit/cli/test_dns_query.py::test_resolve_command": (
         "a script that polled for a name through a forced terminal got a hint before the error"
     ),
+    "tests/e2e/locks/test_inheritance.py::test_child_inherits_as_under_flock[check-*": (
+        "a script check's output was a socket, so a script that wrote to /dev/stderr got the wrong status"
+    ),
 }
 """Maps a test id, in which `*` matches anything, to the wrong result or security hole that was corrected."""

@@ -126,7 +126,7 @@ def documented_differences(parent: str, under_flock: dict[str, Any], lock: str) 
         return common | {"fd 0": "pipe", "fd 7": None, "ignored SIGTERM": None}
     common |= {name: None for name in under_flock if name.startswith(("blocked", "ignored"))}
     _, hard = under_flock["Max open files"]
-    return common | {"fd 0": os.devnull, "fd 1": "socket", "fd 2": "socket", "Max open files": [hard, hard]}
+    return common | {"fd 0": os.devnull, "fd 1": "pipe", "fd 2": "pipe", "Max open files": [hard, hard]}
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_child_inherits_as_under_flock(cluster: ServerCluster, tmp_path: Path, p
     expected |= documented_differences(parent, expected, tmp_path.name)
     actual = inherited(caller, command_line(parent, cluster, tmp_path), cluster, tmp_path)
     if parent == "check":  # uvloop can leave its pipe for startup errors open, without a reader
-        actual.pop(next((name for name, value in actual.items() if value == "pipe"), ""), None)
+        actual.pop(next((name for name, value in actual.items() if value == "pipe" and name not in expected), ""), None)
     assert actual == {name: value for name, value in expected.items() if value is not None}
 
 
