@@ -17,6 +17,7 @@ and after a restart of the agent until their containers have been inspected.
 import asyncio
 import contextlib
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import reduce
 from typing import Protocol
@@ -27,6 +28,7 @@ from coordd.messages.check import CheckSpec
 from coordd_agent.containers.addresses import HOST, can_publish
 from coordd_agent.containers.api import ENGINE_ERRORS, ContainerApi
 from coordd_agent.containers.inventory import Described, Host, Inventory, Snapshot, wanted_services
+from coordd_agent.containers.labels import false_ignore_label
 from coordd_agent.containers.replies import Container, Event, Network
 from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
@@ -124,8 +126,8 @@ class ContainerEngine:
         """Why events or lists can't currently be read."""
         self._failures: dict[str, str] = {}
         """Why containers can't currently be inspected, by id. "" after the first failure."""
-        self._warned: set[str] = set()
-        """The names of the containers whose ignored variable has been logged."""
+        self._warned: defaultdict[str, set[str]] = defaultdict(set)
+        """The names of the containers that each kind of warning has been logged for."""
 
     async def run(self) -> None:
         """Watch the containers. If no socket is configured, only deregister services left by
@@ -236,7 +238,7 @@ class ContainerEngine:
         if container is not None and has_changed:
             for other in self._inventory.namesakes(container):
                 self._look_again(other)
-            self._warn_of_ignored_variable(container)
+            self._warn_of_doubtful_labels(container)
         return has_changed
 
     async def _reconcile(self) -> None:
@@ -315,16 +317,31 @@ class ContainerEngine:
         if is_repeated or len(self._failures) < _MAX_FAILURES:
             self._failures[container_id] = problem
 
-    def _warn_of_ignored_variable(self, container: Container) -> None:
-        """Warn once per name, and only of the first few, because many programs use SERVICE_NAME themselves."""
-        if container.ignored_variable and container.name not in self._warned and len(self._warned) < MAX_LINES:
-            self._warned.add(container.name)
+    def _warn_of_doubtful_labels(self, container: Container) -> None:
+        if container.ignored_variable and self._should_warn("variable", container.name):
             log.warning(
                 "container %s sets the environment variable %s, which is ignored: make it a label, or set "
                 "containers.environment = true",
                 container.name,
                 container.ignored_variable,
             )
+        if (label := false_ignore_label(container.labels)) and self._should_warn("ignore", container.name):
+            log.warning(
+                "container %s has the label %s=%r, which hides its service with any value: remove the label to "
+                "register the service",
+                container.name,
+                label,
+                container.labels[label],
+            )
+
+    def _should_warn(self, kind: str, name: str) -> bool:
+        """Allow a warning once per container name, and only for the first few, because short jobs
+        would flood the log."""
+        warned = self._warned[kind]
+        if name in warned or len(warned) >= MAX_LINES:
+            return False
+        warned.add(name)
+        return True
 
 
 def _reason(error: Exception) -> str:

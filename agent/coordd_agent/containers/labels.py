@@ -12,7 +12,8 @@ Registrator's labels are supported too (`registrator_labels.py`). If a container
 wins.
 
 **TCP and UDP.** A port published for both protocols yields two services with the same name. A UDP
-port's service has the tag `udp`.
+port's service has the tag `udp`. One of the two gets the check, and the other an alias of it, so
+that they leave DNS together.
 
 **HEALTHCHECK.** While the engine reports a container as starting or unhealthy, its services get an
 extra, critical check.
@@ -20,7 +21,7 @@ extra, critical check.
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -28,7 +29,7 @@ import msgspec
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages.check import CheckSpec
 from coordd.messages.durations import parse_duration
-from coordd.services.check_kinds import MAX_DURATION_MS, SETTINGS
+from coordd.services.check_kinds import KINDS, MAX_DURATION_MS, SETTINGS, kinds_of
 from coordd.services.service import SERVICE
 from coordd.settings.config import build, from_string
 from coordd.settings.passwords import mask_text
@@ -44,6 +45,9 @@ _UDP = "udp"
 _COMMA = re.compile(r"(?<!\\),")
 _FIELDS = {field.name: field for field in SERVICE if field.is_native}
 _AT_OWN_ADDRESS = ("tcp", "udp", "grpc", "h2ping")
+_KIND_SETTINGS = frozenset(name for kind in KINDS for name in (kind.field, *kind.options))
+"""The check settings that only some kinds read."""
+_FALSE = ("", "0", "false", "no", "off")
 
 
 class Description(NamedTuple):
@@ -52,13 +56,22 @@ class Description(NamedTuple):
     """Why some or all of the container's services are missing."""
 
 
+class _LabelledPort(NamedTuple):
+    number: int
+    """0 for a service without a port."""
+    labels: dict[str, str]
+    own_labels: Collection[str]
+    """The names in `labels` that were given for this port, and not for all ports."""
+
+
 def describe(container: Container, attachment: Attachment) -> Description:
     """Return a container's services. An invalid label leaves out all of them, and a port that can't
     be reached only its own."""
     services: list[ServiceWithChecks] = []
     error = ""
     try:
-        for port, labels in _labelled_ports(container):
+        for labelled in _labelled_ports(container):
+            port, labels = labelled.number, labelled.labels
             network = labels.pop("network", "")
             protocols = attachment.published.get(port, {}).keys()
             for protocol in ("tcp", _UDP) if protocols == {"tcp", _UDP} else ("",):
@@ -69,13 +82,21 @@ def describe(container: Container, attachment: Attachment) -> Description:
                     error = error or attachment.why_unreachable(port, network)
                     continue
                 is_udp = protocol == _UDP or (set(protocols) or _exposed_protocols(container, port)) == {_UDP}
-                services.append(_service(container, port, labels, endpoint, protocol, is_udp=is_udp))
+                services.append(_service(container, labelled, endpoint, protocol, is_udp=is_udp))
     except (CoorddError, ValueError) as invalid:
         return Description(error=str(invalid))
     return Description(tuple(services), error)
 
 
-def _labelled_ports(container: Container) -> Iterator[tuple[int, dict[str, str]]]:
+def false_ignore_label(labels: Mapping[str, str]) -> str:
+    """Return an `ignore` label whose value reads as false, or "". It hides its service all the same."""
+    for label, text in labels.items():
+        if text.lower() in _FALSE and any("ignore" in fields for fields in _labels_by_port({label: text}).values()):
+            return label
+    return ""
+
+
+def _labelled_ports(container: Container) -> Iterator[_LabelledPort]:
     """Yield each port that has a service, with its labels: the ports that the labels name, or else
     the published or exposed ones. Raises: ConfigError."""
     by_port = _labels_by_port(container.labels)
@@ -101,7 +122,7 @@ def _labelled_ports(container: Container) -> Iterator[tuple[int, dict[str, str]]
             continue
         if len(described) > 1 and port != chosen and "name" not in by_port.get(port, {}):
             labels["name"] += f"-{port}"
-        yield port, labels
+        yield _LabelledPort(port, labels, by_port.get(port, {}).keys())
 
 
 def _exposed_protocols(container: Container, number: int) -> set[str]:
@@ -126,34 +147,38 @@ def _number(text: str) -> int:
 
 
 def _service(
-    container: Container, port: int, labels: Mapping[str, str], endpoint: Endpoint, protocol: str, *, is_udp: bool
+    container: Container, labelled: _LabelledPort, endpoint: Endpoint, protocol: str, *, is_udp: bool
 ) -> ServiceWithChecks:
     """Return the service for one port. `protocol` is only set if the port is published for both TCP
     and UDP."""
+    port, labels, own_labels = labelled
     address, reached = endpoint
-    host = address or "localhost"
-    target = f"[{host}]:{reached}" if ":" in host else f"{host}:{reached}"
+    host, checked_port = address or "localhost", reached or _port_to_check(container, labels)
+    target = f"[{host}]:{checked_port}" if ":" in host else f"{host}:{checked_port}"
     values: dict[str, Any] = {"address": address}
     check: dict[str, Any] = {}
+    own_check: dict[str, Any] = {}
     meta: dict[str, str] = {}
-    for name, text in registrator_labels.with_check(labels, container.name, host, reached).items():
+    for name, text in registrator_labels.with_check(labels, container.name, host, checked_port).items():
         part, _, key = name.partition(".")
         if part == "check" and key:
             setting, value = _check_setting(key, text, target)
             check[setting] = value
+            if name in own_labels:
+                own_check[setting] = value
         elif part == "meta" and key:
             meta[key] = text
         else:
             values[name] = from_string(_FIELDS[name].kind, text) if name in _FIELDS else text
     if "tags" in labels:
         values["tags"] = [tag.strip().replace("\\,", ",") for tag in _COMMA.split(labels["tags"]) if tag.strip()]
-    values |= {"id": f"container:{container.name}" + (f":{port}" if port else ""), "port": reached}
-    if protocol == _UDP:
-        values["id"] += f":{_UDP}"
+    values |= {"id": _service_id(container, port, protocol), "port": reached}
     if is_udp and _UDP not in values.get("tags", ()):
         values["tags"] = [*values.get("tags", ()), _UDP]
-    if protocol and (_UDP in check) != (protocol == _UDP):
-        check = {}  # the check targets the other protocol's port
+    check = _without_general_kind(check, own_check)
+    checked_protocol = _UDP if check.get(_UDP) else "tcp"
+    if check and protocol not in ("", checked_protocol):
+        check = _alias_check(values["id"], _service_id(container, port, checked_protocol), check)
     values |= {"meta": meta} if meta else {}
     values |= {"checks": [check]} if check else {}
     try:
@@ -164,6 +189,37 @@ def _service(
         checks = (*service.checks, _healthcheck(values["id"], container.health))
         service = msgspec.structs.replace(service, checks=checks)
     return with_named_checks(msgspec.structs.replace(service, container=container.name))
+
+
+def _service_id(container: Container, port: int, protocol: str) -> str:
+    return f"container:{container.name}" + (f":{port}" if port else "") + (f":{_UDP}" if protocol == _UDP else "")
+
+
+def _port_to_check(container: Container, labels: Mapping[str, str]) -> int:
+    """Return the port at which a service without one is checked: an HTTP check's default port if that
+    is exposed, or else the lowest exposed port of the check's protocol, or else 0."""
+    translated = registrator_labels.with_check(labels, container.name, "", 0)
+    wanted = _UDP if translated.get("check.udp") else "tcp"
+    exposed = {number for number, protocol in container.exposed_ports if protocol == wanted}
+    url = translated.get("check.http", "")
+    default = 443 if url.startswith("https:") else 80
+    return default if url and default in exposed else min(exposed, default=0)
+
+
+def _without_general_kind(check: dict[str, Any], own_check: Mapping[str, Any]) -> dict[str, Any]:
+    """If a port's own labels select another kind of check than the labels for all ports, drop the
+    general settings that the port's kind does not read."""
+    own_kinds = kinds_of(own_check.get)
+    if not own_kinds or len(kinds_of(check.get)) == 1:
+        return check
+    unused = _KIND_SETTINGS - {*own_check, *own_kinds[0].options}
+    return {name: value for name, value in check.items() if name not in unused}
+
+
+def _alias_check(service_id: str, checked_id: str, check: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a check that mirrors the service `checked_id`, which has `check`."""
+    initial = {"status": check["status"]} if "status" in check else {}
+    return {"id": f"service:{service_id}:alias", "alias": checked_id, **initial}
 
 
 def _healthcheck(service_id: str, health: str) -> CheckSpec:

@@ -456,6 +456,26 @@ async def test_environment_is_ignored_by_default_with_one_warning(caplog: pytest
     assert "container env1 sets the environment variable SERVICE_NAME, which is ignored" in message
 
 
+@pytest.mark.parametrize(
+    ("label", "text", "is_doubtful"),
+    [
+        ("coordd.ignore", "False", True),
+        ("SERVICE_IGNORE", "", True),
+        ("coordd.8080.ignore", "0", True),
+        ("SERVICE_IGNORE", "1", False),
+    ],
+)
+async def test_ignore_hides_with_any_value_and_a_false_one_is_logged_once(
+    label: str, text: str, is_doubtful: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    engine = Replay("docker")
+    engine.put(web(engine, 0).cloned(0, {"coordd.name": "web", label: text}))
+    async with Follower().following(engine, settle_s=60) as agent:
+        assert agent.containers == set()
+    expected = f"container c0 has the label {label}={text!r}, which hides its service with any value"
+    assert [line.partition(":")[0] for line in messages(caplog)] == [expected] * is_doubtful
+
+
 async def test_ignored_variables_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
     engine = Replay("docker")
     state = state_of(engine.recording, "named by an environment variable", "env1")

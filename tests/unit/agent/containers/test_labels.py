@@ -231,7 +231,47 @@ def test_port_with_tcp_and_udp_gives_two_services() -> None:
         ("container:web-1:8080", 32768, ()),
         ("container:web-1:8080:udp", 32781, ("udp",)),
     ]
-    assert [[check.tcp for check in service.checks] for service in (tcp, udp)] == [["localhost:32768"], []]
+    assert [[check.tcp for check in service.checks] for service in (tcp, udp)] == [["localhost:32768"], [""]]
+    assert udp.checks[0].alias == tcp.definition.id
+    assert [service.checks for service in description({"coordd.name": "dns"}, both).services] == [(), ()]
+    labels = {"coordd.name": "dns", "coordd.check.udp": "true", "coordd.check.status": "passing"}
+    tcp, udp = description(labels, both).services
+    assert [(check.alias, check.status) for check in tcp.checks] == [(udp.definition.id, "passing")]
+
+
+@pytest.mark.parametrize(
+    ("general", "own", "expected"),
+    [
+        ({"http": "/", "interval": "5s"}, {"tcp": "true"}, CheckSpec(tcp="localhost:32769", interval_ms=5_000)),
+        ({"http": "/", "body": "a"}, {"ttl": "5s"}, CheckSpec(ttl_ms=5_000)),
+        ({"grpc": "true", "tls": "true"}, {"tcp": "true"}, CheckSpec(tcp="localhost:32769", tls=True)),
+        ({"http": "/"}, {"interval": "5s"}, CheckSpec(http="http://localhost:32769/", interval_ms=5_000)),
+        ({"http": "/"}, {"http": "", "tcp": "true"}, CheckSpec(tcp="localhost:32769")),
+        ({"alias": "db"}, {"alias_node": "n"}, CheckSpec(alias="db", alias_node="n")),
+    ],
+)
+def test_ports_kind_of_check_replaces_the_general_one(
+    general: dict[str, str], own: dict[str, str], expected: CheckSpec
+) -> None:
+    labels = {f"coordd.check.{name}": text for name, text in general.items()}
+    labels |= {f"coordd.9090.check.{name}": text for name, text in own.items()}
+    (check,) = services({"coordd.name": "web"} | labels, TWO)["web-9090"].checks
+    assert msgspec.structs.replace(check, id="", name="") == expected
+
+
+@pytest.mark.parametrize(
+    ("label", "text", "exposed", "target"),
+    [
+        ("coordd.check.tcp", "true", ("53/udp", "9090/tcp", "8080/tcp"), "localhost:8080"),
+        ("coordd.check.udp", "true", ("22/tcp", "53/udp"), "localhost:53"),
+        ("coordd.check.tcp", "true", ("22/tcp", "80/tcp"), "localhost:22"),
+        ("coordd.check.http", "/", ("22/tcp", "80/tcp"), "http://localhost:80/"),
+        ("SERVICE_CHECK_HTTPS", "/", ("80/tcp", "443/tcp"), "https://localhost:443/"),
+    ],
+)
+def test_plain_name_is_checked_at_an_exposed_port(label: str, text: str, exposed: tuple[str, ...], target: str) -> None:
+    web = services({"coordd.name": "web", label: text}, **mode("host", *exposed))["web"]
+    assert (web.definition.port, [check.tcp or check.udp or check.http for check in web.checks]) == (0, [target])
 
 
 @pytest.mark.parametrize("bound", [on(("", 53)), None])
