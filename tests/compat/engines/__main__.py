@@ -46,6 +46,8 @@ def place_of(address: str) -> str:
 def reached(name: str, address: str, port: int) -> str:
     """Connect to an answer, and return the instance as the scenario writes it."""
     place = place_of(address)
+    if not port:
+        return f"portless@{place}"
     return f"{'udp' if name.startswith('udp.') else fetch(address, port, from_neighbour=place == 'host')}@{place}"
 
 
@@ -107,13 +109,14 @@ def run_scenario(name: str, directory: Path, options: argparse.Namespace) -> boo
             scenario.RESTART_ENGINE: restart_engine,
         }
         failures = 0
-        for step, expected in scenario.steps_of(name):
+        recorded = list(scenario.steps_of(name))
+        for number, (step, expected) in enumerate((*recorded, *scenario.steps_of(name, scenario.CHECK_STEPS))):
             for command in step.commands:
                 actions[command]() if command in actions else engine.command(command)
             outcome, is_right = check_step(agent, expected, options.timeout)
             failures += not is_right
             print(f"{name}: {step.title}: {outcome}", flush=True)
-            if recorder:
+            if recorder and number < len(recorded):
                 recorder.finish_step(step.title, resolve_all(agent))
         print(*(f"{name}: logged: {line}" for line in (*agent.events("warning"), *agent.events("error"))), sep="\n")
         if recorder and not failures:

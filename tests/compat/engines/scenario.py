@@ -2,10 +2,11 @@
 
 An instance is written `CONTAINER:PORT@PLACE`. The port is the one inside the container, and the place
 is `host`, or the network that has the address. A container answers
-with its name and that port, so a connection shows whom an address reaches.
+with its name and that port, so a connection shows whom an address reaches. Without a TCP port to
+connect to, an instance is `udp@PLACE` or `portless@PLACE`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 IMAGE, EXPOSING_IMAGE = "localhost/serve", "localhost/exposing"
@@ -46,6 +47,7 @@ def _health(name: str, *, is_well: bool) -> tuple[str, str]:
 
 WEB = "-p 8080 -l coordd.name=web"
 ON_8080 = "-l coordd.port=8080 -l coordd.name"
+CHECKED_WEB = "-l coordd.name=web -l coordd.check.http=/well -l coordd.check.interval=200ms"
 HEALTHCHECK = "--health-cmd 'test -e /tmp/well' --health-retries 1 --health-interval 1s --health-start-period"
 
 _LIFE = (
@@ -203,13 +205,42 @@ _SHARED = (
     Step("the pod is removed", ("pod rm -f pod1",), {"web": "", "api": ""}, only="podman"),
 )
 STEPS = (*_LIFE, *_HEALTH, *_NETWORKS, *_PORTS, *_SHARED)
-NAMES = sorted({name for step in STEPS for name in step.changes})
+CHECK_STEPS = (
+    Step(
+        "one port for TCP and UDP, not yet healthy",
+        (run("both", f"-p 18443:8080/tcp -p 18443:8080/udp {CHECKED_WEB}"),),
+        {"web": "", "udp.web": ""},
+    ),
+    Step("its check passes", ("exec both touch /tmp/8080/well",), {"web": "both:8080@host", "udp.web": "udp@host"}),
+    Step("its check fails", ("exec both rm /tmp/8080/well",), {"web": "", "udp.web": ""}),
+    Step(
+        "a port has its own kind of check",
+        (remove("both"), run("kinds", f"-p 8080 -p 8081 {CHECKED_WEB} -l coordd.8081.check.tcp=true", "8080 8081")),
+        {"web-8081": "kinds:8081@host"},
+    ),
+    Step("removed", (remove("kinds"),), {"web-8081": ""}),
+    Step(
+        "a check of the plain name on the host's network",
+        (run("local2", f"--network host --expose 8080 --expose 8081 {CHECKED_WEB}", "8080 8081"),),
+        {},
+        only="docker",
+    ),
+    Step(
+        "its lowest port passes",
+        ("exec local2 touch /tmp/8080/well",),
+        {"web": "portless@host", "web-8080": "local2:8080@host"},
+        only="docker",
+    ),
+    Step("removed", (remove("local2"),), {"web": "", "web-8080": ""}, only="docker"),
+)
+"""These steps are not recorded, because their answers depend on the agent's checks, which a replay does not run."""
+NAMES = sorted({name for step in (*STEPS, *CHECK_STEPS) for name in step.changes})
 
 
-def steps_of(engine: str) -> Iterator[tuple[Step, dict[str, list[str]]]]:
+def steps_of(engine: str, steps: Iterable[Step] = STEPS) -> Iterator[tuple[Step, dict[str, list[str]]]]:
     """Yield an engine's steps with their commands, and all instances that exist after each."""
     instances: dict[str, list[str]] = {}
-    for step in STEPS:
+    for step in steps:
         if engine.startswith(step.only):
             commands = (
                 line for line in step.commands if engine.startswith("podman") or not line.startswith("podman: ")
