@@ -529,6 +529,7 @@ JOBS = (
         "engines",
         "DNS follows the containers of real Docker and Podman",
         "python -m tests.compat.engines",
+        minutes=9,
         paths=agent("containers services") + tests("compat/engines"),
         packages=f"{ENGINES} busybox-static docker.io slirp4netns",
         conda_forge="micromamba",
