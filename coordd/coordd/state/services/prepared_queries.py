@@ -222,7 +222,9 @@ def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryIn
         info = msgspec.structs.replace(info, query=render(info.query, name))
     if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < levels.PREPARED_QUERY_OWNERS:
         return (info,)
-    return (PreparedQueryInfo(name, _outline(info.query, authorizer), 0, 0),)
+    outline = _outline(info.query, authorizer)
+    hides_filters = any(getattr(info.query, field) != getattr(outline, field) for field in _CHOICE)
+    return (PreparedQueryInfo(name, outline, 0, 0, may_hide_filters=hides_filters or bool(info.query.token)),)
 
 
 def _longest_template(rows: Rows, name: str) -> list[PreparedQueryRow]:

@@ -293,6 +293,24 @@ def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness)
         assert lookup(name, '{"query": {"B": "read"}}').query.session == "s1"
 
 
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, False),
+        ({"near": "n1", "ignore_checks": ("c",), "ttl": "1s"}, False),
+        ({"tags": ("x",), "datacenters": ("dc2",)}, False),
+        ({"tags": ("x",)}, True),
+        ({"only_passing": True}, True),
+        ({"node_meta": {"a": "b"}}, True),
+        ({"service_meta": {"a": "b"}}, True),
+    ],
+)
+def test_outline_says_whether_it_hides_filters(lending: StateHarness, fields: dict[str, Any], expected: bool) -> None:
+    put(lending, "id-2", "web", "b", **fields)
+    assert lending.get(PreparedQueries, FindPreparedQuery("b"), DENY_ALL).queries[0].may_hide_filters is expected
+    assert lending.get(PreparedQueries, FindPreparedQuery("id-1"), DENY_ALL).queries[0].may_hide_filters, "a token"
+
+
 UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789abcdef"]
 
 
