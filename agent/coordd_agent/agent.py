@@ -544,6 +544,8 @@ class Agent:
         self._cache.renew_hidden()
         awaits_token = self._configured.enrols and self._permissions.state == "anonymous"
         self._unwritable.set_rules(None if awaits_token else self._permissions.rules)
+        if self._is_running:
+            self._start(self._publish_servers())  # the token may be new
 
     async def _permissions_changed(self) -> None:
         if self._authorizers.enabled:
