@@ -3,7 +3,7 @@
 `Resolver.reply` builds the answer from the views in the agent's cache. If it first needs a view, an
 external host's address or a recursor's response, it returns a `PendingQuery`, which the caller
 passes to `complete`. That method waits up to `max_wait_ms` for all views, and `recursor_timeout_ms`
-for each recursor.
+for each recursor. A caller that limits these two waits separately calls `wait_for_views` first.
 
 Encoded responses are cached in `packed`.
 """
@@ -73,6 +73,12 @@ class PendingQuery(NamedTuple):
     """Whether the query must be forwarded to a recursor."""
     turn: int = 0
     """Makes each round of fetching choose the same host name."""
+    is_overdue: bool = False
+    """Whether the query has already waited for views in vain."""
+
+    @property
+    def needs_only_recursors(self) -> bool:
+        return not self.missing
 
 
 class Resolver:
@@ -157,6 +163,17 @@ class Resolver:
             return PendingQuery(packet, question, transport, client, forward=answer.rcode != SERVFAIL)
         return packet[:2] + self._finish(question, answer, views, transport, turn)
 
+    async def wait_for_views(self, waiting: PendingQuery) -> bytes | PendingQuery:
+        """Return the response, or a query for `complete` if it needs a recursor."""
+        if waiting.needs_only_recursors:
+            return waiting
+        answer, views = await self._fetch(waiting, with_hosts=False)
+        is_forwarded = answer.forwardable and self._recursors is not None and self._recursors.allows(waiting.client)
+        if views.missing_hosts or is_forwarded:
+            hosts = frozenset(views.missing_hosts)
+            return waiting._replace(missing=frozenset(), hosts=hosts, is_overdue=bool(views.missing))
+        return waiting.packet[:2] + self._finish(waiting.question, answer, views, waiting.transport, waiting.turn)
+
     async def complete(self, waiting: PendingQuery) -> bytes:
         if waiting.forward and self._recursors is not None:
             return await self._forward(waiting, self._recursors)
@@ -166,7 +183,7 @@ class Resolver:
             return self._without_denial(waiting, reply) if answer.rcode == SERVFAIL else reply
         return waiting.packet[:2] + self._finish(waiting.question, answer, views, waiting.transport, waiting.turn)
 
-    async def _fetch(self, waiting: PendingQuery) -> tuple[DnsAnswer, Views]:
+    async def _fetch(self, waiting: PendingQuery, *, with_hosts: bool = True) -> tuple[DnsAnswer, Views]:
         """Wait for the views and hosts that the answer needs, and return it as `_answer` does."""
         remote_client = _remote_client(waiting.client, waiting.transport)
         answer, views = DnsAnswer(SERVFAIL), self._views()
@@ -174,7 +191,7 @@ class Resolver:
         if self._source.crowded():
             missing |= {listing for query in missing if (listing := listing_query(query)) is not None}
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.settings.max_wait_ms / 1000
+        deadline = loop.time() + (0 if waiting.is_overdue else self.settings.max_wait_ms / 1000)
         resolved = hosts
         for _ in range(_MAX_ROUNDS):
             in_time = True
@@ -183,12 +200,12 @@ class Resolver:
                     await self._source.wait_for(missing)
             except TimeoutError:
                 in_time = False
-            if hosts and self._recursors is not None:
+            if hosts and with_hosts and self._recursors is not None:
                 start = loop.time()
                 await self._recursors.resolve_hosts(hosts)
                 deadline += loop.time() - start
             answer, views = self._answer(waiting.question, remote_client, waiting.turn)
-            if not ((in_time and views.missing - missing) or views.missing_hosts - resolved):
+            if not ((in_time and views.missing - missing) or (with_hosts and views.missing_hosts - resolved)):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
             resolved |= hosts

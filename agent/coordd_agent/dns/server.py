@@ -4,7 +4,8 @@ In each UDP batch, packet cache hits are answered first. A query that needs a vi
 waits in a lane, which resolves a limited number at a time and queues the rest. Queries are dropped
 only while `max_waiting` of them are waiting, or once their clients have given up.
 
-Over TCP, each message has a two-byte length prefix.
+Over TCP, each message has a two-byte length prefix. Responses keep the order of their queries,
+except that later ones may overtake a response that waits for a recursor (RFC 7766, 6.2.1.1).
 """
 
 import asyncio
@@ -13,6 +14,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import NamedTuple, TypeAlias
@@ -27,6 +29,8 @@ from coordd_agent.dns.resolver import PendingQuery, Resolver
 MAX_FETCHING, MAX_FORWARDING = 128, 256
 """Concurrent UDP queries that wait for views, and for recursors. The former stay below the default
 size of the cache, so that a burst does not evict the views that it is waiting for."""
+MAX_TCP_FORWARDING = 64
+"""Queries of all TCP connections that may wait for recursors while their connections continue."""
 MAX_QUEUED_S = 5.0
 """A stub resolver's default timeout. A queued query is dropped after this time, or after
 `max_wait_ms` if that is longer."""
@@ -102,6 +106,7 @@ class DnsLoad:
         self.turn = asyncio.Lock()
         """Held into the next loop iteration after a slow answer, so that many connections can't each add one."""
         self.connections: set[asyncio.Task[None]] = set()
+        self.tcp_forwarding: set[asyncio.Task[None]] = set()
 
 
 class DnsServer:
@@ -127,6 +132,7 @@ class DnsServer:
         self._misses: deque[tuple[bytes, Sender, Transport]] = deque()
         """The queries of the last batch that are not in the packet cache, and are not answered yet."""
         self._turn, self._connections = load.turn, load.connections
+        self._tcp_forwarding = load.tcp_forwarding
         self._server: asyncio.Server | None = None
         self._is_closed = False
         self._max_connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_CONNECTION
@@ -197,15 +203,21 @@ class DnsServer:
             self._send(reply, sender)
 
     def _admit(self, pending: PendingQuery, sender: Sender) -> None:
-        settings = self._resolver.settings
-        lane, other = (self._forwarding, self._fetching) if pending.forward else (self._fetching, self._forwarding)
-        if len(lane) + len(other) >= settings.max_waiting and not self._displace(other, lane):
+        lane, other = self._fetching, self._forwarding
+        if pending.needs_only_recursors:
+            lane, other = other, lane
+        if len(lane) + len(other) >= self._resolver.settings.max_waiting and not self._displace(other, lane):
             self._resolver.counters.dropped += 1
-        elif lane.running < lane.max_running:
+        else:
+            self._enter(lane, pending, sender)
+
+    def _enter(self, lane: _Lane, pending: PendingQuery, sender: Sender) -> None:
+        if lane.running < lane.max_running:
             lane.running += 1
             self._start_task(self._work(lane, pending, sender))
         else:
-            expires_at = asyncio.get_running_loop().time() + max(MAX_QUEUED_S, settings.max_wait_ms / 1000)
+            queued_s = max(MAX_QUEUED_S, self._resolver.settings.max_wait_ms / 1000)
+            expires_at = asyncio.get_running_loop().time() + queued_s
             lane.queue.append(_Queued(self, pending.packet, sender, pending.transport, expires_at))
 
     def _displace(self, other: _Lane, lane: _Lane) -> bool:
@@ -219,27 +231,37 @@ class DnsServer:
     async def _work(self, lane: _Lane, pending: PendingQuery, sender: Sender) -> None:
         """Answer a query, and then the lane's queued ones."""
         try:
-            self._send(await self._resolver.complete(pending), sender)
+            await self._complete(lane, pending, sender)
             while lane.queue:
                 queued = lane.queue.popleft()
-                await queued.server._answer_queued(queued)
+                await queued.server._answer_queued(lane, queued)
                 await asyncio.sleep(0)  # many queued queries may be answered from the cache by now
         finally:
             lane.running -= 1
 
-    async def _answer_queued(self, queued: _Queued) -> None:
+    async def _answer_queued(self, lane: _Lane, queued: _Queued) -> None:
         if asyncio.get_running_loop().time() > queued.expires_at:
             self._resolver.counters.dropped += 1
-        elif reply := await self._resolve(queued.packet, queued.transport, self._datagrams.host(queued.sender)):
-            self._send(reply, queued.sender)
+        elif reply := await self._reply(queued.packet, queued.transport, self._datagrams.host(queued.sender)):
+            await self._complete(lane, reply, queued.sender)
 
-    async def _resolve(self, packet: bytes, transport: Transport, client: str) -> bytes | None:
+    async def _complete(self, lane: _Lane, reply: bytes | PendingQuery, sender: Sender) -> None:
+        """Send the response, or move a query that has its views and needs a recursor to that lane."""
+        if isinstance(reply, PendingQuery):
+            resolver = self._resolver
+            reply = await (resolver.wait_for_views(reply) if lane is self._fetching else resolver.complete(reply))
+        if not isinstance(reply, PendingQuery):
+            self._send(reply, sender)
+        elif not self._is_closed:
+            self._enter(self._forwarding, reply, sender)
+
+    async def _reply(self, packet: bytes, transport: Transport, client: str) -> bytes | PendingQuery | None:
         async with self._turn:
             began = time.thread_time()
             reply = self._resolver.reply(packet, transport, client)
             if time.thread_time() - began >= SLICE_S / 10:
                 await asyncio.sleep(0)
-        return await self._resolver.complete(reply) if isinstance(reply, PendingQuery) else reply
+        return reply
 
     def _send(self, reply: bytes, sender: Sender) -> None:
         self._resolver.counters.dropped += self._datagrams.send(reply, sender)
@@ -257,20 +279,43 @@ class DnsServer:
         task.add_done_callback(self._connections.discard)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        idle_s = self._resolver.settings.tcp_idle_ms / 1000
-        client = str((writer.get_extra_info("peername") or ("0.0.0.0",))[0])  # noqa: S104  no address: already gone
         try:
-            while True:
-                async with asyncio.timeout(idle_s):
-                    packet = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-                reply = await self._resolve(packet, Transport.TCP, client)
-                if reply is None:
-                    return
-                writer.write(len(reply).to_bytes(2, "big") + reply)
-                async with asyncio.timeout(idle_s):
-                    await writer.drain()
-                await asyncio.sleep(0)  # nothing above yields while thousands of pipelined queries are buffered
-        except (asyncio.IncompleteReadError, OSError, TimeoutError):
-            return  # the client has closed the connection, or is too slow
+            async with asyncio.TaskGroup() as forwarded:
+                # The client has closed the connection, or is too slow.
+                with suppress(asyncio.IncompleteReadError, OSError, TimeoutError):
+                    await self._answer_stream(reader, writer, forwarded)
         finally:
             writer.close()
+
+    async def _answer_stream(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, forwarded: asyncio.TaskGroup
+    ) -> None:
+        idle_s = self._resolver.settings.tcp_idle_ms / 1000
+        client = str((writer.get_extra_info("peername") or ("0.0.0.0",))[0])  # noqa: S104  no address: already gone
+        while True:
+            async with asyncio.timeout(idle_s):
+                packet = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
+            reply = await self._reply(packet, Transport.TCP, client)
+            if isinstance(reply, PendingQuery):
+                reply = await self._resolver.wait_for_views(reply)
+            if reply is None:
+                return
+            if not isinstance(reply, PendingQuery):
+                _write(writer, reply)
+            elif len(self._tcp_forwarding) < MAX_TCP_FORWARDING:
+                task = forwarded.create_task(self._forward_over_tcp(reply, writer))
+                self._tcp_forwarding.add(task)
+                task.add_done_callback(self._tcp_forwarding.discard)
+            else:
+                await self._forward_over_tcp(reply, writer)
+            async with asyncio.timeout(idle_s):
+                await writer.drain()
+            await asyncio.sleep(0)  # nothing above yields while thousands of pipelined queries are buffered
+
+    async def _forward_over_tcp(self, pending: PendingQuery, writer: asyncio.StreamWriter) -> None:
+        _write(writer, await self._resolver.complete(pending))
+
+
+def _write(writer: asyncio.StreamWriter, reply: bytes) -> None:
+    if not writer.is_closing():  # uvloop raises RuntimeError after a reset
+        writer.write(len(reply).to_bytes(2, "big") + reply)

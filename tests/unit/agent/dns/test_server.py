@@ -16,14 +16,15 @@ import dns.rcode
 import pytest
 
 from coordd.errors import InUseError
+from coordd.messages.command import ServiceDefinition
 from coordd.messages.query import ListNodes, ListServices, NodeCatalog, Query, ServiceHealth
 from coordd_agent.catalog.locality import UNKNOWN
 from coordd_agent.dns.datagrams import BATCH_SIZE, MAX_BYTES, Datagrams
 from coordd_agent.dns.server import bind_pair
 from coordd_agent.settings import DnsSettings, ServiceTtl
-from tests.support.dns_catalog import HandmadeCatalog, large
+from tests.support.dns_catalog import HandmadeCatalog, large, node
 from tests.support.ports import own_ports
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.dns.sockets import HOST, question, serving, udp
 
 
@@ -133,14 +134,10 @@ async def test_queued_queries_expire(monkeypatch: pytest.MonkeyPatch) -> None:
             task.cancel()
 
 
-async def test_stalled_recursor_leaves_room_for_catalog_names(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_recursor_leaves_room_for_catalog_names(
+    monkeypatch: pytest.MonkeyPatch, recursor_gate: asyncio.Event
+) -> None:
     monkeypatch.setattr("coordd_agent.dns.server.MAX_FORWARDING", 1)
-    answered = asyncio.Event()
-
-    async def forward(*_: object) -> None:
-        await answered.wait()
-
-    monkeypatch.setattr("coordd_agent.dns.recursors.Recursors.forward", forward)
     catalog = large(2)
     catalog.unknown.add(ServiceHealth("big"))
     async with serving(catalog, DnsSettings(recursors=(f"{HOST}:{own_ports(1)[0]}",), max_waiting=4)) as (server, port):
@@ -148,9 +145,69 @@ async def test_stalled_recursor_leaves_room_for_catalog_names(monkeypatch: pytes
         await eventually(lambda: server._resolver.counters.dropped == 1)
         assert len((await udp(port, question())).answer[0]) == 2
         assert server._resolver.counters.dropped == 2
-        answered.set()
+        recursor_gate.set()
         for task in tasks:
             task.cancel()
+
+
+@pytest.fixture
+def recursor_gate(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Make recursors silent until the event is set, and then fail. Nothing is sent to them."""
+    gate = asyncio.Event()
+
+    async def forward(*_: object, **__: object) -> None:
+        await gate.wait()
+
+    monkeypatch.setattr("coordd_agent.dns.recursors.Recursors.forward", forward)
+    return gate
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+@pytest.mark.parametrize("name", ["alias.service.coord", "1.2.0.192.in-addr.arpa"])
+async def test_catalog_names_that_wait_for_a_recursor_do_not_delay_others(
+    monkeypatch: pytest.MonkeyPatch, recursor_gate: asyncio.Event, name: str, is_cached: bool
+) -> None:
+    monkeypatch.setattr("coordd_agent.dns.server.MAX_FETCHING", 1)
+    monkeypatch.setattr("coordd_agent.dns.server.MAX_FORWARDING", 1)
+    catalog = large(2)
+    catalog.add(node("n1", "10.3.0.1"), ServiceDefinition("alias", "alias", address="example.org"))
+    catalog.unknown.add(ServiceHealth("big"))
+    if not is_cached:
+        catalog.unknown |= {ServiceHealth("alias"), ServiceHealth("", address="192.0.2.1")}
+    async with serving(catalog, DnsSettings(recursors=(f"{HOST}:{own_ports(1)[0]}",))) as (server, port):
+        tasks = [asyncio.ensure_future(udp(port, question(name))) for _ in range(3)]
+        try:
+            await eventually(lambda: len(server._forwarding) == 3)
+            assert len((await udp(port, question())).answer[0]) == 2
+        finally:
+            recursor_gate.set()
+        await asyncio.gather(*tasks)
+
+
+@pytest.mark.parametrize("forwarded", [1, 2])
+async def test_forwarded_query_does_not_delay_its_tcp_connection(
+    monkeypatch: pytest.MonkeyPatch, recursor_gate: asyncio.Event, forwarded: int
+) -> None:
+    """Beyond the limit, the connection waits. All responses arrive, even if the client has shut down its side."""
+    monkeypatch.setattr("coordd_agent.dns.server.MAX_TCP_FORWARDING", 1)
+    async with serving(large(2), DnsSettings(recursors=(f"{HOST}:{own_ports(1)[0]}",))) as (server, port):
+        reader, writer = await asyncio.open_connection(HOST, port)
+
+        async def next_rcode() -> int:
+            async with asyncio.timeout(TIMEOUT_S):
+                return (await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big")))[3] & 15
+
+        for query in [question("example.org")] * forwarded + [question()]:
+            writer.write(query.to_wire(prepend_length=True))
+        writer.write_eof()
+        await eventually(lambda: server._resolver.counters.passed_on == forwarded)
+        rcodes = [await next_rcode()] if forwarded == 1 else []
+        assert server._resolver.counters.built == len(rcodes)
+        recursor_gate.set()
+        rcodes += [await next_rcode() for _ in range(forwarded + 1 - len(rcodes))]
+        assert sorted(rcodes) == [dns.rcode.NOERROR] + [dns.rcode.SERVFAIL] * forwarded
+        writer.close()
+        await writer.wait_closed()
 
 
 async def test_tcp_pipelining() -> None:
