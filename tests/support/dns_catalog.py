@@ -6,6 +6,7 @@ from typing import Any
 from coordd.messages.client import ServerInfo
 from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition
 from coordd.messages.coordinate import Coordinate
+from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import (
     Catalog,
@@ -47,6 +48,7 @@ class HandmadeCatalog:
         self._results: dict[Query, QueryResult] = {}
         self.coordinates: dict[str, Coordinate] = {}
         self.prepared: dict[str, PreparedQuery] = {}
+        self.failed_nodes: set[str] = set()
         self.server_list: tuple[ServerInfo, ...] = ()
         self.unknown: set[Query] = {ListServices()}
         self.old = False
@@ -126,7 +128,9 @@ class HandmadeCatalog:
             return Health(tuple(self._services.get(query.service, ())))
         if isinstance(query, NodeCatalog):
             known = self._nodes.get(query.node)
-            return Catalog((CatalogEntry(known, (), ()),) if known else ())
+            failure = CheckInfo(query.node, CheckDefinition(NODE_CHECK, "", "critical"), "", (), 1, 1)
+            checks = (failure,) if query.node in self.failed_nodes else ()
+            return Catalog((CatalogEntry(known, (), checks),) if known else ())
         if isinstance(query, ListServices):
             return ServiceNames(tuple((name, ()) for name in self._services))
         if isinstance(query, ListNodes):

@@ -27,6 +27,7 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceInfo,
 )
+from coordd.services.query_selection import is_plain_lookup, limit_to_selection
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.cluster_client import ClusterClient
@@ -160,11 +161,12 @@ class LocalOverlay:
 
     def apply(self, query: object, cached: QueryResult, authorizer: Authorizer | None) -> QueryResult:
         """Overlay this host's current state on a cached result. Rows are added only if `authorizer`
-        may read them."""
+        may read them, and never to the instances that a prepared query has selected."""
         if not self._is_active or self._anti_entropy.has_conflict:
             return cached
         if isinstance(query, ServiceHealth) and isinstance(cached, Health) and not query.mesh:
-            return self._snapshot.health(query, cached, authorizer)
+            health = self._snapshot.health(query, cached, authorizer)
+            return limit_to_selection(health, cached)[0] if query.prepared else health
         if isinstance(query, ListChecks) and isinstance(cached, Checks):
             return self._snapshot.check_list(query, cached, authorizer)
         return cached
@@ -174,7 +176,7 @@ class LocalOverlay:
         node = self._anti_entropy.node.name
         if isinstance(query, NodeCatalog) and query.node.lower() == node.lower():
             return Catalog((self._snapshot.entry,)) if authorizer is not None and authorizer.sees(node) else None
-        if not isinstance(query, ServiceHealth) or query != ServiceHealth(query.service):
+        if not is_plain_lookup(query):
             return None
         health = self._snapshot.health(query, Health(()), authorizer)
         return health if health.entries else None

@@ -38,6 +38,7 @@ from coordd_agent.dns.records import (
     ANY,
     AXFR,
     CNAME,
+    NOERROR,
     NOTIMP,
     NS,
     NXDOMAIN,
@@ -108,6 +109,8 @@ class Resolution:
         if self._is_broken:
             # Stub resolvers would take the chain without an address for "no such host".
             return DnsAnswer(SERVFAIL)
+        if not answer.records and answer.rcode == NOERROR and not answer.authority:
+            answer.authority = [self._soa()]  # RFC 2308, section 3
         answer.shuffled, answer.choices = self._shuffled, self._choices
         answer.rotates = self._rotates and self._choices == 1
         answer.pool = self._pool if answer.rotates else None
@@ -185,8 +188,8 @@ class Resolution:
             self.views.cacheable &= not self.client
             if client_ip.is_loopback:
                 return self.here.node
-        node = (self.views.nodes_by_address() or {}).get(client_ip)
-        return node.name if node else ""
+        node = self.views.node_at(client_ip)
+        return node[0].name if node else ""
 
     def _answer_from_instances(self, selection: _Selection) -> DnsAnswer:
         if self.qtype == SRV:
@@ -227,9 +230,9 @@ class Resolution:
     def _reverse(self, lookup: ReverseLookup) -> DnsAnswer:
         if lookup.address is None:
             return self._unknown_address()
-        nodes = self.views.nodes_by_address()
+        nodes = self.views.node_at(lookup.address)
         servers = (server for server in self.views.server_nodes() if make.ip_of(server.address) == lookup.address)
-        node = (nodes or {}).get(lookup.address) or next(servers, None)
+        node = nodes[0] if nodes else next(servers, None)
         target = self._node_name(node) if node else None
         if target is None:
             services = None if nodes is None else self.views.instances_at(str(lookup.address))
@@ -271,7 +274,12 @@ class Resolution:
         registered = self.views.service(lookup.service, lookup.mesh)
         if registered is None:
             return None
-        chosen = [instance for instance, reason in select(registered, lookup.tag, self.settings) if not reason]
+        is_partial = self.views.is_partial(lookup.service, lookup.mesh)
+        verdicts = select(registered, lookup.tag, self.settings, is_partial=is_partial)
+        chosen = [instance for instance, reason in verdicts if not reason]
+        if not chosen and is_partial:
+            self.views.reject_partial()
+            return None
         if not chosen and not lookup.datacenter:
             for target in dict.fromkeys(target for instance in registered for target in instance.failover):
                 instances = self._failover_instances(lookup, target)
@@ -348,9 +356,9 @@ class Resolution:
         """
         node = self.views.node(name)
         if not node and is_id_prefix(name):
-            listed = self.views.nodes(name if is_id(name) else "") or ()
-            matched = find_by_id(listed, name, lambda candidate: candidate.id)
-            node = (matched,) if matched else node
+            listed = self.views.nodes(name if is_id(name) else "")
+            matched = find_by_id(listed or (), name, lambda candidate: candidate.id)
+            node = (matched,) if matched else None if listed is None else node
         if not node:
             servers = self.views.server_nodes()
             return tuple(server for server in servers if server.name.lower() == name)[:1] or node

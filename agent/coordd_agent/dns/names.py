@@ -107,12 +107,13 @@ def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter:
     except UnicodeDecodeError:
         # No registered name is non-ASCII, but the domain still determines the response.
         labels = tuple(label.decode("latin-1").lower() for label in name)
-    if labels[-1:] == ("arpa",):
+    is_arpa = labels[-1:] == ("arpa",)
+    if is_arpa and labels[-2:-1] in (("in-addr",), ("ip6",)):
         return ReverseLookup(_reverse_address(labels), domains[0])
     for domain, suffix in _suffixes(tuple(domains)):
         if labels[-len(suffix) :] == suffix:
             return _parse_in_domain(labels[: -len(suffix)], qtype, domain, datacenter.lower())
-    return Outside()
+    return ReverseLookup(None, domains[0]) if is_arpa else Outside()
 
 
 @lru_cache(maxsize=4)

@@ -20,12 +20,15 @@ class Verdict(NamedTuple):
     """Why the instance is left out, or "" if it is in the answer."""
 
 
-def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> list[Verdict]:
+def select(
+    instances: Sequence[Instance], tag: str, settings: DnsSettings, *, is_partial: bool = False
+) -> list[Verdict]:
+    """`is_partial` means that other instances may exist, so that the share of healthy ones is unknown."""
     tags = _wanted_tags(instances, tag, settings)
     verdicts = [
         Verdict(instance, _tag_problem(instance, tags) or _health_problem(instance, settings)) for instance in instances
     ]
-    if settings.min_answered_percent:
+    if settings.min_answered_percent and not is_partial:
         return _apply_panic_threshold(verdicts, tags, settings)
     return verdicts
 

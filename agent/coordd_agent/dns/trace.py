@@ -53,7 +53,8 @@ def _verdicts(
     """Return the query for the instances, or None, and the verdict on each instance."""
     if isinstance(lookup, ServiceLookup):
         instances = views.service(lookup.service, lookup.mesh) or ()
-        return ServiceHealth(lookup.service, lookup.mesh), select(instances, lookup.tag, settings)
+        verdicts = select(instances, lookup.tag, settings, is_partial=views.is_partial(lookup.service, lookup.mesh))
+        return ServiceHealth(lookup.service, lookup.mesh), verdicts
     if not isinstance(lookup, QueryLookup) or not (prepared := views.prepared(lookup.query)):
         return None, ()
     return instances_query(prepared[0]), views.verdicts(prepared[0], lookup.datacenter) or ()

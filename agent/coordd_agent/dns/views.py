@@ -3,6 +3,10 @@
 `Views` converts query results from the agent's cache into this module's types, and memoizes the
 conversions. Each answer has its own `Views`, which records every query in `used`. On a cache miss,
 a method adds the query to `missing` and returns None.
+
+Three shortcuts supplement the cache. The list of all names proves that a name does not exist. In an
+outage, the overlay corrects a cached result, and this host's registrations stand in for a missing
+one. Such a partial result proves nothing about other hosts.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,6 +19,7 @@ from coordd.messages.client import ServerInfo
 from coordd.messages.command import CheckStatus, FieldValue
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.definition import in_maintenance, severity
+from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQueryInfo
 from coordd.messages.query import (
     Catalog,
@@ -32,7 +37,7 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
-from coordd.services.query_selection import Selector
+from coordd.services.query_selection import Selector, is_plain_lookup, limit_to_selection
 from coordd.services.server_instances import SERVERS, instance_of, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
@@ -42,6 +47,8 @@ from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord, ip_of
 
 _R = TypeVar("_R")
 _T = TypeVar("_T")
+
+_MAX_NODES_PER_ADDRESS = 8
 
 
 class NodeView(msgspec.Struct, frozen=True):
@@ -143,6 +150,8 @@ class Views:
         self._conversions = conversions
         self._cached_host = cached_host
         self._overlay = overlay
+        self._partial: tuple[AnyQuery, ...] = ()
+        """The queries that were answered from this host's registrations alone."""
 
     def service(self, name: str, mesh: bool = False) -> tuple[Instance, ...] | None:
         """Return a service's instances, or with `mesh` those that represent it in a service mesh."""
@@ -155,6 +164,14 @@ class Views:
         if mesh:
             return self._conversions.get(query, result, lambda: service_view(result, name))
         return self._conversions.get(query, result, lambda: self._conversions.each(query, result.entries, _instance))
+
+    def is_partial(self, name: str, mesh: bool = False) -> bool:
+        """Return whether `service` has returned only this host's instances."""
+        return bool(self._partial) and self._in_datacenter(ServiceHealth(name, mesh)) in self._partial
+
+    def reject_partial(self) -> None:
+        """Count the partial results as missing, because they have no usable instance."""
+        self.missing.update(self._partial)
 
     def node(self, name: str) -> tuple[NodeView, ...] | None:
         query = self._in_datacenter(NodeCatalog(name))
@@ -176,14 +193,32 @@ class Views:
         `origin` is the datacenter that defines the query, or "" for the local one.
         """
         query = instances_query(prepared, is_known=not origin)
-        result = self._lookup(self._in_datacenter(query))
+        result, is_incomplete = self._candidates(query, prepared.may_hide_filters)
         if not isinstance(result, Health):
             return None
         reason = Selector(prepared.query).exclusion_reason
+        if is_incomplete and all(map(reason, result.entries)):
+            self.missing.add(self._in_datacenter(query))
+            return None
         if result.entries or query.service.lower() != SERVERS or query.mesh:
             return [(_instance(entry), reason(entry)) for entry in result.entries]
         servers = self._servers_on_nodes()
         return None if servers is None else [(instance, reason(entry)) for instance, entry in servers]
+
+    def _candidates(self, query: ServiceHealth, may_hide_filters: bool) -> tuple[QueryResult | None, bool]:
+        """Return the instances for a prepared query, and whether they may be incomplete."""
+        if self.datacenter or not query.prepared:
+            view = self._in_datacenter(query)
+            return self._lookup(view), bool(self._partial) and view in self._partial
+        selected = self._cached(query)
+        if selected is None:
+            self.missing.add(query)
+        if self._overlay is None or not isinstance(selected, Health):
+            return selected, False
+        corrected = self._overlay(ServiceHealth(query.service, query.mesh), selected)
+        if may_hide_filters and corrected is not selected and isinstance(corrected, Health):
+            return limit_to_selection(corrected, selected)
+        return corrected, False
 
     def instances_at(self, address: str) -> tuple[Instance, ...] | None:
         """Return the instances of any service whose service address is `address`."""
@@ -204,16 +239,27 @@ class Views:
         return self._conversions.get(query, result, lambda: self._conversions.each(query, result.nodes, _node))
 
     def nodes_by_address(self) -> dict[IPv4Address | IPv6Address | None, NodeView] | None:
-        """Return the first node with each IP address, so that a lookup does not scan all nodes."""
+        """Return the first node with each IP address. Kept for compatibility; answers use `node_at`."""
+        nodes = self.nodes()
+        return None if nodes is None else {address: same[0] for address, same in _by_address(nodes).items()}
+
+    def node_at(self, address: IPv4Address | IPv6Address | None) -> tuple[NodeView, ...] | None:
+        """Return the node with this address, or (). A failed node's address may have been reused,
+        so a node that has not failed is preferred."""
         query = self._in_datacenter(ListNodes())
         result = self._lookup(query)
         if not isinstance(result, Nodes):
             return None
         if not result.nodes:
-            return {}
-        return self._conversions.get(
-            query, result, lambda: {ip_of(node.address): node for node in reversed(self.nodes() or ())}, "addresses"
-        )
+            return ()
+        by_address = self._conversions.get(query, result, lambda: _by_address(self.nodes() or ()), "by address")
+        nodes = by_address.get(address, ())
+        return nodes if len(nodes) < 2 else (next((node for node in nodes if not self._has_failed(node)), nodes[0]),)
+
+    def _has_failed(self, node: NodeView) -> bool:
+        result = self._lookup(self._in_datacenter(NodeCatalog(node.name.lower())))
+        checks = result.entries[0].checks if isinstance(result, Catalog) and result.entries else ()
+        return any(info.check.id == NODE_CHECK and info.check.status == "critical" for info in checks)
 
     def coordinates(self) -> dict[str, Coordinate]:
         query = self._in_datacenter(ListCoordinates())
@@ -272,17 +318,19 @@ class Views:
         return RemoteQuery(self.datacenter, query) if self.datacenter else query
 
     def _lookup(self, query: AnyQuery) -> QueryResult | None:
+        if (result := self._cached(query)) is not None:
+            return result if self._overlay is None else self._overlay(query, result)
+        if (result := self._source.of_this_host(query)) is None:
+            self.missing.add(query)
+        else:
+            self.cacheable = False
+            self._partial += (query,)
+        return result
+
+    def _cached(self, query: AnyQuery) -> QueryResult | None:
         self.used.add(query)
         result = self._source.peek(query)
-        if result is None:
-            result = self._known_absent(query)
-        if result is not None and self._overlay is not None:
-            result = self._overlay(query, result)
-        if result is None and (result := self._source.of_this_host(query)) is not None:
-            self.cacheable = False
-        if result is None:
-            self.missing.add(query)
-        return result
+        return self._known_absent(query) if result is None else result
 
     def _known_absent(self, query: AnyQuery) -> QueryResult | None:
         """Return an empty result if the cached list of all names proves that the name does not exist.
@@ -299,19 +347,19 @@ class Views:
             existing = self._conversions.get(
                 listing, names, lambda: frozenset(name.lower() for name, _ in services), "names"
             )
-            return None if query.service in existing else Health(())
+            return None if query.service.lower() in existing else Health(())
         if isinstance(query, NodeCatalog) and isinstance(names, Nodes):
             nodes = names.nodes
             existing = self._conversions.get(
                 listing, names, lambda: frozenset(node.node.lower() for node in nodes), "names"
             )
-            return None if query.node in existing else Catalog(())
+            return None if query.node.lower() in existing else Catalog(())
         return None
 
 
 def listing_query(query: AnyQuery) -> Query | None:
     """Return the query for the list of all names of this kind, or None if there is none."""
-    if isinstance(query, ServiceHealth) and not query.mesh and not query.address:
+    if is_plain_lookup(query):
         return ListServices()
     return ListNodes() if isinstance(query, NodeCatalog) else None
 
@@ -351,6 +399,15 @@ def _server_instance(server: ServerInfo, entry: HealthEntry) -> Instance:
     if instance.node.name.lower() == name.lower():
         return instance
     return msgspec.structs.replace(instance, node=_node(server_entry(server).node))
+
+
+def _by_address(nodes: Iterable[NodeView]) -> dict[IPv4Address | IPv6Address | None, tuple[NodeView, ...]]:
+    """Index the first few nodes of each IP address, so that a lookup does not scan all nodes."""
+    index: dict[IPv4Address | IPv6Address | None, tuple[NodeView, ...]] = {}
+    for node in nodes:
+        address = ip_of(node.address)
+        index[address] = (*index.get(address, ()), node)[:_MAX_NODES_PER_ADDRESS]
+    return index
 
 
 def _node(node: NodeInfo) -> NodeView:

@@ -1,9 +1,12 @@
 """Selects the instances that match a prepared query. Used by both servers and agents."""
 
 from collections.abc import Mapping
+from typing import TypeGuard
+
+from msgspec.structs import replace
 
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import Health, HealthEntry
+from coordd.messages.query import Health, HealthEntry, ServiceHealth
 
 
 def select_instances(query: PreparedQuery, health: Health) -> tuple[HealthEntry, ...]:
@@ -33,6 +36,31 @@ class Selector:
         if not _has_all(query.node_meta, entry.node.meta):
             return "its node has other metadata than the query wants"
         return "" if _has_all(query.service_meta, service.meta) else "has other metadata than the query wants"
+
+
+def is_plain_lookup(query: object) -> TypeGuard[ServiceHealth]:
+    """Return whether the query selects instances by nothing but their service's name and the caller's token."""
+    return isinstance(query, ServiceHealth) and not (query.mesh or query.address or query.prepared)
+
+
+def limit_to_selection(corrected: Health, selected: Health) -> tuple[Health, bool]:
+    """Keep the instances that are known to pass a query's hidden filters: those that the servers have
+    `selected`, with the same tags and metadata. Also return whether a change has left one in doubt."""
+    before = {_identity(entry): entry.service.service for entry in selected.entries}
+    kept, has_doubt = [], False
+    for entry in corrected.entries:
+        if (old := before.get(_identity(entry))) is None:
+            continue
+        new = entry.service.service
+        if set(new.tags) == set(old.tags) and new.meta == old.meta:
+            kept.append(entry)
+        else:
+            has_doubt = True
+    return replace(corrected, entries=tuple(kept)), has_doubt
+
+
+def _identity(entry: HealthEntry) -> tuple[str, str]:
+    return entry.node.node, entry.service.service.id
 
 
 def _has_all(wanted: Mapping[str, str], meta: Mapping[str, str]) -> bool:

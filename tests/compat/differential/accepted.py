@@ -287,6 +287,7 @@ ACCEPTED = (
     Accepted("DNS .*'AAAA'", r"body.answer: Consul \[.* IN A .*\], coordd \[(?!.* IN A ).* IN CNAME .*\]", _WANTED),
     Accepted(_OTHER_TYPES, rf"body.answer: Consul \[.* IN (A|AAAA|CNAME) .*\], coordd \[({_CNAME})?\]", _ONLY_TYPE),
     Accepted(r"(?i)DNS \S+\.(service|query|connect)\..*'(TXT|PTR|CNAME|MX|HTTPS)'", _ONLY_OUR_SOA, _ONLY_TYPE),
+    Accepted(r"(?i)DNS \S+\.(node|addr)\.", _ONLY_OUR_SOA, "an empty answer has the SOA record (RFC 2308)"),
     Accepted(r"DNS \S+arpa (?!.*'(PTR|ANY)')", r"body.answer: Consul \['\S+ 0 IN PTR \S+'\], coordd \[\]", _ONLY_TYPE),
     Accepted(_OTHER_TYPES, rf"body.answer\[0\]: Consul '.* IN (A|AAAA) \S+', coordd {_CNAME}", _ONLY_TYPE),
     Accepted(

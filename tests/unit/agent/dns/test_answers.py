@@ -472,20 +472,43 @@ def test_node_meta_txt_can_be_disabled(catalog: HandmadeCatalog) -> None:
 @pytest.mark.parametrize(
     ("name", "qtype"), [("h1.node.coord", "AAAA"), ("unknown.node.coord", "MX"), ("h1.node.coord", "SRV")]
 )
-def test_node_nodata_response_has_no_soa(client: DnsClient, name: str, qtype: str) -> None:
+def test_node_nodata_response_has_the_soa(client: DnsClient, name: str, qtype: str) -> None:
     reply = client.query(name, qtype)
-    assert (reply.rcode(), reply.answer, reply.authority) == (dns.rcode.NOERROR, [], [])
+    assert (reply.rcode(), reply.answer, len(reply.authority)) == (dns.rcode.NOERROR, [], 1)
 
 
 def test_addr_names_encode_addresses(client: DnsClient) -> None:
     assert strings(client.query("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
     wrong = client.query("0a000001.addr.anything.coord", "AAAA")
-    assert (wrong.answer, wrong.authority) == ([], [])
+    assert wrong.answer == []
     assert strings(wrong.additional) == ["0a000001.addr.anything.coord. 0 IN A 10.0.0.1"]
     six = "fd00" + "0" * 27 + "1"
     assert strings(client.query(f"{six}.addr.dc1.coord", "AAAA").answer) == [f"{six}.addr.dc1.coord. 0 IN AAAA fd00::1"]
     short = client.query("0a00.addr.coord")
-    assert (short.rcode(), short.answer, short.authority) == (dns.rcode.NOERROR, [], [])
+    assert (short.rcode(), short.answer) == (dns.rcode.NOERROR, [])
+
+
+@pytest.mark.parametrize("name", ["h1.node", "s1.node", "0a000001.addr", "0a00.addr", "web.service", "service"])
+def test_every_empty_answer_has_the_soa_record(client: DnsClient, name: str) -> None:
+    for qtype in ("A", "AAAA", "ANY", "TXT", "SRV", "MX", "NS"):
+        reply = client.query(f"{name}.coord", qtype)
+        assert reply.answer or strings(reply.authority)[0].startswith(SOA), qtype
+
+
+def test_domain_may_be_below_arpa(catalog: HandmadeCatalog) -> None:
+    client = DnsClient(catalog, DnsSettings(domain="coord.home.arpa", alt_domain="arpa"))
+    assert strings(client.query("h1.node.coord.home.arpa").answer) == ["h1.node.coord.home.arpa. 0 IN A 10.0.0.1"]
+    assert strings(client.query("1.0.0.10.in-addr.arpa", "PTR").answer)[0].endswith(" h1.node.dc1.coord.home.arpa.")
+
+
+@pytest.mark.parametrize(("failed", "expected"), [("", "a"), ("a", "b"), ("b", "a"), ("ab", "a")])
+def test_reverse_name_of_a_reused_address_is_the_live_node(failed: str, expected: str) -> None:
+    catalog = HandmadeCatalog()
+    catalog.failed_nodes = set(failed)
+    for name in "ab":
+        catalog.add_node(node(name, "10.0.0.1"))
+    reply = DnsClient(catalog).query("1.0.0.10.in-addr.arpa", "PTR")
+    assert strings(reply.answer) == [f"1.0.0.10.in-addr.arpa. 0 IN PTR {expected}.node.dc1.coord."]
 
 
 def test_reverse_names_have_only_a_ptr_record(client: DnsClient) -> None:

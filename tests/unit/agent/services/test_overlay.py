@@ -79,6 +79,12 @@ def test_overlay_adds_nothing_that_the_token_may_not_read(
     assert overlay.answer_locally(query, authorizer) is None
 
 
+def test_overlay_adds_nothing_to_the_selection_of_a_prepared_query(host: DiscoveryHarness) -> None:
+    host.run(host.cluster.disconnect())
+    put(host, TTL)
+    assert overlay_of(host).apply(ServiceHealth("shop", prepared="q"), Health(()), ALLOW_ALL) == Health(())
+
+
 def test_overlay_does_not_add_a_service_that_the_catalog_refuses(host: DiscoveryHarness) -> None:
     host.deny({"shop"})
     put(host, TTL)
