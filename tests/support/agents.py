@@ -66,7 +66,7 @@ class AgentProcess(LocalAgent):
 
         `python` is an interpreter to start it in. By default it is forked, and holds the modules of all programs.
         """
-        self._source, self._python = source, python
+        self.source, self._python = source, python
         dns_port, http_port = own_ports(2)
         super().__init__(cluster.directory / f"agent-{name}", name, (dns_port, http_port))
         self.cluster = cluster
@@ -101,7 +101,7 @@ class AgentProcess(LocalAgent):
         Its modules may already be imported. Without `registers`, as in an outage, wait only until it listens.
         """
         assert not self.running, f"{self.name} is already running"
-        launcher = python_launcher(os.environ, preload=[first], source=self._source, python=self._python)
+        launcher = python_launcher(os.environ, preload=[first], source=self.source, python=self._python)
         self.launcher = None if self.wrapper else launcher
         super().start()
         self.wait_ready()

@@ -7,9 +7,14 @@ DNS has no way to report an error, so it keeps a view's last result if the subsc
 replaced. That result keeps its own `Freshness`, and ages from then on. A result that a valid token
 may no longer read is dropped.
 
+A result is never replaced by one with a lower index from the same cluster, unless a server that has
+since been in contact with a leader confirms that one: a remote datacenter, for example, may have been
+bootstrapped again. The client library has the same rule, but only within one subscription.
+
 A view is unpinned when the cache is full, or after `idle_s` without use. An idle view is kept while
 it is not current, because it could not be fetched again. Negative entries have their own limit and
-are evicted first, because any DNS client can make up names.
+are evicted first, because any DNS client can make up names. A query template may match all those
+names, so its results count as negative entries do once the cache is full.
 
 Results from the disk cache are withheld at first, as if they were missing, so that a query waits for
 the servers' result. That wait ends for all of them at once.
@@ -31,9 +36,19 @@ from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages import reasons
 from coordd.messages.client import ServerInfo, View
+from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import QueryResult
+from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S
-from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, JoinedServers, RemoteQuery
+from coordd_agent.cluster.remote import (
+    NO_PATH,
+    AnyQuery,
+    JoinedNames,
+    JoinedServers,
+    RemoteQuery,
+    has_left,
+    lacks_known_names,
+)
 from coordd_agent.cluster.subscriptions import SharedView, Subscriptions, encoded_size, is_empty
 from coordd_agent.settings import CacheSettings
 
@@ -45,6 +60,8 @@ _OVERDUE_S = 0.9
 """When a first result is overdue: just before a query's default `max_wait_ms` ends."""
 CONNECT_WAIT_S, RESULT_WAIT_S = 1.0, 3.0
 """How long restored results are withheld if no server is connected by then, and how long at most."""
+_RECHECK_S = 0.5
+"""How often an ignored result is checked for a confirmation, which wakes no follower."""
 _HIDDEN = "rows are hidden"
 
 
@@ -62,6 +79,9 @@ class CachedView(NamedTuple):
     is_denied: bool = False
     version: int = 0
     """Within one process, equal versions mean the same query and equal values."""
+    view_index: Index = 0
+    """The result's index in the cluster `cluster_id`, or 0 if it is unknown."""
+    cluster_id: str = ""
 
 
 class _Pin:
@@ -69,7 +89,9 @@ class _Pin:
         self.query = query
         self.value: QueryResult | None = None
         self.freshness = Freshness()
-        self.size = self.version = 0
+        self.size = self.version = self.index = 0
+        self.cluster_id = ""
+        self.stored_at = -math.inf
         self.is_withheld = False
         """Whether the value is from the disk cache, and the servers may be about to replace it."""
         self.added_at = self.used_at = _now()
@@ -82,10 +104,16 @@ class _Pin:
         self.waiters = 0
         self.release: Callable[[], None] = lambda: None
         """Unpins the view, or cancels the timer that would pin it again."""
+        self.cancel_recheck: Callable[[], None] = lambda: None
 
     @property
     def absent(self) -> bool:
         return is_empty(self.value)
+
+    def is_newer_than(self, index: Index, cluster_id: str, confirmed_at: float) -> bool:
+        """Return whether a result with this index, which was current at `confirmed_at`, is outdated."""
+        is_same_cluster = cluster_id == self.cluster_id or not (cluster_id and self.cluster_id)
+        return is_same_cluster and index < self.index and confirmed_at < self.stored_at
 
     def settle(self) -> None:
         self.is_withheld = False
@@ -121,6 +149,8 @@ class Cache:
         # Least recently used first. A pin is in exactly one of them.
         self._present: OrderedDict[AnyQuery, _Pin] = OrderedDict()
         self._absent: OrderedDict[AnyQuery, _Pin] = OrderedDict()
+        self._templated: OrderedDict[AnyQuery, _Pin] = OrderedDict()
+        """The pins of `_present` whose result is a rendered query template."""
         self._expires_at = math.inf
         """No result that `peek` has returned exceeds `max_stale_ms` before this time."""
 
@@ -214,10 +244,11 @@ class Cache:
 
     def restore(self, views: Sequence[CachedView]) -> None:
         """Load results saved before a restart, for use until the servers send new ones."""
-        for query, value, current_at, is_denied, _ in reversed(views):
+        for query, value, current_at, is_denied, _, index, cluster_id in reversed(views):
             if value is None or self._find(query) is not None or (is_denied and _now() - current_at >= HELD_S):
                 continue
             pin = self._add(query)
+            pin.index, pin.cluster_id = index, cluster_id
             if is_denied:
                 pin.denial, pin.denied_at = "it was denied before the agent restarted", current_at
             self._store(pin, value, encoded_size(value), Freshness(current_at))
@@ -249,6 +280,8 @@ class Cache:
         for query in also_used:
             if (pin := self._find(query)) is not None:
                 self._use(pin)
+        if any(isinstance(pin.query, RemoteQuery | JoinedServers) for pin in self._pins()):
+            self._use(self._find(JoinedNames()) or self._add(JoinedNames()))  # it shows when a datacenter leaves
         now = _now()
         for pin in self._pins():
             freshness = pin.freshness if pin.value is not None else None
@@ -279,7 +312,7 @@ class Cache:
 
     def _view(self, pin: _Pin) -> CachedView:
         current_at = min(pin.freshness.current_at, self._subscriptions.held_at)
-        return CachedView(pin.query, pin.value, current_at, bool(pin.denial), pin.version)
+        return CachedView(pin.query, pin.value, current_at, bool(pin.denial), pin.version, pin.index, pin.cluster_id)
 
     def _stop_withholding_if_disconnected(self) -> None:
         if not self._subscriptions.is_connected:
@@ -294,6 +327,8 @@ class Cache:
     def _use(self, pin: _Pin) -> None:
         pin.used_at = _now()
         (self._absent if pin.query in self._absent else self._present).move_to_end(pin.query)
+        if self._templated and pin.query in self._templated:
+            self._templated.move_to_end(pin.query)
 
     def _add(self, query: AnyQuery) -> _Pin:
         pin = self._absent[query] = _Pin(query)
@@ -301,9 +336,11 @@ class Cache:
         return pin
 
     def _open(self, pin: _Pin) -> None:
+        pin.cancel_recheck()
         pin.release = self._subscriptions.pin(pin.query, self.token, partial(self._changed, pin))
 
     def _changed(self, pin: _Pin, shared: SharedView) -> None:
+        pin.cancel_recheck()
         if shared.error is not None:
             pin.release()
             pin.release = asyncio.get_running_loop().call_later(pin.backoff.next_with_jitter(), self._open, pin).cancel
@@ -313,7 +350,21 @@ class Cache:
                 self._deny(pin, str(shared.error))
             pin.settle()
         elif shared.view is not None:
-            self._take(pin, shared.view, shared)
+            self._take_unless_outdated(pin, shared.view, shared, self._confirmed_at(shared))
+
+    def _confirmed_at(self, shared: SharedView) -> float:
+        freshness = shared.freshness
+        return min(freshness.current_at, self._subscriptions.held_at) if freshness.is_confirmed else -math.inf
+
+    def _take_unless_outdated(self, pin: _Pin, view: View, shared: SharedView, confirmed_at: float) -> None:
+        if _is_no_path(view.value) or not pin.is_newer_than(view.index, shared.cluster_id, confirmed_at):
+            self._take(pin, view, shared)
+            return
+        pin.freshness = copy.copy(pin.freshness)  # confirmations of the subscription don't cover the kept result
+        pin.settle()
+        # A confirmation may be for a view that is about to be published, so it counts only after the delay.
+        recheck = partial(self._take_unless_outdated, pin, view, shared, self._confirmed_at(shared))
+        pin.cancel_recheck = asyncio.get_running_loop().call_later(_RECHECK_S, recheck).cancel
 
     def _is_revoked(self, pin: _Pin, error: CoorddError) -> bool:
         """Return whether a valid token has lost its permission for a result. The servers filter a
@@ -322,7 +373,7 @@ class Cache:
         return is_denied and isinstance(pin.query, RemoteQuery) and pin.value is not None and self._trusted()
 
     def _take(self, pin: _Pin, view: View, shared: SharedView) -> None:
-        if pin.value is not None and _is_placeholder(pin.query, view.value, shared.freshness):
+        if pin.value is not None and (_is_no_path(view.value) or lacks_known_names(view.value, pin.value)):
             pin.settle()
             return
         if view.filtered and is_empty(view.value) and not pin.absent and not self._trusted():
@@ -338,9 +389,15 @@ class Cache:
         was_denied = bool(pin.denial)
         self.denied, pin.denial, pin.denied_at = False, "", math.inf
         pin.backoff.reset()
+        # Changes that cancel each other out leave the value equal, but the disk cache needs their index.
+        has_missed_changes = not view.previous and pin.index < view.changed and pin.value == view.value
+        pin.index, pin.cluster_id = view.index, shared.cluster_id
         self._store(pin, view.value, shared.value_bytes, shared.freshness)
-        if was_denied:
+        if was_denied or has_missed_changes:
             self._on_change(pin.query)
+        for other in self._pins() if isinstance(pin.query, JoinedNames) else ():
+            if has_left(other.query, view.value):
+                self._evict(other)
         self._enforce_limits()
 
     def _store(self, pin: _Pin, value: QueryResult, size: int, freshness: Freshness) -> None:
@@ -349,11 +406,14 @@ class Cache:
         changed |= self.max_age_s < math.inf and pin.freshness is not freshness
         # An equal result replaces the old one too: the next result will share its entries.
         self.bytes += size - pin.size
-        pin.value, pin.size, pin.freshness = value, size, freshness
+        pin.value, pin.size, pin.freshness, pin.stored_at = value, size, freshness, _now()
         if changed:
             source, target = (self._present, self._absent) if pin.absent else (self._absent, self._present)
             if source.pop(pin.query, None) is not None:
                 target[pin.query] = pin
+            self._templated.pop(pin.query, None)
+            if isinstance(value, PreparedQueries) and any(info.query.template for info in value.queries):
+                self._templated[pin.query] = pin
             self._on_change(pin.query)
         pin.settle()
 
@@ -372,23 +432,23 @@ class Cache:
             # The DNS server limits the queries that wait, and so the pins that are exempt.
             for pin in [pin for pin in self._absent.values() if not pin.waiters][:excess]:
                 self._evict(pin)
-        while self._present and (
-            len(self._present) > self._settings.max_entries or self.bytes > self._settings.max_bytes
-        ):
+        while len(self._templated) > self._settings.max_absent and self._is_overfull(len(self._present)):
+            self._evict(next(iter(self._templated.values())))
+        while self._present and self._is_overfull(len(self._present) - len(self._templated)):
             self._evict(next(iter(self._present.values())))
+
+    def _is_overfull(self, entries: int) -> bool:
+        return entries > self._settings.max_entries or self.bytes > self._settings.max_bytes
 
     def _evict(self, pin: _Pin) -> None:
         self._present.pop(pin.query, None)
         self._absent.pop(pin.query, None)
+        self._templated.pop(pin.query, None)
         self.bytes -= pin.size
+        pin.cancel_recheck()
         pin.settled.set()
         pin.release()
         self._on_change(pin.query)
-
-
-def _is_placeholder(query: AnyQuery, value: object, freshness: Freshness) -> bool:
-    """Return whether a result only says that nobody has responded."""
-    return _is_no_path(value) or (isinstance(query, JoinedNames) and not freshness.is_confirmed)
 
 
 def _is_no_path(value: object) -> bool:

@@ -116,6 +116,8 @@ class _View(msgspec.Struct, frozen=True, omit_defaults=True):
     """None stands for `NO_PATH`."""
     datacenter: str = ""
     denied: bool = False
+    index: int = 0
+    """The view's index in `Content.cluster`, or 0 if it is unknown. Agents up to 0.6 ignore and drop it."""
 
 
 _view_decoder = msgspec.json.Decoder(_View)
@@ -141,7 +143,8 @@ def encode(head: Content, views: Sequence[CachedView], now: Moment, max_bytes: i
     for view in sorted(views, key=lambda view: not _is_legacy(view)):
         if (saved := _to_saved(view)) is None:
             continue
-        encoded = msgspec.json.encode(saved)
+        index = view.view_index if view.cluster_id in ("", head.cluster) else 0
+        encoded = msgspec.json.encode(replace(saved, index=index))
         if len(encoded) <= free_if_empty[empty := is_empty(view.value)]:
             free_if_empty[empty] -= len(encoded)
             (legacy if _is_legacy(view) else more).append((view, msgspec.Raw(encoded)))
@@ -172,7 +175,7 @@ def decode_views(content: Content, stamp: Stamp | None, now: Moment) -> Iterator
             continue
         query, value = _from_saved(saved)
         current_at = now.clock - min(elapsed_s + age_ms / 1000, _MAX_AGE_S)
-        yield CachedView(query, value, current_at, saved.denied)  # type: ignore[arg-type]  # the cache takes any value
+        yield CachedView(query, value, current_at, saved.denied, 0, saved.index, content.cluster)  # type: ignore[arg-type]  # the cache takes any value
 
 
 def _is_legacy(view: CachedView) -> bool:

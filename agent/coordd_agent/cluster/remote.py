@@ -17,12 +17,12 @@ from coordd.backoff import RetryPolicy
 from coordd.client import ClientRequest, request_types, settings
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.progress import SLACK_S, STALE_S
-from coordd.errors import CoorddError, NoPathError, TimedOutError
+from coordd.errors import CoorddError, NoPathError, RequestError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.datacenter import Datacenters, DatacentersRequest
-from coordd.messages.query import Query, ServiceHealth
+from coordd.messages.query import Query, ResolveToken, ServiceHealth
 from coordd_agent.cluster_client import ClusterClient
 
 T = TypeVar("T")
@@ -35,6 +35,12 @@ class RemoteQuery(msgspec.Struct, frozen=True):
 
 class JoinedNames(msgspec.Struct, frozen=True):
     """A query for the names of the joined datacenters, the nearest first. Its result is a tuple."""
+
+
+class UnconfirmedNames(tuple[str, ...]):
+    """A result of `JoinedNames` from a server that may be outdated, or is too old to have datacenters."""
+
+    __slots__ = ()
 
 
 class JoinedServers(msgspec.Struct, frozen=True):
@@ -186,25 +192,55 @@ async def _lasting(there: Remote, query: Query, token: str, freshness: Freshness
 
 async def joined(cluster: ClusterClient) -> tuple[str, ...]:
     """Return the names of the joined datacenters, the nearest first. Raises: CoorddError."""
-    return await _joined_or_none(cluster) or ()
-
-
-async def _joined_or_none(cluster: ClusterClient) -> tuple[str, ...] | None:
     try:
         reply = await cluster.ask(request_types.request(DatacentersRequest(), _NAMES_LIMIT_S))
     except TimedOutError:
-        return None
+        if await _is_legacy_server(cluster):
+            return UnconfirmedNames()
+        raise
     return tuple(datacenter.name for datacenter in request_types.expect(reply, Datacenters).joined)
+
+
+async def _is_legacy_server(cluster: ClusterClient) -> bool:
+    """Return whether the server may be too old to answer a `DatacentersRequest`. Every server with
+    write batches answers it. Raises: CoorddError."""
+    reply = await cluster.ask(request_types.request(ServersRequest(), _NAMES_LIMIT_S))
+    return not request_types.expect(reply, Servers).write_batches
+
+
+async def _is_server_current(cluster: ClusterClient) -> bool:
+    """Return whether the server that answers stale reads is in contact with a leader."""
+    try:
+        reply = await cluster.ask(request_types.relay(Read(ResolveToken(), "stale"), "", _NAMES_LIMIT_S))
+    except RequestError:
+        return False
+    return 0 <= request_types.expect(reply, ReadResult).age_ms <= STALE_S * 1000
 
 
 async def _names(cluster: ClusterClient, freshness: Freshness) -> AsyncGenerator[View]:
     last: tuple[str, ...] = ()
     while True:
-        if (names := await _joined_or_none(cluster)) is not None:
-            last = names
-            freshness.confirm(settings.clock(), NAMES_S + _NAMES_LIMIT_S + SLACK_S)
+        is_current = await _is_server_current(cluster)
+        try:
+            names = await joined(cluster)
+        except TimedOutError:
+            await asyncio.sleep(_NAMES_LIMIT_S)
+            continue
+        names = names if is_current else UnconfirmedNames(names)
+        last = last if lacks_known_names(names, last) else names
+        freshness.confirm(settings.clock(), NAMES_S + 2 * _NAMES_LIMIT_S + SLACK_S)
         yield View(subscription=0, index=1, previous=0, value=last)  # type: ignore[arg-type]  # the cache takes any value
-        await asyncio.sleep(NAMES_S if names is not None else _NAMES_LIMIT_S)
+        await asyncio.sleep(NAMES_S)
+
+
+def lacks_known_names(names: object, known: object) -> bool:
+    """Return whether `names` is an unconfirmed result of `JoinedNames` that omits one of `known`."""
+    return isinstance(names, UnconfirmedNames) and isinstance(known, tuple) and not set(known) <= set(names)
+
+
+def has_left(query: AnyQuery, names: object) -> bool:
+    """Return whether a result of `JoinedNames` proves that the query's datacenter is no longer joined."""
+    return type(names) is tuple and isinstance(query, RemoteQuery | JoinedServers) and query.datacenter not in names
 
 
 async def _servers(there: Remote, freshness: Freshness) -> AsyncGenerator[View]:

@@ -345,6 +345,22 @@ async def test_remote_answers_survive_a_restart_while_the_wan_link_is_down(
     assert await host.resolve("web.service.dc2.consul") == [NEW]
 
 
+async def test_remote_datacenter_with_lower_indexes_replaces_the_disk_cache(
+    cluster: UnitCluster, start_cluster: StartCluster
+) -> None:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = await start_cluster()
+    for address in (NEW, OLD) * 5:
+        gateway.remotes["dc2"].register("web", address)
+    host = await cluster.start_agent()
+    assert await host.resolve("web.service.dc2.consul") == [OLD]
+    await host.stop()
+    gateway.remotes["dc2"] = await start_cluster()
+    gateway.remotes["dc2"].register("web", NEW)
+    await host.start()
+    assert await host.resolve("web.service.dc2.consul") == [NEW]
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 async def test_failover_skips_a_datacenter_that_is_down_for_longer_than_max_stale(
     cluster: UnitCluster, start_cluster: StartCluster, is_restarted: bool
@@ -402,6 +418,75 @@ async def test_made_up_names_do_not_displace_a_service_from_the_file(
     await cluster.disconnect()
     await restart(host)
     assert await host.resolve(WEB) == [OLD]
+
+
+@pytest.mark.parametrize("service", ["${name.full}", "web"])
+async def test_names_that_match_a_template_do_not_evict_a_service(cluster: UnitCluster, service: str) -> None:
+    cluster.state.done(PutPreparedQuery("q1", PreparedQuery(service, "", template=True)))
+    cluster.register("db", NEW, "n2")
+    host = await start(cluster, cache=CacheSettings(max_entries=8, max_absent=4))
+    assert await host.resolve("db.service.consul") == [NEW]
+    for number in range(20):
+        assert await rcode(host, f"x{number}.query.consul") != "SERVFAIL"
+    await cluster.disconnect()
+    assert await host.resolve("db.service.consul") == [NEW]
+
+
+async def test_names_that_match_a_template_use_the_free_entries(cluster: UnitCluster) -> None:
+    cluster.state.done(PutPreparedQuery("q1", PreparedQuery("web", "", template=True)))
+    host = await start(cluster, cache=CacheSettings(max_entries=16, max_absent=4))
+    for _ in ("with servers", "without"):
+        for number in range(10):
+            assert await host.resolve(f"x{number}.query.consul") == [OLD]
+        await cluster.disconnect()
+
+
+@pytest.mark.parametrize("reader", ["DNS", "DNS, after a restart", "DNS, without the list", "HTTP"])
+async def test_views_of_a_datacenter_are_evicted_after_it_has_left(
+    cluster: UnitCluster, start_cluster: StartCluster, reader: str
+) -> None:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = await start_cluster()
+    gateway.remotes["dc2"].register("far", NEW)
+    cluster.state.done(PutPreparedQuery("q1", PreparedQuery("far", "q", datacenters=("dc2",))))
+    host = await cluster.start_agent(cache=CacheSettings(idle_s=1 if "list" in reader else 600))
+    if reader == "HTTP":
+        assert (await host.http("GET", "/v1/query/q/execute?cached")).json["Nodes"]
+    else:
+        assert await host.resolve("far.service.dc2.consul") == [NEW]
+    if "list" in reader:
+        gateway.partitioned.add("dc2")
+        await host.stop()
+        await host.start()
+        await asyncio.sleep(40)
+    del gateway.remotes["dc2"]
+    if "restart" in reader:
+        await restart(host)
+    await asyncio.sleep(100)
+    with contextlib.closing(host.client()) as client:
+        assert (await client.info()).figures["views_oldest_ms"] == 0
+
+
+@pytest.mark.parametrize("outage", ["refused", "silent"])
+async def test_datacenters_are_unknown_in_an_outage(
+    cluster: UnitCluster, start_cluster: StartCluster, outage: str
+) -> None:
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = await start_cluster()
+    gateway.remotes["dc2"].register("web", NEW)
+    host = await cluster.start_agent()
+    if outage == "refused":
+        await cluster.disconnect()
+    else:
+        cluster.partition(["h1"])
+    for _ in range(3):
+        assert await rcode(host, "web.service.dc2.consul") == "SERVFAIL"
+        for query in ("", "?cached"):
+            assert (await host.http("GET", f"/v1/catalog/datacenters{query}")).status == 500
+    await cluster.reconnect()
+    cluster.network.heal()
+    await asyncio.sleep(20)
+    assert await host.resolve("web.service.dc2.consul") == [NEW]
 
 
 async def test_server_on_a_failing_node_stays_out_of_dns(cluster: UnitCluster) -> None:

@@ -38,8 +38,8 @@ class _AuthorizedQuery(RemoteQuery, frozen=True):
 
 
 async def joined_names(request: Request) -> tuple[str, ...]:
-    """Return the joined datacenters, the nearest first, or none if no server can be asked."""
-    names = await _try_read(request, JoinedNames(), "")  # no server checks a token for this query
+    """Return the joined datacenters, the nearest first. Raises: CoorddError."""
+    names = await _read(request, JoinedNames(), "")  # no server checks a token for this query
     return names if isinstance(names, tuple) else ()
 
 
@@ -86,10 +86,14 @@ async def _remote_servers(request: Request, datacenter: str) -> Health | None:
     return Health(tuple([await instance_of(server, read) for server in visible]))
 
 
-async def _try_read(request: Request, query: Query | RemoteQuery | JoinedNames, token: str) -> object:
-    """Return the query's value, or None after an error."""
+async def _read(request: Request, query: Query | RemoteQuery | JoinedNames, token: str) -> object:
     fetch = partial(request.agent.datacenters.read, query, token)
+    return (await request.cluster.read_across(query, token, fetch, TIMEOUT_S)).value
+
+
+async def _try_read(request: Request, query: Query | RemoteQuery, token: str) -> object:
+    """Return the query's value, or None after an error."""
     try:
-        return (await request.cluster.read_across(query, token, fetch, TIMEOUT_S)).value
+        return await _read(request, query, token)
     except CoorddError:
         return None
