@@ -13,14 +13,5 @@ EXPECTED: dict[str, str] = {
     "tests/unit/cli/test_dns_query.py::test_resolve_command": (
         "a script that polled for a name through a forced terminal got a hint before the error"
     ),
-    "tests/e2e/locks/test_inheritance.py::test_child_inherits_as_under_flock[check-*": (
-        "a script check's output was a socket, so a script that wrote to /dev/stderr got the wrong status"
-    ),
-    "tests/unit/agent/dns/test_answers.py::test_node_nodata_response_has_no_soa*": (
-        "an empty answer for a node lacked the SOA record that RFC 2308 requires"
-    ),
-    "tests/unit/agent/dns/test_answers.py::test_addr_names_encode_addresses": (
-        "an empty answer for an `addr` name lacked the SOA record that RFC 2308 requires"
-    ),
 }
 """Maps a test id, in which `*` matches anything, to the wrong result or security hole that was corrected."""
