@@ -38,6 +38,7 @@ from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
+from coordd_agent.catalog.written_ids import WrittenIds
 from coordd_agent.checks.tls import require_usable
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import LastKnown
@@ -129,6 +130,7 @@ class Agent:
             run,
             on_claimed=lambda: self._node_claimed(run),
             describe=self._describe_host,
+            written_ids=WrittenIds(settings.data_dir),
         )
         self._overlay = LocalOverlay(self._registry, self._anti_entropy, self._client, self._own_state_changed)
         self._anti_entropy.can_number_writes = lambda: self._client.is_registered
@@ -615,6 +617,8 @@ class Agent:
 
     def _heartbeat_accepted(self, at: float) -> None:
         self._anti_entropy.slowdown = self._permissions.slowdown = self._heartbeats.slowdown
+        reply = self._heartbeats.last_reply
+        self._anti_entropy.heartbeat_accepted(reply.restored_at, reply.agents)
         if self._client.cluster_members and self._follow_address():
             self._anti_entropy.changed()
 

@@ -13,6 +13,12 @@ skipped and retried with backoff (`Refusals`). Other items are held back with it
 make an instance look healthier than it is. A service whose catalog entry stays misleading for
 several seconds is deregistered.
 
+**Restores.** Heartbeat responses report the last restore. After a new one, or in a new cluster, the
+next full sync starts early, at a random time that spreads the load of the fleet.
+
+**Filtered reads.** If the agent's token may not read a service, the copy lacks it. Such a service is
+written again in each full sync, and is removed by its remembered id (`written_ids.py`).
+
 **Duplicate node names.** Each write carries the id of this agent run, and the servers accept writes
 from only one run (`coordd.state.services.ownership`). The rejected agent changes nothing, and only
 reports the conflict in the catalog, where operators can see it.
@@ -49,11 +55,15 @@ from coordd_agent.catalog.diff import (
     claim,
     conflict_report,
     difference,
+    hidden_check_removals,
+    ids_in,
+    ids_written_by,
     item_of,
     misleading_service,
     split_command,
     with_node_check,
 )
+from coordd_agent.catalog.written_ids import Lineage, WrittenIds
 from coordd_agent.cluster_client import ClusterClient, send_with_downgrade
 from coordd_agent.services.registry import Registry, maintenance_check
 from coordd_agent.settings import SyncSettings
@@ -76,6 +86,8 @@ _CONFLICT_GRACE_S = 10.0
 as alive for a few seconds."""
 _MAX_CLAIM_S = 10.0
 """Maximum backoff between attempts to claim the node from another agent, which may have died."""
+SYNCS_PER_SECOND = 500
+"""The rate of a whole fleet's full syncs after a restore."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +106,7 @@ class AntiEntropy:
         run: AgentRun,
         on_claimed: Callable[[], None] = lambda: None,
         describe: Callable[[], Awaitable[LocalNode]] | None = None,
+        written_ids: WrittenIds | None = None,
     ) -> None:
         """`on_claimed` is called when the catalog accepts this agent as the node's owner.
         `describe` returns the host's current description, since its address may change."""
@@ -127,6 +140,10 @@ class AntiEntropy:
         self._copy: CatalogCopy | None = None
         self._copy_invalidated = False
         self._full_sync_at = 0.0
+        self._written_ids = written_ids or WrittenIds()
+        self._lineage = self._written_ids.lineage
+        """The lineage that the servers have last reported."""
+        self._has_logged_filtering = False
         self._refusals = Refusals()
         self._tokens: dict[str, str] = {}
         """The token that registered each service, by id. It is kept until the service has left the
@@ -206,6 +223,17 @@ class AntiEntropy:
         self._copy = None
         self._copy_invalidated = True
         self._refusals.clear()
+        self.changed()
+
+    def heartbeat_accepted(self, restored_at: Index, agents: int) -> None:
+        """Schedule a full sync if the catalog has been replaced. `restored_at` is 0 if the server is
+        too old to report it, or has not applied the restore yet. `agents` is the size of the fleet."""
+        cluster_id, known = self._cluster.cluster_id, self._lineage
+        if not cluster_id or (cluster_id == known.cluster_id and restored_at in (0, known.restored_at)):
+            return
+        self._lineage = Lineage(cluster_id, restored_at)
+        delay = random.uniform(0.0, agents / SYNCS_PER_SECOND)  # noqa: S311
+        self._full_sync_at = min(self._full_sync_at, time.monotonic() + delay)
         self.changed()
 
     def node_unknown(self) -> None:
@@ -318,14 +346,11 @@ class AntiEntropy:
             # round reads a new one.
             copy = self._copy
             if copy is None or now >= self._full_sync_at:
-                self._copy_invalidated = False
-                copy = await self._read()
-                if not self.was_claimed:
-                    self._registry.recover_results(copy.checks)
-                self._copy = None if self._copy_invalidated else copy
-                self._full_sync_at = now + self._settings.interval_s * self.slowdown * random.uniform(0.9, 1.1)  # noqa: S311
+                copy = await self._renew_copy(now)
             if self._describe is not None:
                 self.node = await self._describe()
+            if not self._lineage.cluster_id:  # so that the first heartbeat does not report a new cluster
+                self._lineage = self._written_ids.lineage = Lineage(self._cluster.cluster_id)
             self._tokens = self._service_tokens(copy)
             skipped = self._refusals.begin_round(self._definition_of, now)
             if not self._is_claimed and self._node_item not in skipped:
@@ -333,11 +358,17 @@ class AntiEntropy:
             registered = {key: service.definition for key, service in self._registry.services.items()}
             renewed = {key for key, definition in registered.items() if self._sent.get(key, definition) != definition}
             self._round_checks, self._unconfirmed = self._registry.catalog_checks(), set()
-            for command in difference(self.node, self._registry, copy, self._throttled_checks(now), skipped, renewed):
+            commands = difference(self.node, self._registry, copy, self._throttled_checks(now), skipped, renewed)
+            await self._record_ids(commands, copy)
+            for command in commands:
                 if self._stopped:
                     return True
                 await self._send(command, copy)
             await self._confirm_removals(copy)
+            for removal in hidden_check_removals(self.node.name, copy, self._round_checks, skipped):
+                await self._send(removal, copy)
+            if commands or copy.is_filtered:
+                self._written_ids.update(ids_in(copy))
             self._refusals.end_round()
             refused = self._refusals.errors
             if self._registry.report_refused(self._refused_services()):
@@ -353,6 +384,36 @@ class AntiEntropy:
             return False
         self._record_errors(list(self._refusals.errors.values()))
         return True
+
+    async def _renew_copy(self, now: float) -> CatalogCopy:
+        """Read the catalog for a full sync, and schedule the next one. Raises: CoorddError."""
+        # A restore that is reported during the read may follow that read, and needs another one.
+        self._copy_invalidated, lineage = False, self._lineage
+        self._full_sync_at = now + self._settings.interval_s * self.slowdown * random.uniform(0.9, 1.1)  # noqa: S311
+        copy = await self._read()
+        if lineage != self._written_ids.lineage:
+            self._written_ids.begin_lineage(lineage)
+            self._refusals.clear()
+        if copy.is_filtered:
+            copy.hidden = self._written_ids.present - ids_in(copy)
+        self._written_ids.update(ids_in(copy))
+        if not self.was_claimed:
+            self._registry.recover_results(copy.checks)
+        self._copy = None if self._copy_invalidated else copy
+        return copy
+
+    async def _record_ids(self, commands: list[SyncCommand], copy: CatalogCopy) -> None:
+        """Record the commands' ids before they are sent, because a write that fails may have had its effect."""
+        self._written_ids.update(self._written_ids.present.union(*map(ids_written_by, commands)))
+        if not copy.is_filtered:
+            return
+        if copy.node is not None and not self._has_logged_filtering:
+            self._has_logged_filtering = True
+            log.warning(
+                "the agent's token may not read all services: the agent can remove an unreadable service from the "
+                "catalog only if it remembers having registered it; give that token read permission for all services"
+            )
+        await self._written_ids.save()
 
     async def _send(self, command: SyncCommand, copy: CatalogCopy) -> None:
         """Send a command. If it is rejected, send its parts and record the rejected ones. Raises:
@@ -398,9 +459,10 @@ class AntiEntropy:
         removed = self._unconfirmed - copy.checks.keys()
         if not removed or self._stopped:
             return
-        in_catalog = (await self._read()).checks
-        for key in sorted(removed & in_catalog.keys()):
-            copy.checks[key] = in_catalog[key]
+        current = await self._read()
+        for key in sorted(removed if current.is_filtered else removed & current.checks.keys()):
+            if key in current.checks:
+                copy.checks[key] = current.checks[key]
             await self._send(Deregister(self.node.name, check_id=key), copy)
 
     def _written(self, command: SyncCommand, copy: CatalogCopy, index: Index) -> None:
@@ -514,9 +576,15 @@ class AntiEntropy:
         kind, key = item
         known = self._registry.registered
         if kind == "service":
-            return known.services.get(key), known.checks_of(key)
+            # A hidden service is written with its checks, so a new status must end its backoff.
+            is_hidden = self._copy is not None and (key, "") in self._copy.hidden
+            return known.services.get(key), known.checks_of(key), is_hidden and self._is_critical(key)
         state = self._registry.checks.get(key)
         return (known.checks.get(key), state and state.status) if kind == "check" else None
+
+    def _is_critical(self, service_id: str) -> bool:
+        checks = self._registry.catalog_checks().values()
+        return any(check.service_id == service_id and check.status == "critical" for check in checks)
 
     def _refused_services(self) -> int:
         """Count the services that are out of sync because permission was denied."""
@@ -526,8 +594,9 @@ class AntiEntropy:
         return len(({key for kind, key in denied if kind == "service"} | of_checks) - {""})
 
     async def _read(self) -> CatalogCopy:
-        value = (await self._cluster.read(NodeCatalog(self.node.name))).value
-        copy = catalog_copy(next(iter(value.entries), None) if isinstance(value, Catalog) else None)
+        result = await self._cluster.read(NodeCatalog(self.node.name))
+        copy = catalog_copy(next(iter(result.value.entries), None) if isinstance(result.value, Catalog) else None)
+        copy.is_filtered = result.filtered
         self._keep_report(copy)
         return copy
 

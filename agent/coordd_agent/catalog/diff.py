@@ -6,7 +6,7 @@ and `db`.
 """
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -45,6 +45,10 @@ class LocalNode(msgspec.Struct, frozen=True):
     """Extension fields; see `command.LaterFields`."""
 
 
+CatalogId: TypeAlias = tuple[str, str]
+"""The id of a service, and the id of one of its checks or "" for the service itself."""
+
+
 class CatalogCopy(msgspec.Struct):
     """The catalog's entry for this node as last read or written. `node` is None if it has none."""
 
@@ -57,6 +61,10 @@ class CatalogCopy(msgspec.Struct):
     """By the service's id."""
     had_node_check: bool = False
     """Whether the node had `serfHealth` when it was read. `checks` leaves that check out."""
+    is_filtered: bool = False
+    """Whether the read may have left out services, because the agent's token can't read them all."""
+    hidden: set[CatalogId] = set()
+    """What this agent has written earlier, and a filtered read has not shown. Each may still exist."""
 
 
 SyncCommand: TypeAlias = Register | Deregister
@@ -76,6 +84,34 @@ def catalog_copy(entry: CatalogEntry | None) -> CatalogCopy:
         {info.service.id: info.later for info in entry.services},
         any(info.check.id == NODE_CHECK for info in entry.checks),
     )
+
+
+def ids_in(catalog: CatalogCopy) -> set[CatalogId]:
+    """Return the ids that the catalog has, or may have."""
+    return _ids(catalog.services, catalog.checks.values()) | catalog.hidden
+
+
+def ids_written_by(command: SyncCommand) -> set[CatalogId]:
+    batch = batch_of(command)
+    return _ids((service.id for service in batch.services), batch.checks)
+
+
+def _ids(services: Iterable[str], checks: Iterable[CheckDefinition]) -> set[CatalogId]:
+    """Leave out the node's own checks, which are never hidden from its agent."""
+    return {(key, "") for key in services} | {(check.service_id, check.id) for check in checks if check.service_id}
+
+
+def hidden_check_removals(
+    node: str, catalog: CatalogCopy, wanted: Collection[str], refused: Collection[Item]
+) -> list[Deregister]:
+    """Return the commands that remove unwanted hidden checks, of services that have been written.
+
+    They can't share the service's write: a service's token may not remove a check that does not exist.
+    """
+    unwanted = {
+        key for service_id, key in catalog.hidden if key and key not in wanted and service_id in catalog.services
+    }
+    return [Deregister(node, check_id=key) for key in sorted(unwanted) if ("removal", key) not in refused]
 
 
 def difference(
@@ -103,7 +139,8 @@ def difference(
         for key, item in registry.services.items()
     }
     wanted_checks = registry.catalog_checks()
-    gone = [key for key in sorted(catalog.services) if key not in wanted_services and ("removal", key) not in refused]
+    present = {*catalog.services, *(service_id for service_id, _ in catalog.hidden)}
+    gone = [key for key in sorted(present) if key not in wanted_services and ("removal", key) not in refused]
     remaining = {
         key: check
         for key, check in catalog.checks.items()
@@ -260,12 +297,14 @@ def misleading_service(command: SyncCommand, catalog: CatalogCopy) -> str:
     for check in command.checks:
         in_catalog = catalog.checks.get(check.id)
         turns_critical = check.status == "critical" and (in_catalog is None or in_catalog.status != "critical")
-        if turns_critical and check.service_id in catalog.services:
+        if turns_critical and (check.service_id in catalog.services or (check.service_id, "") in catalog.hidden):
             return check.service_id
     return ""
 
 
 def apply_command(catalog: CatalogCopy, command: SyncCommand) -> None:
+    if catalog.hidden:
+        catalog.hidden = _still_hidden(catalog.hidden, command)
     if isinstance(command, Register):
         later = {(item.thing, item.id): item.values for item in command.later_fields}
         if not command.skip_node_update:
@@ -286,6 +325,17 @@ def apply_command(catalog: CatalogCopy, command: SyncCommand) -> None:
         catalog.services.pop(command.service_id, None)
         for key in [key for key, check in catalog.checks.items() if check.service_id == command.service_id]:
             del catalog.checks[key]
+
+
+def _still_hidden(hidden: set[CatalogId], command: SyncCommand) -> set[CatalogId]:
+    """Return the ids that the command neither writes nor removes."""
+    if isinstance(command, Deregister) and command.service_id:
+        return {(service_id, check_id) for service_id, check_id in hidden if service_id != command.service_id}
+    batch = batch_of(command)
+    checks = {*batch.removed_checks, *(check.id for check in batch.checks)}
+    return {(service_id, check_id) for service_id, check_id in hidden if check_id not in checks} - ids_written_by(
+        command
+    )
 
 
 def conflict_report(node: LocalNode, text: str) -> Register:

@@ -141,6 +141,7 @@ class Heartbeats:
         self.interval = _FIRST_INTERVAL_S
         self.slowdown = 1.0
         """The factor by which a large fleet stretches the intervals of periodic requests."""
+        self.last_reply = HeartbeatAck(0)
         self._stopped = False
         self._wanted = asyncio.Event()
 
@@ -208,6 +209,7 @@ class Heartbeats:
             return f"the server answered a heartbeat with {type(reply).__name__}"
         self.interval = min(max(reply.interval_ms / 1000, MIN_INTERVAL_S), MAX_INTERVAL_S)
         self.slowdown = slowdown(reply.agents)
+        self.last_reply = reply
         self._denied = self._refused = False
         self.accepted_at = time.monotonic()
         self._on_accepted(self.accepted_at)

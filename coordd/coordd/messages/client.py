@@ -428,6 +428,8 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     """How many of them send their heartbeats to this server."""
     progress: Progress | None = None
     """None from an older server."""
+    restored_at: Index = 0
+    """Index of the last restore that this server has applied. 0 if there is none, or from an older server."""
 
 
 class ServerInfo(Row, frozen=True):

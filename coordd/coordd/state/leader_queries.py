@@ -133,6 +133,10 @@ class LeaderQueries:
     def offline_restore_time(self) -> int | None:
         return restore.offline_time(self._rows)
 
+    @property
+    def restored_at(self) -> Index:
+        return self._rows.restored_at
+
     def is_restored_without_owner(self, node: str) -> bool:
         """Return whether the last restore has loaded this node, and no agent owns it."""
         rows = self._rows

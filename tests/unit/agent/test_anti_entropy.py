@@ -10,7 +10,7 @@ import pytest
 
 from coordd.errors import DeniedError
 from coordd.messages import levels
-from coordd.messages.client import Request
+from coordd.messages.client import Read, ReplyBody, Request
 from coordd.messages.command import (
     AgentRun,
     CheckDefinition,
@@ -47,7 +47,7 @@ from tests.correctness.sim.agents.cluster import accessor_of
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
-from tests.unit.agent.support.proxy import query_of, reject_commands_above
+from tests.unit.agent.support.proxy import Forward, query_of, reject_commands_above
 from tests.unit.agent.support.registry import NODE, WEB, new_anti_entropy, put_service, registered, syncing
 from tests.unit.agent.support.tasks import running
 
@@ -470,6 +470,46 @@ async def test_cached_catalog_entry_may_be_invalidated_at_any_moment(cluster: Un
             lambda: invalidations == 20 and set(services_in(cluster)) == {"web", "db"} and not anti_entropy.problem
         )
         assert catalog_reads(cluster) > 1, "an entry that was read before the invalidation was kept"
+
+
+async def test_restore_that_is_reported_during_a_read_causes_another_read(cluster: UnitCluster) -> None:
+    async def read_then_restore(read: Read, forward: Forward) -> ReplyBody:
+        cluster.proxy.intercept(Read, None)
+        reply = await forward(read)
+        await cluster.apply(Deregister(NODE.name, service_id="web"))
+        anti_entropy.heartbeat_accepted(cluster.state.index, agents=1)
+        return reply
+
+    async with syncing(cluster, registered(WEB), interval_s=3600.0) as anti_entropy:
+        await anti_entropy.push(60)
+        cluster.proxy.intercept(Read, read_then_restore)
+        anti_entropy.request_full_sync()
+        await eventually(lambda: catalog_reads(cluster) == 3 and "web" in services_in(cluster))
+
+
+async def test_each_restore_and_each_new_cluster_cause_one_full_sync(cluster: UnitCluster) -> None:
+    """Older servers report 0, and a recovery changes only the cluster's id."""
+    async with syncing(cluster, registered(WEB)) as anti_entropy:
+        await anti_entropy.push(60)
+        for restored_at, reads in [(0, 1), (7, 2), (7, 2), (0, 2), (7, 2), (9, 3)]:
+            anti_entropy.heartbeat_accepted(restored_at, agents=1)
+            await asyncio.sleep(1.0)
+            assert catalog_reads(cluster) == reads
+        with mock.patch.object(type(cluster.agent_client), "cluster_id", "recovered"):
+            anti_entropy.heartbeat_accepted(9, agents=1)
+        await eventually(lambda: catalog_reads(cluster) == 4, timeout_s=1.0)
+
+
+async def test_large_fleet_spreads_its_full_syncs_after_a_restore(cluster: UnitCluster) -> None:
+    delays = []
+    async with syncing(cluster, registered(WEB), interval_s=3600.0) as anti_entropy:
+        await anti_entropy.push(60)
+        for restore in range(1, 13):
+            began = cluster.loop.time()
+            anti_entropy.heartbeat_accepted(restore, agents=10_000)
+            await eventually(lambda restore=restore: catalog_reads(cluster) > restore, interval_s=0.1)
+            delays.append(cluster.loop.time() - began)
+    assert min(delays) + 5.0 < max(delays) < 20.2
 
 
 async def test_shutdown_puts_the_host_in_maintenance_until_the_next_run(cluster: UnitCluster) -> None:

@@ -520,6 +520,7 @@ class Api:
             self._duties.agents,
             self._heartbeats.local_agents,
             self._reads.views.progress(waiter.connection, now),
+            self._node.machine.restored_at,
         )
 
     # --- about the cluster --------------------------------------------------------------------------------------------

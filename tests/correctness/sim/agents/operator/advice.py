@@ -231,6 +231,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^(no token yet|the stored token can't be verified yet): (no (server|leader|response)|the connection was lost)": nothing,
     r"^the agent has no token: it is anonymous until it enrols": nothing,
     r"^[\w ]+ has the address \S+ too": nothing,  # an earlier node of the same host, until that fails
+    r"^the agent's token may not read all services": nothing,
     r"^subscription denied; answers continue from the cache": nothing,
     r"^another agent has taken node \w+; reclaiming it": nothing,
     r"^the agent's token is not valid: .*answers continue from the cache": nothing,

@@ -1,0 +1,162 @@
+"""A whole agent repairs its catalog entry after a restore, and removes services that its token can't read."""
+
+import asyncio
+import io
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.backups.archive_file import ArchiveWriter
+from coordd.client.procedures import archives
+from coordd.messages.command import AclDeleteToken
+from coordd.messages.query import Catalog, NodeCatalog
+from coordd.services.check_kinds import NODE_CHECK, REFUSED_CHECK
+from coordd_agent.catalog.written_ids import FILE
+from coordd_agent.settings import SyncSettings
+from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
+from tests.correctness.sim.agents.host import SimulatedHost
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import result_of
+from tests.support.waiting import eventually
+from tests.unit.agent.support.cluster import UnitCluster
+
+pytestmark = pytest.mark.slow
+
+NO_FULL_SYNCS = SyncSettings(interval_s=3600.0)
+OWNER = "owner"
+AGENT_RULES = {
+    "all services": {"node": {"h1": "write"}, "service_prefix": {"": "read"}},
+    "one service": {"node": {"h1": "write"}, "service": {"a": "write"}},
+    "no service": {"node": {"h1": "write"}},
+}
+
+
+async def start_agent(cluster: SimulatedCluster, reads: str) -> SimulatedHost:
+    await cluster.enable_acls()
+    await cluster.put_token("agent", AGENT_RULES[reads])
+    await cluster.put_token(OWNER, {"service_prefix": {"": "write"}})
+    return await cluster.start_agent("h1", "agent", sync=NO_FULL_SYNCS)
+
+
+async def put(host: SimulatedHost, path: str, body: object = b"") -> None:
+    assert (await host.http("PUT", f"/v1/agent/{path}", body, token=OWNER)).status == 200
+
+
+async def is_token_known(host: SimulatedHost) -> bool:
+    """Make the agent look up the token, which it can't do while it is cut off."""
+    return (await host.http("GET", "/v1/agent/services", token=OWNER)).status == 200
+
+
+async def register(host: SimulatedHost, name: str, *checks: str, **fields: Any) -> None:
+    definitions = [{"CheckID": key, "TTL": "1h", "Status": "passing"} for key in checks]
+    await put(host, "service/register?replace-existing-checks=true", {"Name": name, "Checks": definitions, **fields})
+
+
+async def save(cluster: SimulatedCluster) -> Callable[[], Awaitable[object]]:
+    """Take a backup, and return the function that restores it."""
+    client, writer = cluster.client(), ArchiveWriter(io.BytesIO())
+    backup = writer.unpacked(await client.follow(archives.save(writer)))
+    return lambda: client.follow(archives.restore(backup.meta.info, backup.chunks()))
+
+
+def in_catalog(cluster: SimulatedCluster) -> dict[str, object]:
+    """Return the tags of each service, and the status of each check."""
+    (entry,) = result_of(cluster.leader.machine, Catalog, NodeCatalog("h1"), ALLOW_ALL).entries
+    checks = {info.check.id: info.check.status for info in entry.checks}
+    del checks[NODE_CHECK]
+    checks.pop(REFUSED_CHECK, None)
+    return {info.service.id: info.service.tags for info in entry.services} | checks
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("reads", ["all services", "no service"])
+@pytest.mark.parametrize("event", ["nothing", "new leader", "cut off", "stopped", "twice"])
+async def test_restore_is_repaired_without_a_periodic_sync(event: str, reads: str) -> None:
+    async with SimulatedCluster(3) as cluster:
+        host = await start_agent(cluster, reads)
+        await register(host, "db", "db-alive", "db-old", Tags=["primary"])
+        await register(host, "old", "old-alive")
+        restore = await save(cluster)
+        await register(host, "db", "db-alive", Tags=["replica"])
+        await put(host, "check/fail/db-alive")
+        await put(host, "service/deregister/old")
+        await register(host, "new")
+        expected = {"db": ("replica",), "db-alive": "critical", "new": ()}
+        await eventually(lambda: in_catalog(cluster) == expected)
+        if event == "stopped":
+            await host.stop()
+        elif event in ("new leader", "cut off"):
+            cluster.partition(["h1"], cluster.servers)
+        await restore()
+        if event == "new leader":
+            cluster.leader.crash()
+            await eventually(lambda: cluster.has_leader)
+        elif event == "cut off":
+            await asyncio.sleep(8.0)
+        elif event == "stopped":
+            await host.start()
+        elif event == "twice":
+            await eventually(lambda: in_catalog(cluster) == expected)
+            await restore()
+        cluster.network.heal()
+        await eventually(lambda: in_catalog(cluster) == expected)
+
+
+@pytest.mark.parametrize("reads", AGENT_RULES)
+async def test_catalog_follows_random_changes_whatever_the_agent_may_read(cluster: UnitCluster, reads: str) -> None:
+    rng, host = seeded_rng(), await start_agent(cluster, reads)
+    services: dict[str, list[str]] = {}
+    restore = await save(cluster)
+    for _ in range(25):
+        await eventually(lambda: is_token_known(host))
+        if rng.random() < 0.3:
+            cluster.partition(["h1"], cluster.servers)
+        name = rng.choice("abc")
+        if name in services and rng.random() < 0.5:
+            del services[name]
+            await put(host, f"service/deregister/{name}")
+        else:
+            services[name] = rng.sample([f"{name}1", f"{name}2"], rng.randrange(3))
+            await register(host, name, *services[name])
+        match rng.choice(["reload", "reload", "restart", "save", "restore"]):
+            case "reload":
+                host.loop.call_soon(host.agent.reload)
+            case "restart":
+                await host.kill()
+                await host.start()
+            case "save":
+                restore = await save(cluster)
+            case _:
+                await restore()
+        cluster.network.heal()
+        expected = dict.fromkeys(services, ()) | {key: "passing" for keys in services.values() for key in keys}
+        await eventually(lambda expected=expected: in_catalog(cluster) == expected)
+
+
+async def test_unreadable_service_that_no_token_may_update_leaves_when_it_fails(cluster: UnitCluster) -> None:
+    host = await start_agent(cluster, "no service")
+    await register(host, "db", "db-alive")
+    cluster.state.done(AclDeleteToken(accessor_of(OWNER)))
+    host.loop.call_soon(host.agent.reload)
+    await asyncio.sleep(70.0)  # the backoff reaches its maximum
+    assert in_catalog(cluster) == {"db": (), "db-alive": "passing"}
+    await host.http("PUT", "/v1/agent/check/fail/db-alive", token=cluster.token)
+    await eventually(lambda: in_catalog(cluster) == {}, timeout_s=15.0)
+
+
+@pytest.mark.parametrize("reads", AGENT_RULES)
+async def test_damaged_file_of_written_ids_is_replaced(
+    cluster: UnitCluster, reads: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    host = await start_agent(cluster, reads)
+    await register(host, "db")
+    await host.stop()
+    path, is_filtered = host.settings.data_dir / FILE, reads != "all services"
+    assert path.exists() == is_filtered == ("may not read all services" in caplog.text)
+    path.write_text("{")
+    await host.start()
+    await put(host, "service/deregister/db")
+    await eventually(lambda: in_catalog(cluster) == {})
+    assert f"{FILE} is not used" in caplog.text
