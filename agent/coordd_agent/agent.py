@@ -617,8 +617,7 @@ class Agent:
 
     def _heartbeat_accepted(self, at: float) -> None:
         self._anti_entropy.slowdown = self._permissions.slowdown = self._heartbeats.slowdown
-        reply = self._heartbeats.last_reply
-        self._anti_entropy.heartbeat_accepted(reply.restored_at, reply.agents)
+        self._anti_entropy.heartbeat_accepted(self._heartbeats.last_reply)
         if self._client.cluster_members and self._follow_address():
             self._anti_entropy.changed()
 

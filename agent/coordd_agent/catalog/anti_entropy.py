@@ -38,7 +38,7 @@ import msgspec
 from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
-from coordd.messages.client import Read, ReadResult
+from coordd.messages.client import HeartbeatAck, Read, ReadResult
 from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
 from coordd.messages.query import Catalog, NodeCatalog, ResolveToken
 from coordd.services.check_kinds import CONFLICT_CHECK
@@ -225,14 +225,16 @@ class AntiEntropy:
         self._refusals.clear()
         self.changed()
 
-    def heartbeat_accepted(self, restored_at: Index, agents: int) -> None:
-        """Schedule a full sync if the catalog has been replaced. `restored_at` is 0 if the server is
-        too old to report it, or has not applied the restore yet. `agents` is the size of the fleet."""
-        cluster_id, known = self._cluster.cluster_id, self._lineage
-        if not cluster_id or (cluster_id == known.cluster_id and restored_at in (0, known.restored_at)):
+    def heartbeat_accepted(self, reply: HeartbeatAck) -> None:
+        """Schedule a full sync if the reply shows that the catalog has been replaced."""
+        known = self._lineage
+        # The client uses a recovered cluster for a while before its own `cluster_id` changes.
+        cluster_id = (reply.progress and reply.progress.cluster_id) or known.cluster_id
+        # A server reports 0 if it is too old, or has not applied the restore yet.
+        if cluster_id == known.cluster_id and reply.restored_at in (0, known.restored_at):
             return
-        self._lineage = Lineage(cluster_id, restored_at)
-        delay = random.uniform(0.0, agents / SYNCS_PER_SECOND)  # noqa: S311
+        self._lineage = Lineage(cluster_id, reply.restored_at)
+        delay = random.uniform(0.0, reply.agents / SYNCS_PER_SECOND)  # noqa: S311
         self._full_sync_at = min(self._full_sync_at, time.monotonic() + delay)
         self.changed()
 
@@ -349,7 +351,7 @@ class AntiEntropy:
                 copy = await self._renew_copy(now)
             if self._describe is not None:
                 self.node = await self._describe()
-            if not self._lineage.cluster_id:  # so that the first heartbeat does not report a new cluster
+            if self._lineage == Lineage():  # so that the first heartbeat does not report a new cluster
                 self._lineage = self._written_ids.lineage = Lineage(self._cluster.cluster_id)
             self._tokens = self._service_tokens(copy)
             skipped = self._refusals.begin_round(self._definition_of, now)

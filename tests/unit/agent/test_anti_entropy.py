@@ -10,7 +10,7 @@ import pytest
 
 from coordd.errors import DeniedError
 from coordd.messages import levels
-from coordd.messages.client import Read, ReplyBody, Request
+from coordd.messages.client import HeartbeatAck, Progress, Read, ReplyBody, Request
 from coordd.messages.command import (
     AgentRun,
     CheckDefinition,
@@ -477,7 +477,7 @@ async def test_restore_that_is_reported_during_a_read_causes_another_read(cluste
         cluster.proxy.intercept(Read, None)
         reply = await forward(read)
         await cluster.apply(Deregister(NODE.name, service_id="web"))
-        anti_entropy.heartbeat_accepted(cluster.state.index, agents=1)
+        anti_entropy.heartbeat_accepted(HeartbeatAck(1000, restored_at=cluster.state.index))
         return reply
 
     async with syncing(cluster, registered(WEB), interval_s=3600.0) as anti_entropy:
@@ -492,11 +492,11 @@ async def test_each_restore_and_each_new_cluster_cause_one_full_sync(cluster: Un
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
         for restored_at, reads in [(0, 1), (7, 2), (7, 2), (0, 2), (7, 2), (9, 3)]:
-            anti_entropy.heartbeat_accepted(restored_at, agents=1)
+            progress = Progress(cluster.agent_client.cluster_id, 0)
+            anti_entropy.heartbeat_accepted(HeartbeatAck(1000, progress=progress, restored_at=restored_at))
             await asyncio.sleep(1.0)
             assert catalog_reads(cluster) == reads
-        with mock.patch.object(type(cluster.agent_client), "cluster_id", "recovered"):
-            anti_entropy.heartbeat_accepted(9, agents=1)
+        anti_entropy.heartbeat_accepted(HeartbeatAck(1000, progress=Progress("recovered", 0), restored_at=9))
         await eventually(lambda: catalog_reads(cluster) == 4, timeout_s=1.0)
 
 
@@ -506,7 +506,7 @@ async def test_large_fleet_spreads_its_full_syncs_after_a_restore(cluster: UnitC
         await anti_entropy.push(60)
         for restore in range(1, 13):
             began = cluster.loop.time()
-            anti_entropy.heartbeat_accepted(restore, agents=10_000)
+            anti_entropy.heartbeat_accepted(HeartbeatAck(5000, agents=10_000, restored_at=restore))
             await eventually(lambda restore=restore: catalog_reads(cluster) > restore, interval_s=0.1)
             delays.append(cluster.loop.time() - began)
     assert min(delays) + 5.0 < max(delays) < 20.2

@@ -2,7 +2,8 @@
 
 First come random faults. Then a majority of the servers and two agents are healthy, other faults
 are permanent, and the workload continues. In that second phase, each reader on a healthy host must
-keep up with the oracle. Budgets, pages and rings are tiny, so that a small workload exceeds them.
+keep up with the oracle, and the catalog must have that host's own service, which the backup lacks.
+Budgets, pages and rings are tiny, so that a small workload exceeds them.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from typing import TextIO
 from unittest import mock
 
 from coordd.errors import CoorddError
+from coordd.messages.query import ServiceHealth
 from coordd.server.runtime.tasks import Budget
 from coordd.state.stream import catalog, changelog, key_log
 from coordd_agent.keys import replicas
@@ -35,6 +37,13 @@ FAULTS_S, STEADY_S = 6.0, 7.0
 """How long the first phase lasts, and how long the second one continues once all views must be current."""
 _CHECK_S = 0.1
 _PAUSE_S = 3.0
+_RESTORE_S = 3.0
+"""The deadline for an agent to repair its catalog entry after a restore."""
+_OWN_SERVICES = views.Subject(
+    "hosts with their own service",
+    ServiceHealth("own"),
+    lambda health: frozenset(each.node.node for each in health.entries),
+)
 _COMPACTING = dataclasses.replace(TUNING, checkpoint_entries=40, compact_after_entries=50, trailing_entries=10)
 
 _LISTS = (views.WEB, views.API, views.API, views.NODES, views.SERVICES, views.CRITICAL, views.KEYS)
@@ -111,6 +120,7 @@ class _Simulation:
         self._oracle = views.ViewOracle(
             time.monotonic, lambda view: cluster.record("true", f"{view}: {readers.describe(view.value)}")
         )
+        self._own_services = self._oracle.view(_OWN_SERVICES, MANAGEMENT_TOKEN)
         self._readers: list[Reader] = []
         self._replica_reads: dict[str, int] = {}
         self._current_from: dict[str, float] = {}
@@ -130,8 +140,10 @@ class _Simulation:
             await self._workload.raise_index()
         for host in cluster.hosts.values():
             await host.start()
+        await self._register_own_services()
         background = [*self._workload.writers(), *(reader.run() for reader in self._readers)]
         background += [self._check_readers(), *map(self._check_metrics, cluster.hosts.values())]
+        background += map(self._check_own_service, cluster.hosts.values())
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(work) for work in background]
             await self._faults.run(FAULTS_S)
@@ -157,6 +169,16 @@ class _Simulation:
             dns = DnsSettings(token_file=team_file if token == TEAM else None)
             self._cluster.add_host(f"h{number}", MANAGEMENT_TOKEN, dns=dns)
         return tokens
+
+    async def _register_own_services(self) -> None:
+        """Take a backup that has the agents' nodes, and then register a service through each agent. An agent
+        whose node is missing would notice a restore by its rejected heartbeat."""
+        hosts = self._cluster.hosts.values()
+        for host in hosts:
+            await host.http("PUT", "/v1/agent/reload", token=MANAGEMENT_TOKEN)  # waits for the catalog
+        await self._workload.take_backup()
+        for host in hosts:
+            await host.http("PUT", "/v1/agent/service/register", {"Name": "own"}, token=MANAGEMENT_TOKEN)
 
     def _new_reader(
         self, kind: type[Reader], subjects: tuple[views.Subject, ...], dns_tokens: dict[str, str]
@@ -199,6 +221,16 @@ class _Simulation:
                     if time.monotonic() > max(current_from, reader.behind_since + HEALTHY_S) + reader.delay_s:
                         behind_s = time.monotonic() - reader.behind_since
                         self._fail(reader, f"is {behind_s:.1f} s behind {reader.last_error}".strip())
+
+    async def _check_own_service(self, host: SimulatedHost) -> None:
+        seen_at = time.monotonic()
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            now, nodes = time.monotonic(), self._own_services.value
+            if isinstance(nodes, frozenset) and host.name in nodes:
+                seen_at = now
+            elif now > max(self._current_from.get(host.name, now), seen_at + _RESTORE_S):
+                self._fail(f"the service of {host.name}", f"has not been in the catalog for {now - seen_at:.1f} s")
 
     async def _check_metrics(self, host: SimulatedHost) -> None:
         client = host.client(MANAGEMENT_TOKEN)

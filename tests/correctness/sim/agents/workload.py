@@ -68,6 +68,9 @@ class Workload:
         self._client = self._cluster.client()
         commands = [SetHistory(), _instance("api", "a0", next(self._versions), "v1"), KvPut("app/name", b"")]
         await asyncio.gather(*map(self._client.write, [*commands, *map(self._deployment, self._nodes)]))
+        await self.take_backup()
+
+    async def take_backup(self) -> None:
         writer = ArchiveWriter(io.BytesIO())
         self._backup = writer.unpacked(await self._client.follow(archives.save(writer)))
 
