@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import io
 import os
 import signal
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome, captured_hea
 
 _MAX_WRITTEN_BYTES = 16 * 1024 * 1024
 """A program that writes more is killed, because reading its output costs the agent time."""
+_READ_BYTES = 64 * 1024
 _KILL_WAIT_S = 1.0
 """How long to wait for a killed program to exit and close its output."""
 
@@ -88,19 +88,13 @@ async def run_program(arguments: Sequence[str]) -> Result:
     return Result(-signal.SIGKILL if code is None else code, program.output())
 
 
-async def _start(
-    arguments: Sequence[str], program: "_Program"
-) -> tuple[asyncio.SubprocessTransport, asyncio.ReadTransport]:
+async def _start(arguments: Sequence[str], program: "_Program") -> tuple[asyncio.SubprocessTransport, "_Output"]:
     """Start a program with a pipe as its output. For `subprocess.PIPE`, uvloop would pass a socket,
     which a script can't open as /dev/stdout or /dev/stderr. Raises: OSError."""
-    loop = asyncio.get_running_loop()
     read_end, write_end = os.pipe()
-    with contextlib.ExitStack() as on_error, io.FileIO(write_end, "w"):
-        reader = on_error.enter_context(io.FileIO(read_end))
-        pipe, _ = await loop.connect_read_pipe(lambda: _Output(program), reader)
-        on_error.pop_all()
-        on_error.callback(pipe.close)
-        transport, _ = await loop.subprocess_exec(
+    pipe = _Output(read_end, program)
+    try:
+        transport, _ = await asyncio.get_running_loop().subprocess_exec(
             lambda: program,
             *arguments,
             stdin=asyncio.subprocess.DEVNULL,
@@ -108,19 +102,37 @@ async def _start(
             stderr=write_end,
             start_new_session=True,
         )
-        on_error.pop_all()
+    except BaseException:
+        pipe.close()
+        raise
+    finally:
+        os.close(write_end)
     return transport, pipe
 
 
-class _Output(asyncio.Protocol):
-    def __init__(self, program: "_Program") -> None:
+class _Output:
+    """Reads a program's output from a pipe. uvloop's `connect_read_pipe` closes its descriptor twice,
+    and another thread may have reused the number in between."""
+
+    def __init__(self, descriptor: int, program: "_Program") -> None:
+        self._descriptor = descriptor
         self._program = program
+        self._loop = asyncio.get_running_loop()
+        os.set_blocking(descriptor, False)
+        self._loop.add_reader(descriptor, self._read)
 
-    def data_received(self, data: bytes) -> None:
-        self._program.add_output(data)
+    def close(self) -> None:
+        if not self._program.output_closed.is_set():
+            self._program.output_closed.set()
+            self._loop.remove_reader(self._descriptor)
+            os.close(self._descriptor)
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._program.output_closed.set()
+    def _read(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            if data := os.read(self._descriptor, _READ_BYTES):
+                self._program.add_output(data)
+            else:
+                self.close()
 
 
 class _Program(asyncio.SubprocessProtocol):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import io
 import os
 import shutil
 import socket
@@ -228,6 +229,29 @@ async def test_long_script_output_keeps_its_last_line(command: str) -> None:
     assert output.startswith("Captured ")
     assert output.endswith("the reason\n")
     assert len(output.encode()) <= 4096
+
+
+@pytest.mark.processes
+def test_script_closes_each_descriptor_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second close would hit any descriptor that another thread has opened in between."""
+    errors: list[OSError] = []
+
+    class File(io.FileIO):
+        def close(self) -> None:
+            try:
+                super().close()
+            except OSError as error:  # uvloop would ignore it
+                errors.append(error)
+
+    monkeypatch.setattr(io, "FileIO", File)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(script(shell("true"), NETWORK))
+        descriptors = psutil.Process().num_fds()
+        runner.run(script(shell("true"), NETWORK))
+        with pytest.raises(FileNotFoundError):
+            runner.run(script(CheckSpec(script=("/no/such/program",)), NETWORK))
+        assert psutil.Process().num_fds() <= descriptors
+    assert not errors
 
 
 def has_ended(process: int) -> bool:
