@@ -126,7 +126,7 @@ def _checks_here(registry: Registry, node: str, check_id: str, target: str) -> I
     Aliases in a cycle would keep each other critical forever. So an alias that depends on this one
     is replaced by the checks of its own target.
     """
-    aliases = {key: state for key, state in registry.checks.items() if is_local(state.spec, node)}
+    aliases = _aliases_reachable_from(target, registry.checks, node)
     own = registry.checks.get(check_id)
     dependents = _reachable({own.service_id if own else ""}, _edges(aliases.values(), reverse=True))
     cyclic = {key: state for key, state in aliases.items() if "" in dependents or state.spec.alias in dependents}
@@ -141,6 +141,21 @@ def _checks_here(registry: Registry, node: str, check_id: str, target: str) -> I
     for service_id in registry.registered.maintenance:
         if service_id in targets:
             yield _Check("Maintenance Mode", "critical", "", service_id)
+
+
+def _aliases_reachable_from(target: str, checks: Mapping[str, CheckState], node: str) -> dict[str, CheckState]:
+    """Return the local aliases that a service depends on, directly or indirectly, by check id."""
+    by_service = defaultdict(list)
+    for key, state in checks.items():
+        if state.spec.alias or state.spec.alias_node:
+            by_service[state.service_id].append(key)
+    aliases, pending = {}, ["", target]
+    while pending:
+        for key in by_service.pop(pending.pop(), ()):
+            if is_local(checks[key].spec, node):
+                aliases[key] = checks[key]
+                pending.append(checks[key].spec.alias)
+    return aliases
 
 
 def _edges(aliases: Iterable[CheckState], *, reverse: bool = False) -> Mapping[str, set[str]]:

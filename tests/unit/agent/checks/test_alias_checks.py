@@ -3,6 +3,7 @@
 import asyncio
 import time
 from typing import cast
+from unittest import mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckDefinition, NodeStatus, Register, ServiceDefinition, SetNodeStatus
 from coordd.messages.local import RegisterService
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.services import alias_check
 from coordd_agent.services.registrations import (
     FileContent,
     ServiceWithChecks,
@@ -154,3 +156,19 @@ async def test_local_aliases_fail_only_while_a_check_that_they_depend_on_fails(c
                 key for key, (_, target) in aliases.items() if reason and {"", target} & affected
             }
         runner.close()
+
+
+async def test_local_alias_does_not_examine_unrelated_aliases(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry, count = Registry(), 50
+    for number in range(count):
+        put_service(registry, ServiceDefinition(f"tcp-{number}", "tcp"), [CheckSpec(ttl_ms=3_600_000)])
+        put_service(registry, ServiceDefinition(f"udp-{number}", "udp"), [CheckSpec(alias=f"tcp-{number}")])
+    run_checks(cluster, registry)
+    await asyncio.sleep(SETTLE_S)
+    monkeypatch.setattr(alias_check, "is_local", examined := mock.Mock(wraps=alias_check.is_local))
+    registry.report("service:tcp-0", "passing", "")
+    await asyncio.sleep(SETTLE_S)
+    assert registry.checks["service:udp-0"].status == "passing"
+    assert examined.call_count < 10 * count
