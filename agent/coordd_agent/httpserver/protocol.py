@@ -46,7 +46,10 @@ HEAD_S = 10.0
 BODY_S, MIN_BYTES_PER_S = 60.0, 16 * 1024
 """Timeout for a body: 60 s, plus one second for each 16 KiB received."""
 WRITE_S = 60.0
-"""A client that is too slow to read its replies is disconnected after this time."""
+"""A client that does not read is disconnected after this time. For a whole reply it has this time, plus
+one second for each `MIN_BYTES_PER_S` sent."""
+_SLICE_BYTES = 256 * 1024
+"""A larger body is written in slices, because a transport does not report how much the client has read."""
 HALF_CLOSED_S = 2.0
 """Time allowed for answering a client that has half-closed the connection. A client that has
 disconnected looks the same."""
@@ -177,6 +180,7 @@ class Connection(asyncio.Protocol):
         self._writable: asyncio.Event | None = None
         """Exists while the write buffer is full (backpressure), and is set once the buffer
         drains."""
+        self._write_deadline = 0.0
 
     @property
     def is_idle(self) -> bool:
@@ -211,6 +215,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._discarding:
             return
+        if self._between and not (data := data.lstrip(b"\r\n")):  # RFC 9112, section 2.2
+            return
         alone = self._between and self._answering is None and not self._ready
         if alone and self._last is not None and data == self._last[0]:
             incoming = copy(self._last[1])
@@ -218,10 +224,9 @@ class Connection(asyncio.Protocol):
             self._ready.append(incoming)
             self._answer_next()
             return
-        if self._between and not self._head_bytes:
+        if begins := self._between:
             self.deadline = time.monotonic() + HEAD_S
         self._head_bytes += len(data)
-        begins = self._between and self._head_bytes == len(data)
         try:
             self._parse(with_ascii_line(data) if begins and not data.isascii() else data)
             if (
@@ -254,12 +259,13 @@ class Connection(asyncio.Protocol):
         ):
             return False
         self._half_closed = True
-        self.deadline = time.monotonic() + HALF_CLOSED_S
+        if self._writable is None:
+            self.deadline = time.monotonic() + HALF_CLOSED_S
         return True
 
     def pause_writing(self) -> None:
         self._writable = asyncio.Event()
-        self.deadline = time.monotonic() + WRITE_S
+        self.deadline = self._write_deadline = time.monotonic() + WRITE_S
 
     def resume_writing(self) -> None:
         if self._writable is not None:
@@ -444,7 +450,7 @@ class Connection(asyncio.Protocol):
                 answer = incoming.refusal or self._answers.answer(incoming)
             except Exception as error:
                 answer = plain(500, str(to_client_error(error)))
-            if isinstance(answer, Reply) and isinstance(answer.body, bytes):
+            if isinstance(answer, Reply) and _is_small(answer):
                 self._write(answer, incoming)
                 self._done()
             elif isinstance(answer, Future):
@@ -463,7 +469,7 @@ class Connection(asyncio.Protocol):
     def _answered(self, reply: Reply | LazyReply) -> None:
         if (incoming := self._answering) is None:
             return
-        if type(reply) is Reply:
+        if type(reply) is Reply and _is_small(reply):
             self._write(reply, incoming)
             self._done()
             self._answer_next()
@@ -471,7 +477,8 @@ class Connection(asyncio.Protocol):
             incoming.record(CLIENT_CLOSED, time.monotonic() - self._answering_since)
             self._done()
         else:
-            self._task = EagerTask(self._wait_for(reply(), incoming), asyncio.get_running_loop())
+            answer = reply if isinstance(reply, Reply) else reply()
+            self._task = EagerTask(self._wait_for(answer, incoming), asyncio.get_running_loop())
             self._task.resume()
 
     def _done(self) -> None:
@@ -484,8 +491,10 @@ class Connection(asyncio.Protocol):
     async def _wait_for(self, answer: Reply | Coroutine[None, None, Reply], incoming: Incoming) -> None:
         try:
             reply = answer if isinstance(answer, Reply) else await answer
-            if isinstance(reply.body, bytes):
+            if _is_small(reply):
                 self._write(reply, incoming)
+            elif isinstance(reply.body, bytes):
+                await self._write_in_slices(reply, reply.body, incoming)
             else:
                 await self._stream(reply, incoming)
         except Exception as error:
@@ -499,9 +508,28 @@ class Connection(asyncio.Protocol):
         if isinstance(reply.body, bytes) and len(reply.body) > LARGE_REPLY_BYTES:
             reply = self._memory.hold(incoming, len(reply.body)) or reply
         incoming.record(reply.status, time.monotonic() - self._answering_since)
-        # An HTTP/1.0 client waits for the connection to close unless the reply says keep-alive.
-        connection = "close" if not incoming.keep_alive else "" if incoming.chunked else "keep-alive"
-        self._send(reply.packed(connection=connection, body=incoming.method != "HEAD"))
+        self._send(reply.packed(connection=_connection_header(incoming), body=incoming.method != "HEAD"))
+        self._end_reply(incoming)
+
+    async def _write_in_slices(self, reply: Reply, body: bytes, incoming: Incoming) -> None:
+        if (refusal := self._memory.hold(incoming, len(body))) is not None:
+            self._write(refusal, incoming)
+            return
+        incoming.record(reply.status, time.monotonic() - self._answering_since)
+        incoming.is_background = False  # an eviction would write its reply into this one
+        due = time.monotonic() + WRITE_S
+        self._send(reply.packed(connection=_connection_header(incoming), body=False))
+        for start in range(0, 0 if incoming.method == "HEAD" else len(body), _SLICE_BYTES):
+            if start:
+                await (asyncio.sleep(0) if self._writable is None else self._writable.wait())
+            if self._transport is None or self._transport.is_closing():
+                return
+            self._send(body[start : start + _SLICE_BYTES])
+            if self._writable is not None:
+                self.deadline = self._write_deadline = min(self._write_deadline, due + start / MIN_BYTES_PER_S)
+        self._end_reply(incoming)
+
+    def _end_reply(self, incoming: Incoming) -> None:
         if not incoming.keep_alive:
             self.close()
         elif incoming.path == _NATIVE_PATH:
@@ -542,6 +570,7 @@ class Connection(asyncio.Protocol):
             self._paused = not self._paused
             (transport.pause_reading if self._paused else transport.resume_reading)()
         if self._writable is not None:
+            self.deadline = self._write_deadline
             return
         if self._answering is not None:
             self.deadline = math.inf
@@ -615,3 +644,12 @@ class Connection(asyncio.Protocol):
             self._end_upload_check()
             self._incoming, self._refusal, self._head_bytes = None, None, 0
             self._ready.append(Incoming(method="", path=b"", query=b"", refusal=reply, keep_alive=False))
+
+
+def _is_small(reply: Reply) -> bool:
+    return isinstance(reply.body, bytes) and len(reply.body) <= _SLICE_BYTES
+
+
+def _connection_header(incoming: Incoming) -> str:
+    # An HTTP/1.0 client waits for the connection to close unless the reply says keep-alive.
+    return "close" if not incoming.keep_alive else "" if incoming.chunked else "keep-alive"
