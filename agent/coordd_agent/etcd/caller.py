@@ -361,7 +361,7 @@ class Caller:
         parsed."""
         if self.cluster.audit is not None:
             request = self.stream_request if request is None else request
-            await self.cluster.audit.record(self._audit_record(request, self.status(error) if error else None))
+            self.cluster.audit.record_nowait(self._audit_record(request, self.status(error) if error else None))
 
     def audit_cancelled(self, request: wire.Message) -> None:
         """Write a cancelled change to the audit log, because the cluster may still apply it."""

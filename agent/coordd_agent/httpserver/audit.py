@@ -8,8 +8,8 @@ of JSON. Reads are logged too if the settings say so, and so are requests over e
 
 The servers have logs of their own, but only the agent knows from which host a request came, and
 what the agent itself has denied. `outcome` is done, denied, refused or unknown, and `reason` says
-why. No line contains a token or a value. A change that is cancelled, because its client has left or
-the agent stops, has status 499 and an unknown outcome.
+why. No line contains a value, and secrets in a URL are shortened (`redaction.py`). A change that is
+cancelled, because its client has left or the agent stops, has status 499 and an unknown outcome.
 
 A request of `coordd.client` (`native_protocol.py`) always gets status 200, whatever its outcome. So its
 line has the outcome of the command inside. `asked` and `about` describe that command, as in the
@@ -26,6 +26,7 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from coordd.access.audit_line import UNKNOWN_TOKEN, may_have_effect, request_line
 from coordd.access.authorizer import Authorizer
+from coordd.access.builtin import ANONYMOUS
 from coordd.errors import CoorddError, TransportError
 from coordd.messages import reasons
 from coordd.messages.client import Body, Error, Read, ReplyBody
@@ -39,6 +40,7 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.query import parse_query
+from coordd_agent.httpserver.redaction import acl_ids, generated_words, misplaced_tokens, redacted
 from coordd_agent.httpserver.reply import REASON, Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.api_requests import CLIENT_CLOSED
@@ -82,19 +84,17 @@ class Audit:
     _pending_bytes: int = 0
 
     async def record(self, record: Record) -> None:
-        """Log a request, even if this call is cancelled. Successful reads are skipped unless `reads` is set."""
-        if self._is_wanted(record):
-            try:
-                self._write(record, await self._accessor(record))
-            except asyncio.CancelledError:
-                self.record_nowait(record)
-                raise
+        """Call `record_nowait`, and wait until the pending lines are written. The agent itself does not use this."""
+        self.record_nowait(record)
+        if self._pending:
+            await asyncio.wait(self._pending)
 
     def record_nowait(self, record: Record) -> None:
-        """Log a request now, or in the background if its token must be looked up."""
+        """Log a request now, or in the background if its token must be looked up. Successful reads are
+        skipped unless `reads` is set."""
         if not self._is_wanted(record):
             return
-        if record.error_reason == reasons.UNKNOWN_TOKEN:
+        if record.error_reason == reasons.UNKNOWN_TOKEN:  # a flood of invalid tokens must not reach the servers
             self._write(record, UNKNOWN_TOKEN)
         elif (authorizer := self.cached_authorizer(record.token)) is not None:
             self._write(record, authorizer.accessor)
@@ -131,11 +131,8 @@ class Audit:
         (write or self.write)(request_line({"accessor": accessor} | record.fields, record.targets))
 
     async def _accessor(self, record: Record) -> str:
-        """Return the token's accessor id. A token that was just rejected is not looked up again, so
-        that a flood of invalid tokens does not reach the servers."""
-        if record.error_reason != reasons.UNKNOWN_TOKEN:
-            with suppress(CoorddError):
-                return (await self.authorizer(record.token)).accessor
+        with suppress(CoorddError):
+            return (await self.authorizer(record.token)).accessor
         return UNKNOWN_TOKEN
 
 
@@ -164,7 +161,7 @@ class Audited:
                 self.audit.record_nowait(record)
             raise
         if not incoming.is_idle_poll:
-            await self.audit.record(self._record(incoming, reply))
+            self.audit.record_nowait(self._record(incoming, reply))
         return reply
 
     def _record(self, incoming: Incoming, reply: Reply | None) -> Record:
@@ -176,14 +173,39 @@ class Audited:
             with suppress(TransportError):
                 answer = None if reply is None else decode_reply(_content(reply)).body
                 return _native_record(token, fields, incoming.audited[0], answer)
+        outcome_fields = CANCELLED if reply is None else _outcome_fields(incoming.method, reply)
+        fields |= outcome_fields
+        named: Iterable[Target] = _targets(incoming)
+        if secrets := self._secrets(incoming, path, token, outcome_fields):
+            fields |= redacted({name: fields[name] for name in ("request", "reason") if name in fields}, secrets)
+            named = (redacted(target, secrets) for target in named)
         return Record(
             token,
-            fields | (CANCELLED if reply is None else _outcome_fields(reply)),
-            _targets(incoming),
+            fields,
+            named,
             incoming.method not in _READ_METHODS,
             lambda: incoming.head_memory + len(incoming.body) + sum(map(decoded_size, incoming.audited or ())),
             "" if reply is None else reply.error_reason,
         )
+
+    def _secrets(self, incoming: Incoming, path: str, token: str, outcome_fields: dict[str, Any]) -> list[str]:
+        """Return the secrets in a request's URL and error, longest first."""
+        text = f"{path} {unquote(incoming.query.decode('latin-1'))} {outcome_fields.get('reason', '')}"
+        secrets = set(filter(self._is_token, generated_words(text)))
+        # Without access control any token is accepted, so a client could hide a key by sending it as its token.
+        is_quoted = token not in ("", ANONYMOUS) and token in text
+        if is_quoted and (self.audit.cached_authorizer(token) is None or self._is_token(token)):
+            secrets.add(token)
+        has_failed = outcome_fields["outcome"] != "done"
+        if has_failed:
+            secrets.update(misplaced_tokens(path))
+        if not incoming.audited and (has_failed or incoming.method != "GET"):  # nothing has confirmed the ids
+            secrets.update(acl_ids(path, text))
+        return sorted(secrets, key=len, reverse=True)
+
+    def _is_token(self, word: str) -> bool:
+        authorizer = self.audit.cached_authorizer(word)
+        return authorizer is not None and authorizer.accessor not in ("", ANONYMOUS)
 
 
 def _native_record(token: str, fields: dict[str, Any], body: Body | LocalBody, reply: ReplyBody | None) -> Record:
@@ -213,12 +235,12 @@ def _targets(incoming: Incoming) -> Iterator[Target]:
         yield {"op": incoming.method} | names
 
 
-def _outcome_fields(reply: Reply) -> dict[str, Any]:
+def _outcome_fields(method: str, reply: Reply) -> dict[str, Any]:
     """Return the outcome as fields of the line, with the reason if the request failed."""
     if reply.status in (301, 307):
         return {"outcome": "refused", "reason": "redirected"}
     if reply.status < 400:
-        if reply.body in (b"false", b"false\n"):
+        if method not in _READ_METHODS and reply.body in (b"false", b"false\n"):
             return {"outcome": "refused", "reason": "its condition did not hold"}
         return {"outcome": "done"}
     reason = reply.headers.get(REASON) or _content(reply)[:_MAX_REASON].decode(errors="replace")

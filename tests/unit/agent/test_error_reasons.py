@@ -21,6 +21,7 @@ from coordd_agent.httpserver.audit import Audit, Audited
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.request import Incoming
 from tests.support.error_texts import MATCHED_PHRASES, without_reasons
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import AclApi
 from tests.unit.agent.etcd.served import EtcdApi
 
@@ -193,6 +194,7 @@ async def test_audit_line_does_not_depend_on_the_users_strings(apis: Apis) -> No
         audited = Audited(apis.api.application, Audit(lines.append, authorizer, lambda: "", reads=False))
         headers = {"host": "127.0.0.1:8500", "x-consul-token": token}
         await audited.answer(Incoming("PUT", path.encode(), b"", headers, json.dumps(body).encode()))
+        await eventually(lambda: bool(lines))
         (line,) = map(json.loads, lines)
         return line["accessor"], line["outcome"]
 

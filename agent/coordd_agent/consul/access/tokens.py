@@ -207,8 +207,10 @@ async def _create(request: Request) -> Answer[AclToken]:
 async def _is_used(request: Request, value: str) -> bool:
     """Return whether this is an accessor id or a secret. An accessor id, which many may see, must
     never be the secret of another token."""
-    if value == ANONYMOUS_ID or await _spelled(request, value) is not None:
-        return True
+    return value == ANONYMOUS_ID or await _spelled(request, value) is not None or await _is_secret(request, value)
+
+
+async def _is_secret(request: Request, value: str) -> bool:
     try:
         await request.cluster.read_as(value, OwnToken())
     except DeniedError:
@@ -313,7 +315,9 @@ async def _delete(request: Request) -> Answer[bool]:
     own = await request.cluster.find(OwnToken(), Tokens)
     if any(token.accessor == accessor for token in own.tokens):
         raise HttpError(400, "Deletion of the request's authorization token is not permitted")
-    await request.cluster.write(AclDeleteToken(accessor))
+    # A secret in place of the accessor deletes nothing, and the command would put it into the servers' logs.
+    if await _found(request, accessor) is not None or not await _is_secret(request, accessor):
+        await request.cluster.write(AclDeleteToken(accessor))
     return Answer(True)
 
 

@@ -1,6 +1,7 @@
 """The audit log records etcd requests without their secrets."""
 
 import asyncio
+import contextlib
 import json
 from typing import Any, cast
 
@@ -41,6 +42,7 @@ async def audit_records(name: str, request: Any, error: Exception | None = None,
         await Method(name, "", "", run).answer(Caller(cluster, "secret", address="192.0.2.1", method=name), request)
     except EtcdError:
         assert error is not None
+    await asyncio.gather(*audit._pending)
     assert b"secret" not in b"".join(lines)
     return [{name: value for name, value in json.loads(line).items() if name != "time"} for line in lines]
 
@@ -78,7 +80,7 @@ async def test_read_is_audited_if_denied_or_configured() -> None:
 
 @pytest.mark.parametrize("is_answered", [False, True])
 @pytest.mark.parametrize("lookup", ["ends", "outlasts the agent", "has no memory"])
-async def test_cancelled_write_with_an_uncached_token_is_audited_once(
+async def test_write_with_an_uncached_token_is_audited_once(
     monkeypatch: pytest.MonkeyPatch, is_answered: bool, lookup: str
 ) -> None:
     reachable, name, lines = asyncio.Event(), "etcdserverpb.KV/Txn", list[bytes]()
@@ -95,8 +97,8 @@ async def test_cancelled_write_with_an_uncached_token_is_audited_once(
         monkeypatch.setattr("coordd_agent.httpserver.audit.MAX_PENDING_BYTES", 0)
     audit = Audit(lines.append, authorizer, lambda: "", reads=False)
     caller = Caller(Backend(cast(Any, None), cast(Any, NoAuthorizers()), audit=audit), "secret", method=name)
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(Method(name, "", "", run).answer(caller, TRANSACTION), 0.01)
+    with contextlib.nullcontext() if is_answered else pytest.raises(TimeoutError):
+        await asyncio.wait_for(Method(name, "", "", run).answer(caller, TRANSACTION), None if is_answered else 0.01)
     lookups = list(audit._pending)
     if lookup == "outlasts the agent":
         audit.flush()

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 
@@ -346,7 +347,14 @@ def audited(consul: ConsulApi) -> list[bytes]:
     lines: list[bytes] = []
     application = consul.application
     audit = Audit(lines.append, application._authorizer, lambda: "", reads=False)
-    consul.application = Audited(application, audit)
+    audited = Audited(application, audit)
+
+    async def answer(incoming: Incoming) -> Reply:
+        reply = await audited.answer(incoming)
+        await asyncio.gather(*audit._pending)  # a line is written after its token was looked up
+        return reply
+
+    consul.application = Mock(wraps=audited, answer=answer)
     return lines
 
 
