@@ -30,7 +30,7 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.local_permissions import may_see_server
-from coordd_agent.access.tokens import OwnToken, Tokens
+from coordd_agent.access.tokens import OwnToken
 from coordd_agent.access.unwritable import UnwritableServices
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
@@ -39,7 +39,6 @@ from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.catalog.written_ids import WrittenIds
-from coordd_agent.checks.tls import require_usable
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import LastKnown
 from coordd_agent.cluster.guard import ClusterGuard
@@ -47,7 +46,6 @@ from coordd_agent.cluster.join_check import JoinCheck
 from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
-from coordd_agent.cluster_client import first_servers
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.deps import Deps
 from coordd_agent.dns.resolver import Resolver
@@ -69,9 +67,9 @@ from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
-from coordd_agent.services.services_files import read_files
+from coordd_agent.services.services_files import read_all
 from coordd_agent.settings import AgentSettings, HttpSettings
-from coordd_agent.settings_file import SettingsFile
+from coordd_agent.settings_file import SettingsFile, load_files
 
 log = logging.getLogger(__name__)
 
@@ -100,14 +98,12 @@ class Agent:
         self._tasks: asyncio.TaskGroup | None = None
         self._is_running = False
         """Whether the task group takes tasks. The client may report a pushed list while it shuts down."""
-        self._tokens = Tokens(settings)
-        require_usable(settings.checks)
-        files = read_files(settings.services_dir)
-        self._listeners = Listeners(settings, deps)
+        self._tokens, definitions, certificates, self._configured_servers = load_files(settings)
+        files = read_all(definitions)
+        self._listeners = Listeners(settings, deps, certificates)
         self._audit_file = open_audit(settings.audit)
         self._persistence = Persistence(settings.data_dir)
         self._registry = self._create_registry(settings)
-        self._configured_servers = first_servers(settings)
         saved, identity = self._load_identity()
         self._identity = identity
         remembered, self._fallback_servers = identity.servers.learned, identity.servers.fallback

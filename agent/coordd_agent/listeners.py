@@ -36,6 +36,7 @@ from coordd_agent.httpserver.server import ConnectionCounts, HttpServer
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.info import Metrics
 from coordd_agent.keys.replicas import Replicas
+from coordd_agent.listen_addresses import listen_addresses
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
@@ -65,15 +66,15 @@ class Components:
 
 
 class Listeners:
-    def __init__(self, settings: AgentSettings, deps: Deps) -> None:
-        """Bind all addresses, and load the certificates. Raises: ConfigError, InUseError."""
+    def __init__(self, settings: AgentSettings, deps: Deps, certificates: Certificates | None = None) -> None:
+        """Bind all addresses, and load the certificates unless they are given. Raises: ConfigError, InUseError."""
         self._settings = settings
         self._http = settings.http or HttpSettings()
-        tls = self._http.tls
-        self._dns_sockets = [deps.bind_dns(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
-        self._http_sockets = _bind_http(settings.http, deps)
-        self._certificates = Certificates(tls) if settings.uses_tls else None
-        self._https_sockets = [deps.bind_http(address) for address in (tls.address, *tls.more_addresses) if tls.address]
+        addresses = listen_addresses(settings)
+        self._dns_sockets = [deps.bind_dns(address) for address in addresses["dns"]]
+        self._http_sockets = _bind_http(addresses["http"], deps, is_configured=settings.http is not None)
+        self._certificates = (certificates or Certificates(self._http.tls)) if settings.uses_tls else None
+        self._https_sockets = [deps.bind_http(address) for address in addresses["http.tls"]]
         self._etcd_socket = deps.bind_etcd(settings.etcd)
         self._etcd_tls = None
         if settings.etcd.tls and self._certificates is not None:
@@ -161,13 +162,12 @@ class Listeners:
         return CrossOriginGuard((*self._http.hosts, advertised, host.node.name, socket.gethostname()), current_names)
 
 
-def _bind_http(settings: HttpSettings | None, deps: Deps) -> list[socket.socket]:
+def _bind_http(addresses: list[str], deps: Deps, *, is_configured: bool) -> list[socket.socket]:
     """Bind the HTTP listeners. Raises: InUseError, but only if [http] is configured explicitly."""
-    effective = settings or HttpSettings()
     try:
-        return [deps.bind_http(address) for address in (effective.address, *effective.more_addresses) if address]
+        return [deps.bind_http(address) for address in addresses]
     except InUseError as error:
-        if settings is not None:
+        if is_configured:
             raise
         # The configuration may predate the HTTP API, and a Consul agent on this host may own the
         # port.

@@ -247,7 +247,9 @@ class TlsSettings:
     """[http.tls]: the HTTP API over HTTPS."""
 
     address: str = setting("address of the HTTPS server; off if empty", default="", form=OPTIONAL_ADDRESS)
-    more_addresses: tuple[str, ...] = setting("additional addresses to listen on", default=(), form=ADDRESS)
+    more_addresses: tuple[str, ...] = setting(
+        "additional addresses to listen on; ignored if `address` is empty", default=(), form=ADDRESS
+    )
     cert_file: Path | None = setting("server certificate, with its chain; read again when it changes", default=None)
     key_file: Path | None = setting("private key of that certificate; read again when it changes", default=None)
     client_ca_file: Path | None = setting(
@@ -262,12 +264,14 @@ class HttpSettings:
     """[http]: Consul's HTTP API."""
 
     address: str = setting(
-        "address of the HTTP server; off if empty; anyone who can reach it can send requests, so keep it on "
-        "loopback or enable ACLs",
+        "address of the HTTP server; off if this and more_addresses are empty; anyone who can reach it can send "
+        "requests, so keep it on loopback or enable ACLs",
         default="127.0.0.1:8500",
         form=OPTIONAL_ADDRESS,
     )
-    more_addresses: tuple[str, ...] = setting("additional addresses to listen on", default=(), form=ADDRESS)
+    more_addresses: tuple[str, ...] = setting(
+        "additional addresses to listen on, even if `address` is empty", default=(), form=ADDRESS
+    )
     idle_s: int = setting(
         "idle timeout of connections without a request", default=120, unit="s", minimum=1, maximum=3_600
     )

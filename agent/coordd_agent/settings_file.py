@@ -4,8 +4,11 @@ settings, certificates and `accept_cluster` immediately. Other settings need a r
 import dataclasses
 import logging
 import os
+import stat
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from coordd.errors import ConfigError, StorageError
 from coordd.processes.audit_file import require_writable
@@ -16,8 +19,10 @@ from coordd_agent.access.tokens import Tokens
 from coordd_agent.catalog.host import warn_of_wildcard
 from coordd_agent.catalog.locality import local_location
 from coordd_agent.checks.tls import require_usable
+from coordd_agent.cluster_client import first_servers
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.listen_addresses import require_distinct_addresses
 from coordd_agent.services.config_warnings import definition_warnings
 from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.registrations import NO_REGISTRATIONS
@@ -40,6 +45,7 @@ them."""
 REREAD = ("services_dir", "token_file", "dns.token_file", "http.token_file", "etcd.users_dir")
 """Paths whose contents a reload reads again. Another path needs a restart."""
 _FILES = ("http.tls.cert_file", "http.tls.key_file", "http.tls.client_ca_file")
+_ReadSeeds = Callable[[AgentSettings], dict[str, str]]
 
 
 def read_settings(file: Path | None) -> AgentSettings:
@@ -47,14 +53,44 @@ def read_settings(file: Path | None) -> AgentSettings:
     return load_settings(AgentSettings, file, AGENT)
 
 
-def require_startable(settings: AgentSettings) -> None:
-    """Raise ConfigError or StorageError if the agent would not start with these settings."""
-    Tokens(settings)
-    definition_files(settings.services_dir)
-    if settings.uses_tls:
-        Certificates((settings.http or HttpSettings()).tls)
+class StartupFiles(NamedTuple):
+    """The contents of the files that the settings name."""
+
+    tokens: Tokens
+    definitions: list[Path]
+    certificates: Certificates | None
+    seeds: dict[str, str]
+
+
+def load_files(settings: AgentSettings, read_seeds: _ReadSeeds = first_servers) -> StartupFiles:
+    """Load everything without which the agent can't start, and change nothing. Raises: ConfigError, StorageError."""
+    tokens = Tokens(settings)
     require_usable(settings.checks)
+    definitions = definition_files(settings.services_dir)
+    certificates = Certificates((settings.http or HttpSettings()).tls) if settings.uses_tls else None
+    return StartupFiles(tokens, definitions, certificates, read_seeds(settings))
+
+
+def require_startable(settings: AgentSettings, read_seeds: _ReadSeeds = lambda settings: {}) -> None:
+    """Raise ConfigError or StorageError if the agent would not start with these settings. By default
+    `secret_file` is not read, because a running agent no longer needs it."""
+    load_files(settings, read_seeds)
     require_writable(settings.audit)
+
+
+def _seeds_if_readable(settings: AgentSettings) -> dict[str, str]:
+    """Like `first_servers`, but only warn of a secret that can't be read. It may be installed later, or be
+    readable only for the agent's user."""
+    with suppress(OSError):
+        if settings.secret_file is not None and stat.S_ISFIFO(settings.secret_file.stat().st_mode):
+            return {}  # a pipe can be read only once
+    try:
+        return first_servers(settings)
+    except ConfigError as error:
+        if not isinstance(error.__cause__, OSError):
+            raise
+        log.warning("%s; the agent needs it to start", error)
+        return {}
 
 
 def configuration_errors(file: Path | None, with_files: bool = True) -> list[str]:
@@ -66,13 +102,13 @@ def configuration_errors(file: Path | None, with_files: bool = True) -> list[str
         warn_of_wildcard(settings.address)
         if not with_files:
             return []
-        require_startable(settings)
+        require_startable(settings, _seeds_if_readable)
+        require_distinct_addresses(settings)
     except (ConfigError, StorageError) as error:
         return [str(error)]
-    for secret_file in (settings.secret_file, settings.join_token_file):
-        if secret_file is not None and (problem := exposure(secret_file)):
-            log.warning("%s", problem)
     join = settings.join_token_file  # it is read only to enrol, and may have been deleted since
+    if join is not None and (problem := exposure(join)):
+        log.warning("%s", problem)
     if join is not None and os.access(join, os.F_OK) and not os.access(join, os.R_OK):
         log.warning("join_token_file %s can't be read, so the agent can't enrol: change its owner", join)
     return definition_errors(settings.services_dir, scripts_off=settings.checks.scripts == "off")

@@ -18,9 +18,15 @@ MAX_BUCKETS = 8_192
 needed again."""
 
 
+def host_of(address: str) -> str:
+    """Return a peer's address without the prefix that a dual-stack socket puts before an IPv4 address."""
+    return address.removeprefix("::ffff:") if "." in address else address
+
+
 def other_host(address: str) -> str:
     """Return the client's address, or "" if the client runs on this host."""
-    return "" if address.startswith("127.") or address == "::1" else address
+    host = host_of(address)
+    return "" if host.startswith("127.") or host == "::1" else host
 
 
 def _keys(token: str, host: str, is_background: bool) -> list[tuple[str, Hashable]]:

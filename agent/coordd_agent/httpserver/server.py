@@ -31,7 +31,7 @@ from coordd.errors import InUseError
 from coordd.quotas import OF_HOST
 from coordd.settings.config import split_address
 from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, BodyMemory, Connection, Handler
-from coordd_agent.httpserver.rate_limit import other_host
+from coordd_agent.httpserver.rate_limit import host_of, other_host
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
@@ -298,7 +298,7 @@ class HttpServer:
                 return
             client.setblocking(False)
             handshake = Handshake(client, str(peer[0]), self._tls)
-            has_evicted = self._make_room(handshake.address)
+            has_evicted = self._make_room(host_of(handshake.address))
             self._register(handshake)
             handshake.begin(partial(self._connection, handshake), partial(self._unregister, handshake))
             if has_evicted:
@@ -328,22 +328,23 @@ class HttpServer:
             connection.close()  # the reserve for management tokens is not for idle connections
         elif connection in self._connections:
             self._remove_candidate(connection)
-            by_address.setdefault(connection.address, {})[connection] = None
+            by_address.setdefault(host_of(connection.address), {})[connection] = None
 
     def _remove_candidate(self, connection: Connection) -> None:
+        host = host_of(connection.address)
         for by_address in (self._pooled, self._background):
-            if (candidates := by_address.get(connection.address)) is not None:
+            if (candidates := by_address.get(host)) is not None:
                 candidates.pop(connection, None)
                 if not candidates:
-                    del by_address[connection.address]
+                    del by_address[host]
 
     def _register(self, connection: Counted, *, is_recorded: bool = False) -> None:
         """Count a connection. `is_recorded` means that the metrics already include its
         rejection."""
-        limit = self._reached_limit(connection.address)
+        limit = self._reached_limit(host_of(connection.address))
         self._connections[connection] = None
         if limit is None:
-            self._counts.add(connection.address)
+            self._counts.add(host_of(connection.address))
             return
         if not is_recorded:
             record_refusal(limit.name, limit.reason, setting=limit.setting)
@@ -378,7 +379,7 @@ class HttpServer:
         if connection in self._crowded:
             self._crowded.discard(connection)
         else:
-            self._counts.remove(connection.address)
+            self._counts.remove(host_of(connection.address))
 
     def _check_deadlines(self) -> None:
         self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)

@@ -124,6 +124,7 @@ def is_reachable(address: str) -> bool:
         number = ip_address(address.partition("%")[0])
     except ValueError:  # a name
         return True
+    number = getattr(number, "ipv4_mapped", None) or number
     return not number.is_loopback and not number.is_link_local
 
 
