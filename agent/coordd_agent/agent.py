@@ -79,6 +79,7 @@ _FIRST_HEARTBEAT_S = 2.0
 """How long the first heartbeat may wait for the catalog to be up to date."""
 _FIRST_ROUND_S = 5.0
 """How long the APIs may wait at startup for the catalog to show this host's services as alive."""
+_RESUBSCRIBE_S = 0.05
 
 
 class _StopError(Exception):
@@ -400,15 +401,16 @@ class Agent:
     async def _wait_until_alive(self, index: Index) -> None:
         """Wait until the catalog shows the node as alive, at this index or later. After a few
         seconds of downtime, the node is marked as failed."""
-        checks = self._client.subscribe(ListChecks(node=self._host.node.name))
         with contextlib.suppress(CoorddError):
-            async with contextlib.aclosing(checks):
-                async for view in checks:
-                    node_checks = view.value.checks if isinstance(view.value, Checks) else ()
-                    if view.index >= index and ("serfHealth", "critical") not in {
-                        (info.check.id, info.check.status) for info in node_checks
-                    }:
-                        return
+            while True:
+                async with contextlib.aclosing(self._client.subscribe(ListChecks(node=self._host.node.name))) as views:
+                    async for view in views:
+                        if view.index < index:
+                            break  # if the write has changed no visible check, no further view follows
+                        checks = view.value.checks if isinstance(view.value, Checks) else ()
+                        if ("serfHealth", "critical") not in {(info.check.id, info.check.status) for info in checks}:
+                            return
+                await asyncio.sleep(_RESUBSCRIBE_S)
 
     async def _join(self) -> None:
         """Register this node. An agent with a join token first obtains its own token."""
@@ -599,6 +601,7 @@ class Agent:
         self._start(self._persistence.save_run(run))
         self._last_known.changed()
         self._host.check_duplicates_soon()
+        self._heartbeats.position.forget_report()
         self._heartbeats.heartbeat_now()
 
     async def _describe_host(self) -> LocalNode:

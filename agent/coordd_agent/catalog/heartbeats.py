@@ -94,6 +94,10 @@ class Position:
             return  # nothing depends on the coordinate, and older servers don't know this command
         self._reported = coordinate
 
+    def forget_report(self) -> None:
+        """Write the coordinate again even if it has not moved, because the catalog may have lost it."""
+        self._reported = ORIGIN
+
     def _has_moved(self) -> bool:
         if self._reported is ORIGIN:
             return self.coordinate is not ORIGIN

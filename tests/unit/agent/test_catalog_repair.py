@@ -10,9 +10,11 @@ import pytest
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client.procedures import archives
-from coordd.messages.command import AclDeleteToken
-from coordd.messages.query import Catalog, NodeCatalog
+from coordd.messages.command import AclDeleteToken, Deregister, KvPut
+from coordd.messages.query import Catalog, Coordinates, ListCoordinates, NodeCatalog
 from coordd.services.check_kinds import NODE_CHECK, REFUSED_CHECK
+from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
+from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S
 from coordd_agent.catalog.written_ids import FILE
 from coordd_agent.settings import SyncSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
@@ -160,3 +162,38 @@ async def test_damaged_file_of_written_ids_is_replaced(
     await put(host, "service/deregister/db")
     await eventually(lambda: in_catalog(cluster) == {})
     assert f"{FILE} is not used" in caplog.text
+
+
+@pytest.mark.parametrize("reads", ["all services", "no service"])
+async def test_killed_agent_is_ready_although_its_first_view_precedes_its_last_write(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, reads: str
+) -> None:
+    """A follower may not have applied that write yet, and sends no further view if no visible check has changed."""
+    host = await start_agent(cluster, reads)
+    await register(host, "db", "db-alive")
+    await host.kill()
+    push = AntiEntropy.push
+
+    async def push_ahead_of_the_server(self: AntiEntropy, timeout_s: float) -> Pushed:
+        await push(self, timeout_s)
+        return Pushed(cluster.server.machine.applied + 1, "")
+
+    monkeypatch.setattr(AntiEntropy, "push", push_ahead_of_the_server)
+    start = cluster.spawn(host.start())
+    await asyncio.sleep(1)
+    await cluster.apply(KvPut("unrelated", b""))
+    await asyncio.sleep(1)
+    assert start.done()
+
+
+async def test_coordinate_is_written_again_after_the_node_was_deregistered(cluster: UnitCluster) -> None:
+    def has_coordinate() -> bool:
+        return bool(cluster.state.get(Coordinates, ListCoordinates()).nodes)
+
+    await cluster.start_agent()
+    await asyncio.sleep(2 * MIN_REPORT_INTERVAL_S)
+    assert has_coordinate()
+    cluster.state.done(Deregister("h1"))
+    assert not has_coordinate()
+    await asyncio.sleep(2 * MIN_REPORT_INTERVAL_S)
+    assert has_coordinate()
