@@ -68,6 +68,8 @@ T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 _RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
+_MAX_REREADS, _REREAD_S = 50, 0.02
+"""A cached view or a follower may lag, so inconsistent reads are repeated for about a second."""
 _ACL_PATHS = ("/v1/acl/", "/v1/agent/token/")
 """Path prefixes that are rejected when ACLs are disabled."""
 _ERRORS_WITHOUT_INDEX = tuple(
@@ -565,11 +567,24 @@ async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request)
     caller = request.cluster
     repeats = outcome.waits and bool(caller.inputs if caller.options.index else caller.indexed_inputs)
     result = await caller.read_as_asked(outcome.query)
+    if outcome.is_inconsistent is not None and outcome.is_inconsistent(result.value):
+        return await _read_until_consistent(endpoint, request)
     if not repeats or not isinstance(again := await _outcome(endpoint, request), Read):
         return outcome, result
     if again.query != outcome.query:
         result = msgspec.structs.replace(await caller.read(again.query), index=result.index)
     return again, result
+
+
+async def _read_until_consistent(endpoint: Endpoint, request: Request) -> tuple[Read, ReadResult]:
+    """Repeat all reads of an endpoint until they agree. Raises: BusyError if they keep changing."""
+    for _ in range(_MAX_REREADS):
+        await asyncio.sleep(_REREAD_S)
+        if isinstance(outcome := await _outcome(endpoint, request), Read):
+            result = await request.cluster.read(outcome.query)
+            if outcome.is_inconsistent is None or not outcome.is_inconsistent(result.value):
+                return outcome, result
+    raise BusyError("the data changed during the request: try again")
 
 
 def _error_reply(endpoint: Endpoint, error: Exception, *, reading: bool) -> Reply:

@@ -99,6 +99,8 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     waits: bool = True
     """Whether the endpoint supports blocking queries. If not, the reply always has index 1, so no
     client blocks."""
+    is_inconsistent: Callable[[Any], bool] | None = None
+    """Returns whether a result contradicts the endpoint's earlier reads. The endpoint is then called again."""
 
 
 class Write(msgspec.Struct, Generic[T], frozen=True):

@@ -39,6 +39,8 @@ log = logging.getLogger(__name__)
 _MAX_FAILURES_LOGGED = 10
 _MAX_ROUNDS = 4 * (MAX_ALIASES + 1)
 """Maximum rounds of fetching missing views for one answer. Each name of a CNAME chain may need several."""
+_RECHECK_S = 0.02
+"""How often an answer is built again while its views are inconsistent."""
 _TURN_BITS = 64
 _PRIVATE_NETWORKS = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
@@ -205,7 +207,9 @@ class Resolver:
                 await self._recursors.resolve_hosts(hosts)
                 deadline += loop.time() - start
             answer, views = self._answer(waiting.question, remote_client, waiting.turn)
-            if not ((in_time and views.missing - missing) or (with_hosts and views.missing_hosts - resolved)):
+            if views.is_inconsistent and loop.time() < deadline:
+                await asyncio.sleep(_RECHECK_S)
+            elif not ((in_time and views.missing - missing) or (with_hosts and views.missing_hosts - resolved)):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
             resolved |= hosts

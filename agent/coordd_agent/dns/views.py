@@ -37,7 +37,7 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
-from coordd.services.query_selection import Selector, is_plain_lookup, limit_to_selection
+from coordd.services.query_selection import Selector, is_plain_lookup, lacks_filters, limit_to_selection
 from coordd.services.server_instances import SERVERS, instance_of, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
@@ -142,6 +142,8 @@ class Views:
         self.used: set[AnyQuery] = set()
         self.missing: set[AnyQuery] = set()
         self.missing_hosts: set[HostLookup] = set()
+        self.is_inconsistent = False
+        """Whether a view counts as missing because it contradicts another. One of them is about to change."""
         self.cacheable = True
         """Whether the answer is cacheable, that is, valid until a view changes."""
         self.datacenter = ""
@@ -197,7 +199,9 @@ class Views:
         if not isinstance(result, Health):
             return None
         reason = Selector(prepared.query).exclusion_reason
-        if is_incomplete and all(map(reason, result.entries)):
+        is_inconsistent = lacks_filters(prepared, result)
+        if is_inconsistent or (is_incomplete and all(map(reason, result.entries))):
+            self.is_inconsistent |= is_inconsistent
             self.missing.add(self._in_datacenter(query))
             return None
         if result.entries or query.service.lower() != SERVERS or query.mesh:
@@ -335,11 +339,11 @@ class Views:
     def _known_absent(self, query: AnyQuery) -> QueryResult | None:
         """Return an empty result if the cached list of all names proves that the name does not exist.
 
-        Such a name needs no view of its own.
+        Such a name needs no view of its own. If it has one that has expired, the list may be wrong too.
         """
         listing = listing_query(query)
         names = self._source.peek(listing) if listing is not None else None
-        if listing is None or names is None:
+        if listing is None or names is None or query in self._source:
             return None
         self.used.add(listing)
         if isinstance(query, ServiceHealth) and isinstance(names, ServiceNames):

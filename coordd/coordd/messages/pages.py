@@ -65,7 +65,8 @@ def joined(pages: Sequence[QueryResult]) -> QueryResult:
         case Checks():
             return Checks(tuple(check for page in pages if isinstance(page, Checks) for check in page.checks))
         case Health():
-            return Health(tuple(entry for page in pages if isinstance(page, Health) for entry in page.entries))
+            entries = tuple(entry for page in pages if isinstance(page, Health) for entry in page.entries)
+            return Health(entries, is_unselected=first.is_unselected)
         case Locks():
             return Locks(tuple(lock for page in pages if isinstance(page, Locks) for lock in page.locks))
     return first

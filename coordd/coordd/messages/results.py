@@ -273,6 +273,9 @@ class ServiceNames(Wire, frozen=True, tag="rs"):
 class Health(Wire, frozen=True, tag="rh"):
     entries: tuple[HealthEntry, ...]
     next: str = ""
+    is_unselected: bool = False
+    """Whether `ServiceHealth.prepared` names no query for this service, so that no filters were applied.
+    It is False in an empty result, and for a caller who may read all queries and so gets no outlines."""
 
 
 class Checks(Wire, frozen=True, tag="ri"):

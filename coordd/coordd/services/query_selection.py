@@ -5,7 +5,7 @@ from typing import TypeGuard
 
 from msgspec.structs import replace
 
-from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.prepared_query import OUTLINE, PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import Health, HealthEntry, ServiceHealth
 
 
@@ -41,6 +41,13 @@ class Selector:
 def is_plain_lookup(query: object) -> TypeGuard[ServiceHealth]:
     """Return whether the query selects instances by nothing but their service's name and the caller's token."""
     return isinstance(query, ServiceHealth) and not (query.mesh or query.address or query.prepared)
+
+
+def lacks_filters(prepared: PreparedQueryInfo, result: object) -> bool:
+    """Return whether nobody has applied an outline's hidden filters to these instances. The query has
+    then changed between the two reads, and the caller must repeat them."""
+    has_hidden_filters = prepared.query.token == OUTLINE and prepared.may_hide_filters
+    return has_hidden_filters and isinstance(result, Health) and result.is_unselected
 
 
 def limit_to_selection(corrected: Health, selected: Health) -> tuple[Health, bool]:

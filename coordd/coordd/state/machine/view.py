@@ -106,6 +106,8 @@ class StateView(LeaderQueries):
         if isinstance(query, ServiceHealth) and (chooses := prepared_queries.choosing(self._rows, query)) is not None:
             return self._chosen(query, chooses, authorizer, date)
         value = queries.answer(self._rows, query, authorizer, accessor)
+        if isinstance(query, ServiceHealth) and query.prepared and isinstance(value, Health):
+            value = prepared_queries.unselected(value, authorizer)
         if type(value) is KeyDelta:
             return QueryAnswer(max(1, self.applied), value, False)
         if queries.is_restricted(query, authorizer):  # the index of its topics would take a scan of hidden keys

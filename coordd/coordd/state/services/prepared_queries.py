@@ -25,7 +25,7 @@ from coordd.messages.prepared_query import (
     PreparedQueryInfo,
     PutPreparedQuery,
 )
-from coordd.messages.query import ServiceHealth
+from coordd.messages.query import Health, ServiceHealth
 from coordd.messages.refusals import Busy, Conflict, Denied, Invalid, NotFound, Refused
 from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
@@ -267,6 +267,12 @@ def choosing(rows: Rows, request: ServiceHealth) -> PreparedQuery | None:
     except InvalidError:
         return None
     return matches[0].query if matches and fold(matches[0].query.service) == fold(request.service) else None
+
+
+def unselected(health: Health, authorizer: Authorizer) -> Health:
+    """Mark instances that no query has chosen, for a caller who may hold the outline of a former query."""
+    may_hold_outline = not authorizer.allows_prefix("query", "", "read")
+    return msgspec.structs.replace(health, is_unselected=may_hold_outline and bool(health.entries or health.next))
 
 
 def shown(rows: Rows, row: PreparedQueryRow) -> PreparedQueryInfo:

@@ -1,0 +1,79 @@
+"""Views that contradict each other, because one is late or has expired, never give a wrong answer."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coordd.messages.command import Register, ServiceDefinition
+from coordd.messages.prepared_query import DeletePreparedQuery, FindPreparedQuery, PreparedQuery, PutPreparedQuery
+from coordd.messages.query import ListServices, ServiceHealth
+from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.settings import CacheSettings
+from tests.correctness.sim.agents.host import SimulatedHost
+from tests.support.waiting import eventually
+from tests.unit.agent.support.cluster import UnitCluster
+
+pytestmark = pytest.mark.slow
+
+DELAY_S = 0.3
+READ_ALL = {"node": {"h1": "write"}, "node_prefix": {"": "read"}, "service_prefix": {"": "read"}}
+PRIMARIES = {"blue": ["10.1.0.1"], "green": ["10.2.0.1"], "": []}
+
+
+def delay_views(monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
+    publish = Subscriptions._publish
+
+    def publish_late(self: Subscriptions, key: Any, *rest: Any) -> None:
+        asyncio.get_running_loop().call_later(DELAY_S * isinstance(key.query, kind), publish, self, key, *rest)
+
+    monkeypatch.setattr(Subscriptions, "_publish", publish_late)
+
+
+async def over_dns(host: SimulatedHost) -> list[str]:
+    reply = await host.dns("main.query.coord")
+    assert reply.header.rcode in (0, 3)
+    return sorted(str(rr.rdata) for rr in reply.rr)
+
+
+async def over_http(host: SimulatedHost) -> list[str]:
+    response = await host.http("GET", "/v1/query/main/execute?cached", token="agent")
+    assert response.status in (200, 404)
+    return sorted(entry["Service"]["Address"] for entry in response.json["Nodes"]) if response.status == 200 else []
+
+
+@pytest.mark.parametrize("late", [FindPreparedQuery, ServiceHealth])
+@pytest.mark.parametrize("execute", [over_dns, over_http])
+async def test_changing_query_returns_its_old_or_its_new_instances(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, late: type, execute: Any
+) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("agent", READ_ALL)
+    host = await cluster.start_agent("h1", "agent")
+    for name, network in (("blue", "10.1.0"), ("green", "10.2.0")):
+        primary = ServiceDefinition(f"{name}1", name, ("primary",), f"{network}.1")
+        replica = ServiceDefinition(f"{name}2", name, ("replica",), f"{network}.2")
+        cluster.state.done(Register("n1", "10.3.0.1", services=(primary, replica)))
+    delay_views(monkeypatch, late)
+    old = ""
+    for new in ("blue", "green", "blue", "", "blue"):
+        query = PreparedQuery(new, "main", tags=("primary",))
+        cluster.state.done(PutPreparedQuery("id", query, create=not old) if new else DeletePreparedQuery("id"))
+        for _ in range(8):
+            await asyncio.sleep(DELAY_S / 4)
+            assert await execute(host) in (PRIMARIES[old], PRIMARIES[new]), f"from {old!r} to {new!r}"
+        assert await execute(host) == PRIMARIES[new]
+        old = new
+
+
+async def test_list_of_names_does_not_deny_a_name_whose_view_has_expired(cluster: UnitCluster) -> None:
+    """When ACLs are enabled, an agent without a token keeps its old views, and gets an empty list."""
+    cluster.register("db", "10.1.0.1", "n1")
+    host = await cluster.start_agent(cache=CacheSettings(max_absent=4, max_stale_ms=5_000))
+    assert await host.resolve("db.service.coord") == ["10.1.0.1"]
+    for number in range(8):
+        await host.dns(f"x{number}.service.coord")
+    await eventually(lambda: ListServices() in host.agent._cache)
+    await cluster.enable_acls()
+    await asyncio.sleep(10)
+    assert (await host.dns("db.service.coord")).header.rcode == 2
