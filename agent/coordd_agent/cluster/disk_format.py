@@ -34,7 +34,7 @@ from coordd.messages.query import (
 )
 from coordd.messages.shapes import Wire
 from coordd_agent.cluster.cache import CachedView
-from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, JoinedServers, RemoteQuery
+from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, JoinedServers, RemoteQuery, RemoteSelection
 from coordd_agent.cluster.subscriptions import is_empty
 
 UNKNOWN_AGE_S = 8 * 86_400.0
@@ -105,13 +105,19 @@ class _Servers(Wire, frozen=True, tag="servers"):
     servers: tuple[ServerInfo, ...] = ()
 
 
+class _Selection(Wire, frozen=True, tag="selection"):
+    """Stands for `RemoteSelection`. Agents up to 0.6 skip this kind, and so can't take it for a failover."""
+
+    query: ServiceHealth
+
+
 _LegacyQuery: TypeAlias = ServiceHealth | NodeCatalog | ListServices | ListNodes
 _Query: TypeAlias = _LegacyQuery | FindPreparedQuery | ListCoordinates
 _Result: TypeAlias = Health | Catalog | ServiceNames | Nodes | PreparedQueries | Coordinates
 
 
 class _View(msgspec.Struct, frozen=True, omit_defaults=True):
-    query: _Query | _Datacenters | _Servers
+    query: _Query | _Datacenters | _Servers | _Selection
     value: _Result | _Datacenters | _Servers | None
     """None stands for `NO_PATH`."""
     datacenter: str = ""
@@ -194,7 +200,9 @@ def _to_saved(view: CachedView) -> _View | None:
         return _View(_Datacenters(), _Datacenters(value), "", view.is_denied)
     if isinstance(query, JoinedServers) and isinstance(value, tuple):
         return _View(_Servers(), _Servers(value), query.datacenter, view.is_denied)
-    if isinstance(query, _Query) and (isinstance(value, _Result) or value == NO_PATH):
+    if isinstance(view.query, RemoteSelection) and isinstance(query, ServiceHealth):
+        query = _Selection(query)
+    if isinstance(query, _Query | _Selection) and (isinstance(value, _Result) or value == NO_PATH):
         return _View(query, for_dns(value) if isinstance(value, _Result) else None, datacenter, view.is_denied)
     return None
 
@@ -205,7 +213,10 @@ def _from_saved(saved: _View) -> tuple[AnyQuery, object]:
         return JoinedNames(), value.names if isinstance(value, _Datacenters) else ()
     if isinstance(query, _Servers):
         return JoinedServers(saved.datacenter), value.servers if isinstance(value, _Servers) else ()
-    return RemoteQuery(saved.datacenter, query) if saved.datacenter else query, NO_PATH if value is None else value
+    result = NO_PATH if value is None else value
+    if isinstance(query, _Selection):
+        return RemoteSelection(saved.datacenter, query.query), result
+    return RemoteQuery(saved.datacenter, query) if saved.datacenter else query, result
 
 
 def for_dns(value: _Result) -> _Result:

@@ -17,7 +17,7 @@ from coordd.backoff import RetryPolicy
 from coordd.client import ClientRequest, request_types, settings
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.progress import SLACK_S, STALE_S
-from coordd.errors import CoorddError, NoPathError, RequestError, TimedOutError
+from coordd.errors import CoorddError, InvalidError, NoPathError, RequestError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View
 from coordd.messages.command import Command, Done, LockGrant
@@ -31,6 +31,10 @@ T = TypeVar("T")
 class RemoteQuery(msgspec.Struct, frozen=True):
     datacenter: str
     query: Query
+
+
+class RemoteSelection(RemoteQuery, frozen=True):
+    """A `ServiceHealth` whose prepared query is stored in the remote datacenter, and not in the local one."""
 
 
 class JoinedNames(msgspec.Struct, frozen=True):
@@ -87,14 +91,18 @@ class Remote:
 
     DNS and failover have no remote token. With `by_own_token` they present a local one: the local
     servers check that it, or a prepared query, may read the service, and then forward the request
-    with their own token. All other requests are then anonymous.
+    with their own token. All other requests are then anonymous. With `has_prepared`, that prepared
+    query is the remote datacenter's, so it selects the instances there and grants nothing here.
     """
 
-    def __init__(self, cluster: ClusterClient, datacenter: str, *, by_own_token: bool = False) -> None:
+    def __init__(
+        self, cluster: ClusterClient, datacenter: str, *, by_own_token: bool = False, has_prepared: bool = False
+    ) -> None:
         self.token = self.cluster_id = ""
         self.datacenter = datacenter
         self._cluster = cluster
         self._by_own_token = by_own_token
+        self._has_prepared = has_prepared
 
     @property
     def connected(self) -> frozenset[str]:
@@ -104,9 +112,15 @@ class Remote:
         service = prepared = ""
         if self._by_own_token:
             match ask.body:
-                case Read(query=ServiceHealth(service=service, prepared=prepared) as query) as body:
-                    query = msgspec.structs.replace(query, prepared="")  # the other side does not know it
-                    ask = replace(ask, body=msgspec.structs.replace(body, query=query))
+                case Read(query=ServiceHealth(service=service)) if self._has_prepared:
+                    with contextlib.suppress(InvalidError):
+                        return await self._cluster.ask(
+                            request_types.forward_to_datacenter(self.datacenter, ask, service)
+                        )
+                    # Local servers up to 0.6 refuse that, and can only supply all instances.
+                    ask = replace(ask, body=_without_prepared(ask.body))
+                case Read(query=ServiceHealth(service=service, prepared=prepared)):
+                    ask = replace(ask, body=_without_prepared(ask.body))  # the other side does not know it
                 case _:
                     ask = replace(ask, token="")
         return await self._cluster.ask(request_types.forward_to_datacenter(self.datacenter, ask, service, prepared))
@@ -147,6 +161,10 @@ class Remote:
             del reply, result  # the value may be large, and the next result far away
 
 
+def _without_prepared(read: Read) -> Read:
+    return msgspec.structs.replace(read, query=msgspec.structs.replace(read.query, prepared=""))
+
+
 def follow(cluster: ClusterClient, query: AnyQuery, token: str, freshness: Freshness) -> AsyncGenerator[View]:
     """Yield the query's result and each change, and keep `freshness` up to date."""
     if isinstance(query, JoinedNames):
@@ -154,7 +172,8 @@ def follow(cluster: ClusterClient, query: AnyQuery, token: str, freshness: Fresh
     if isinstance(query, JoinedServers):
         return _servers(Remote(cluster, query.datacenter), freshness)
     if isinstance(query, RemoteQuery):
-        return _lasting(Remote(cluster, query.datacenter, by_own_token=True), query.query, token, freshness)
+        there = Remote(cluster, query.datacenter, by_own_token=True, has_prepared=isinstance(query, RemoteSelection))
+        return _lasting(there, query.query, token, freshness)
     return cluster.subscribe(query, token=token, freshness=freshness)
 
 

@@ -18,14 +18,17 @@ def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
     Raises: InvalidError unless the request is for the instances of `forwarded.service`."""
     query = body.query if isinstance(body, Read) else None
     if not (isinstance(body, Read) and isinstance(query, ServiceHealth)) or (
-        query.service != forwarded.service or query.address or query.prepared
+        query.service != forwarded.service or query.address
     ):
         raise InvalidError("a request with `service` may only query the health of that service")
+    is_cached = forwarded.choice is not None or body.consistency == "stale"
+    if is_cached and query.prepared:  # invented names would fill the cache
+        raise InvalidError("a request with `service` can't name a remote prepared query in a cached read")
     rules = forwarded.rules
     authorizer = ALLOW_ALL if rules is None else _authorizers.put(rules.accessor, rules).authorizer
     resources = ("node", "service") if query.mesh else ("node",)
     hides = not all(authorizer.allows_prefix(resource, "", "read") for resource in resources)
-    if hides or forwarded.choice is not None or body.consistency == "stale":
+    if hides or is_cached:
         # A page's cursor would name hidden nodes, and invented cursors would fill the cache.
         body = msgspec.structs.replace(body, query=msgspec.structs.replace(query, after=None))
     return body, authorizer if hides else None

@@ -10,6 +10,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
+from coordd.errors import InvalidError
 from coordd.gateway import stale_cache
 from coordd.gateway.main import Gateway
 from coordd.gateway.stale_cache import StaleCache
@@ -103,6 +104,15 @@ async def test_failover_applies_the_rules_of_the_caller_or_the_lent_token(
     assert await instances(fixture, remote, plain, "", prepared="q") == [("public", "db")]
     assert await instances(fixture, remote, proxies, "db") == [("public", "db-proxy")]
     assert await instances(fixture, remote, plain, ROOT) == EVERYTHING
+
+
+async def test_remote_prepared_query_is_forwarded_but_never_cached(fixture: GatewayFixture, remote: Remote) -> None:
+    query = ServiceHealth("db", prepared="theirs")
+    assert await instances(fixture, remote, Read(query), "db") == [("public", "db")]
+    assert [sent for sent, _ in remote.requests] == [query]
+    for body, prepared in ((Read(query, "stale"), ""), (Read(query), "q")):
+        with pytest.raises(InvalidError):
+            await instances(fixture, remote, body, "db", prepared)
 
 
 async def test_filtered_failover_has_no_pages(fixture: GatewayFixture, remote: Remote) -> None:
