@@ -42,7 +42,7 @@ from coordd.services.server_instances import SERVERS, instance_of, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.prepared_queries import instances_query
-from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery
+from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery, RemoteSelection
 from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord, ip_of
 
 _R = TypeVar("_R")
@@ -195,7 +195,10 @@ class Views:
         `origin` is the datacenter that defines the query, or "" for the local one.
         """
         query = instances_query(prepared, is_known=not origin)
-        result, is_incomplete = self._candidates(query, prepared.may_hide_filters)
+        if origin and origin == self.datacenter and prepared.query.token and prepared.may_hide_filters:
+            result, is_incomplete = self._lookup(RemoteSelection(origin, instances_query(prepared))), False
+        else:
+            result, is_incomplete = self._candidates(query, prepared.may_hide_filters)
         if not isinstance(result, Health):
             return None
         reason = Selector(prepared.query).exclusion_reason
