@@ -41,10 +41,11 @@ from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.catalog.written_ids import WrittenIds
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import LastKnown
+from coordd_agent.cluster.federation import Federation
 from coordd_agent.cluster.guard import ClusterGuard
 from coordd_agent.cluster.join_check import JoinCheck
 from coordd_agent.cluster.relay import Relay
-from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.cluster.remote import AnyQuery, JoinedNames
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.deps import Deps
@@ -160,6 +161,7 @@ class Agent:
         )
         saved = self._persistence.identity(with_token=configured.enrols)
         self._saved_members = self._persistence.members()
+        self._members_index = self._persistence.members_index()
         saved = replace(
             saved,
             raft_addresses=tuple(member.raft_address for member in self._saved_members),
@@ -215,13 +217,20 @@ class Agent:
             self._settings.cache,
             on_change=self._view_changed,
             trusted=self._dns_trusted,
-            own=lambda query: self._overlay.answer_locally(query, self._authorizers.known(self._dns_token)),
+            own=self._answer_locally,
         )
         self._cache.token = self._tokens.dns
+        self._federation = Federation(self._client)
         self._last_known = LastKnown(
-            self._settings.data_dir, self._cache, self._authorizers, self._own_tokens, self._client, self._anti_entropy
+            self._settings.data_dir,
+            self._cache,
+            self._authorizers,
+            self._own_tokens,
+            self._client,
+            self._anti_entropy,
+            self._federation,
         )
-        self._authorizers.on_resolved = self._last_known.check_facts
+        self._authorizers.on_resolved = self._federation.on_change = self._last_known.check_facts
 
     def _create_registry(self, settings: AgentSettings) -> Registry:
         on_result = self._persistence.save_results_soon
@@ -258,7 +267,7 @@ class Agent:
         self._requests = Requests(
             self._client, self._subscriptions, self._authorizers, self._local_requests, self._spawn, self._replicas
         )
-        self._datacenters = Datacenters(self._settings.dns.datacenter, self._client, self._spawn)
+        self._datacenters = Datacenters(self._settings.dns.datacenter, self._client, self._spawn, self._federation)
         self._metrics = Metrics(
             node=self._host.node.name,
             dns=self._settings.dns,
@@ -347,6 +356,7 @@ class Agent:
         for forever in (
             self._guard.run(),
             self._last_known.run(),
+            self._federation.run(),
             self._persistence.run(self._registry.saved_results),
             self._persistence.retry_writes(),
             self._registrar.run(),
@@ -535,9 +545,15 @@ class Agent:
         self._guard.update()
         self._join_check.members_changed(members)
         self._start(self._publish_servers())
-        if members != self._saved_members:
-            self._saved_members = members
-            self._start(self._persistence.save_members(members))
+        index = self._client.cluster_members_index
+        if not self._has_outdated_members() and (members != self._saved_members or index != self._members_index):
+            self._saved_members, self._members_index = members, index
+            self._start(self._persistence.save_members(members, index))
+
+    def _has_outdated_members(self) -> bool:
+        """Return whether the client's list is older than the saved one, and no leader confirms it."""
+        is_older = bool(self._saved_members) and self._client.cluster_members_index < self._members_index
+        return is_older and not any(server.leader for server in self._client.cluster_members)
 
     def _token_validated(self) -> None:
         self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
@@ -564,11 +580,17 @@ class Agent:
         self._show_servers(authorizer)
 
     def _show_servers(self, authorizer: Authorizer) -> None:
-        servers = self._client.cluster_members or self._saved_members
+        listed = () if self._has_outdated_members() else self._client.cluster_members
+        servers = listed or self._saved_members
         visible = tuple(server for server in servers if may_see_server(authorizer, server_name(server.id)))
         if visible != self._cache.server_list:
             self._cache.server_list = visible
             self._resolver.clear_packet_cache()
+
+    def _answer_locally(self, query: AnyQuery) -> QueryResult | None:
+        if isinstance(query, JoinedNames) and self._federation.is_standalone:
+            return ()  # type: ignore[return-value]  # the cache takes any value
+        return self._overlay.answer_locally(query, self._authorizers.known(self._dns_token))
 
     def _with_own_state(self, query: AnyQuery, cached: QueryResult) -> QueryResult:
         return self._overlay.apply(query, cached, self._authorizers.known(self._dns_token))
@@ -615,7 +637,8 @@ class Agent:
         return self._host.update_address(self._client.connected, addresses)
 
     def _heartbeat_accepted(self, at: float) -> None:
-        self._anti_entropy.slowdown = self._permissions.slowdown = self._heartbeats.slowdown
+        self._anti_entropy.slowdown = self._permissions.slowdown = self._federation.slowdown = self._heartbeats.slowdown
+        self._federation.heartbeat_accepted(self._heartbeats.last_reply)
         self._anti_entropy.heartbeat_accepted(self._heartbeats.last_reply)
         if self._client.cluster_members and self._follow_address():
             self._anti_entropy.changed()

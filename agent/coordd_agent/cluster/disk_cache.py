@@ -2,9 +2,10 @@
 as after a power failure.
 
 The file holds the views that DNS has used, whether ACLs are enabled, the permissions of the agent's
-own tokens, whether the catalog has accepted the node, and the cluster id, which stops the agent
-from following another cluster's server. A second, small file keeps the views' ages up to date
-(`disk_format.py`). If a write fails or is lost, a view's saved age is too high, and never too low.
+own tokens, whether the catalog has accepted the node, whether datacenters are joined, and the
+cluster id, which stops the agent from following another cluster's server. A second, small file keeps
+the views' ages up to date (`disk_format.py`). If a write fails or is lost, a view's saved age is too
+high, and never too low.
 
 It holds no secrets: tokens are hashed and check output is omitted. Only the agent's user can read
 it. Views are restored only for DNS, and only if the DNS token is unchanged. A lost permission is
@@ -33,6 +34,7 @@ from coordd.messages.query import ServiceHealth, TokenRules
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.cache import Cache, CachedView
 from coordd_agent.cluster.disk_format import Ages, Content, Moment, Stamp, decode_views, encode, for_dns
+from coordd_agent.cluster.federation import Federation
 from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
 from coordd_agent.cluster.subscriptions import is_empty
 from coordd_agent.services.store import read_small, write_durably
@@ -75,6 +77,7 @@ class _Facts(NamedTuple):
     is_claimed: bool
     dns_token: str
     rules: dict[str, TokenRules]
+    has_datacenters: bool | None = None
 
     def may_revoke(self, before: "_Facts") -> bool:
         """Return whether `before` may allow something that is now denied."""
@@ -85,7 +88,8 @@ class _Facts(NamedTuple):
     def head(self) -> Content:
         rules = {_name(token): rules for token, rules in self.rules.items()}
         large = {name: rules.pop(name) for name in list(rules) if _has_large_policy(rules[name])}
-        return Content(0.0, self.enabled, _name(self.dns_token), rules, self.cluster_id, self.is_claimed, large)
+        head = Content(0.0, self.enabled, _name(self.dns_token), rules, self.cluster_id, self.is_claimed, large)
+        return msgspec.structs.replace(head, has_datacenters=self.has_datacenters)
 
 
 class _Files:
@@ -147,6 +151,7 @@ class LastKnown:
         tokens: Callable[[], tuple[str, set[str]]],
         client: Member,
         claimant: Claimant,
+        federation: Federation | None = None,
     ) -> None:
         """`tokens` returns the token of DNS, and all of the agent's own tokens."""
         self._files = _Files(directory)
@@ -155,6 +160,7 @@ class LastKnown:
         self._tokens = tokens
         self._client = client
         self._claimant = claimant
+        self._federation = federation
         self._boot = "".join(map(mark_of, proofs_of_host((BOOT_ID,))))
         self._stamp_s = min(max(cache.max_age_s / 10, MIN_STAMP_S), MAX_STAMP_S)
         self._facts = _Facts(enabled=None, cluster_id="", is_claimed=False, dns_token="", rules={})
@@ -191,6 +197,8 @@ class LastKnown:
             return
         self._client.cluster_id = saved.cluster
         self._claimant.was_claimed_before = saved.held
+        if self._federation is not None:
+            self._federation.has_datacenters = saved.has_datacenters
         of_dns, own = self._tokens()
         self._authorizers.restore(
             saved.enabled, {entry: (saved.rules | saved.large_rules).get(_name(entry)) for entry in own}
@@ -260,7 +268,8 @@ class LastKnown:
             if (known := self._authorizers.rules_of(token)) is not None
         }
         is_claimed = self._claimant.was_claimed or self._claimant.was_claimed_before
-        return _Facts(self._authorizers.enabled, self._client.cluster_id, is_claimed, of_dns, rules)
+        has_datacenters = None if self._federation is None else self._federation.has_datacenters
+        return _Facts(self._authorizers.enabled, self._client.cluster_id, is_claimed, of_dns, rules, has_datacenters)
 
 
 def _grant(view: CachedView) -> object:

@@ -91,6 +91,8 @@ class Content(msgspec.Struct, frozen=True):
     ages: Ages | None = None
     views: tuple[msgspec.Raw, ...] = ()
     more_views: tuple[msgspec.Raw, ...] = ()
+    has_datacenters: bool | None = None
+    """As in `Federation`. Agents up to 0.6 ignore and drop it."""
 
 
 class _Datacenters(Wire, frozen=True, tag="datacenters"):

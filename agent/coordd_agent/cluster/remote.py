@@ -17,7 +17,7 @@ from coordd.backoff import RetryPolicy
 from coordd.client import ClientRequest, request_types, settings
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.progress import SLACK_S, STALE_S
-from coordd.errors import CoorddError, InvalidError, NoPathError, RequestError, TimedOutError
+from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, RequestError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View
 from coordd.messages.command import Command, Done, LockGrant
@@ -217,6 +217,14 @@ async def joined(cluster: ClusterClient) -> tuple[str, ...]:
         if await _is_legacy_server(cluster):
             return UnconfirmedNames()
         raise
+    return tuple(datacenter.name for datacenter in request_types.expect(reply, Datacenters).joined)
+
+
+async def confirmed_names(cluster: ClusterClient, *, groups: bool = False) -> tuple[str, ...]:
+    """Like `joined`, but require a server in contact with a leader. With `groups`, include Raft groups."""
+    if not await _is_server_current(cluster):
+        raise NoLeaderError("no server in contact with a leader has sent the list of datacenters")
+    reply = await cluster.ask(request_types.request(DatacentersRequest(groups), _NAMES_LIMIT_S))
     return tuple(datacenter.name for datacenter in request_types.expect(reply, Datacenters).joined)
 
 

@@ -2,10 +2,11 @@
 
 A `Datacenter` is created on first use. It has the same components as the agent has for the local
 datacenter, built on `cluster/remote.py`. The servers reject unknown names immediately, and those
-are not cached. A remote datacenter authorizes its own tokens, so it gets no access to this host's
-services, checks and settings.
+are not cached. A datacenter that has left is dropped at its next refresh. A remote datacenter
+authorizes its own tokens, so it gets no access to this host's services, checks and settings.
 """
 
+import contextlib
 import time
 
 from coordd.client import request_types
@@ -13,7 +14,8 @@ from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
 from coordd.messages.query import Query
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.remote import JoinedNames, Remote, RemoteQuery, joined
+from coordd_agent.cluster.federation import Federation
+from coordd_agent.cluster.remote import JoinedNames, Remote, RemoteQuery, confirmed_names, joined
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.cluster_client import ClusterClient, unwrap
 from coordd_agent.future import Future, StartTask
@@ -34,8 +36,8 @@ class Datacenter:
         self.refreshed_at = 0.0
         self._remote = Remote(cluster, name)
         self.authorizers = Authorizers(self._remote, remote=True)
-        subscriptions = Subscriptions(self._remote, start_task, self.authorizers, remote=True)
-        self.requests = Requests(self._remote, subscriptions, self.authorizers, None, start_task)
+        self.subscriptions = Subscriptions(self._remote, start_task, self.authorizers, remote=True)
+        self.requests = Requests(self._remote, self.subscriptions, self.authorizers, None, start_task)
 
     async def refresh(self) -> None:
         """Fetch the datacenter's servers, and whether it has ACLs enabled. Raises: RequestError."""
@@ -46,8 +48,11 @@ class Datacenter:
 
 
 class Datacenters:
-    def __init__(self, here: str, cluster: ClusterClient, start_task: StartTask) -> None:
+    def __init__(
+        self, here: str, cluster: ClusterClient, start_task: StartTask, federation: Federation | None = None
+    ) -> None:
         self.here = here
+        self.federation = federation or Federation(cluster)
         self._cluster = cluster
         self._start_task = start_task
         self._known: dict[str, Datacenter] = {}
@@ -100,3 +105,8 @@ class Datacenters:
             await datacenter.refresh()
         except CoorddError:
             datacenter.refreshed_at = 0.0  # the next request retries
+            with contextlib.suppress(CoorddError):
+                has_left = datacenter.name not in await confirmed_names(self._cluster, groups=True)
+                if has_left and self._known.get(datacenter.name) is datacenter:
+                    del self._known[datacenter.name]
+                    datacenter.subscriptions.stop_keeping()

@@ -54,6 +54,7 @@ _CONFIGURED_FILE = "configured-servers.json"
 """What `join` and `[[servers]]` contained when the known servers were learned."""
 _MEMBERS_FILE = "server-list.json"
 """The last server list, with names, roles and join ports. Monitoring and DNS use it until a server responds."""
+_MEMBERS_INDEX_FILE = "server-list-index.json"
 _CLUSTER_FILE = "cluster.json"
 _RUNS_FILE = "runs"
 _FILES_WITH_SPARE = (_REGISTRATIONS_FILE, _RUNS_FILE, _CLUSTER_FILE, _SERVERS_FILE, _CONFIGURED_FILE)
@@ -176,8 +177,16 @@ class Persistence:
             log.warning("%s is not used: %s", self.directory / _MEMBERS_FILE, error)
             return ()
 
-    async def save_members(self, members: tuple[ServerInfo, ...]) -> None:
+    def members_index(self) -> tuple[int, int]:
+        """Return the `cluster_members_index` of the saved server list, or zeros if it is unknown."""
+        try:
+            return msgspec.json.decode(read_small(self.directory / _MEMBERS_INDEX_FILE) or b"", type=tuple[int, int])
+        except (StorageError, msgspec.MsgspecError, UnicodeDecodeError):
+            return 0, 0
+
+    async def save_members(self, members: tuple[ServerInfo, ...], index: tuple[int, int] = (0, 0)) -> None:
         await self._save(_MEMBERS_FILE, msgspec.json.encode(members))
+        await self._save(_MEMBERS_INDEX_FILE, msgspec.json.encode(index))
 
     def cluster(self) -> KnownCluster | None:
         """Return the saved cluster, or None if there is none. Raises: StorageError."""

@@ -169,6 +169,11 @@ class AsyncClient(AsyncRequests):
         return self._core.root.servers.members
 
     @property
+    def cluster_members_index(self) -> tuple[int, int]:
+        """A value that orders the `cluster_members` of one cluster: a newer list has a higher one."""
+        return self._core.root.servers.list_index
+
+    @property
     def leader_term(self) -> int:
         """The Raft term of the last leader that the servers have announced, or 0."""
         return self._core.root.servers.term

@@ -430,6 +430,8 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     """None from an older server."""
     restored_at: Index = 0
     """Index of the last restore that this server has applied. 0 if there is none, or from an older server."""
+    is_standalone: bool = False
+    """Whether the cluster has neither joined datacenters nor Raft groups. False from an older server."""
 
 
 class ServerInfo(Row, frozen=True):

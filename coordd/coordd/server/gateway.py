@@ -191,6 +191,10 @@ class GatewayProcess:
         if self._pipe is not None:
             self._pipe.send(gateway.encode_gateway(gateway.Forget(pending.number)))
 
+    def has_remotes(self) -> bool:
+        """Return whether the state has a joined datacenter or a Raft group."""
+        return self._node.machine.has_datacenters
+
     def datacenters(self, *, groups: bool = False) -> tuple[DatacenterInfo, ...]:
         """Return the joined datacenters, nearest first. With `groups`, include Raft groups."""
         datacenters = []

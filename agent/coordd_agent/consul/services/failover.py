@@ -1,5 +1,6 @@
 """Reads that span datacenters: the names of the joined ones, and the failover of prepared queries."""
 
+import asyncio
 from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
@@ -20,6 +21,9 @@ from coordd_agent.consul.endpoint import Request
 from coordd_agent.consul.services.server_service import instance_of, with_statuses
 from coordd_agent.requests.datacenters import TIMEOUT_S
 
+_STANDALONE_WAIT_S = 1.0
+"""How long the agent of a standalone cluster waits for the list of datacenters."""
+
 
 class Failover(NamedTuple):
     """The result of a prepared query's failover to other datacenters."""
@@ -39,7 +43,17 @@ class _AuthorizedQuery(RemoteQuery, frozen=True):
 
 async def joined_names(request: Request) -> tuple[str, ...]:
     """Return the joined datacenters, the nearest first. Raises: CoorddError."""
-    names = await _read(request, JoinedNames(), "")  # no server checks a token for this query
+    federation = request.agent.datacenters.federation
+    is_standalone = federation.has_datacenters is False
+    try:
+        async with asyncio.timeout(_STANDALONE_WAIT_S if is_standalone else None):
+            names = await _read(request, JoinedNames(), "")  # no server checks a token for this query
+    except (CoorddError, TimeoutError):
+        if not is_standalone:
+            raise
+        names = ()
+    if not names and federation.has_datacenters:  # the server or the cached view may be outdated
+        return await federation.refresh()
     return names if isinstance(names, tuple) else ()
 
 

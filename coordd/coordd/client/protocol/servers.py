@@ -111,6 +111,11 @@ class ServerList:
         return self._leader.term
 
     @property
+    def list_index(self) -> tuple[int, int]:
+        """The last list's indexes of the configuration and of the servers' statuses."""
+        return self._list_index
+
+    @property
     def epoch(self) -> int:
         """A number that rises with each new leader."""
         return self._leader.epoch

@@ -521,6 +521,7 @@ class Api:
             self._heartbeats.local_agents,
             self._reads.views.progress(waiter.connection, now),
             self._node.machine.restored_at,
+            not self._gateway.has_remotes(),
         )
 
     # --- about the cluster --------------------------------------------------------------------------------------------

@@ -68,11 +68,63 @@ async def test_outdated_server_does_not_replace_the_disk_cache(cluster_of_three:
         assert (await version_of(host, "db"), await version_of(host, "web")) == (2, 1)
 
 
+def join_dc2(cluster: SimulatedCluster) -> None:
+    for server in cluster.servers.values():  # the simulator has no gateway; a restart undoes this
+        server.parts.clients.gateway.datacenters = lambda groups=False: (DatacenterInfo("dc2", "", up=False),)
+        server.parts.clients.gateway.has_remotes = lambda: True
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+@pytest.mark.parametrize("is_legacy", [False, True])
+async def test_only_a_standalone_cluster_has_no_datacenters_in_an_outage(
+    cluster_of_three: SimulatedCluster, is_joined: bool, is_legacy: bool
+) -> None:
+    cluster, outdated = cluster_of_three, cluster_of_three.followers[0]
+    outdated.stop()
+    for server in cluster.servers.values() if is_legacy else ():  # their heartbeat replies say nothing
+        server.parts.clients.gateway.has_remotes = lambda: True
+    host = await cluster.start_agent()
+    await asyncio.sleep(SETTLE_S)
+    if is_joined:
+        join_dc2(cluster)
+        await asyncio.sleep(30 if is_legacy else 3)
+    for running in ((), (), (outdated,)):
+        await run_only(cluster, *running)
+        for options in ("", "?cached"):
+            response = await host.http("GET", f"/v1/catalog/datacenters{options}")
+            assert response.status == 500 if is_joined else response.json == ["dc1"]
+        if not running:
+            rcode = (await host.dns("web.service.dc2.consul")).header.rcode
+            assert rcode == (dnslib.RCODE.SERVFAIL if is_joined else dnslib.RCODE.NXDOMAIN)
+        await host.kill()
+        await host.start()
+
+
+async def test_outdated_server_does_not_replace_the_saved_members(cluster_of_three: SimulatedCluster) -> None:
+    cluster, outdated = cluster_of_three, cluster_of_three.followers[0]
+    outdated.stop()
+    host = await cluster.start_agent()
+    await asyncio.sleep(60)
+
+    async def servers() -> set[str]:
+        return {str(rr.rdata) for rr in (await host.dns("consul.service.consul")).rr}
+
+    assert len(healthy := await servers()) == 2
+    for running in ((outdated,), (outdated,), ()):
+        await host.stop()
+        await run_only(cluster, *running)
+        await host.start()
+        await asyncio.sleep(SETTLE_S)
+        assert await servers() == healthy
+    await run_only(cluster, *cluster.servers.values())
+    await asyncio.sleep(60)
+    assert len(await servers()) == 3
+
+
 async def test_outdated_server_does_not_remove_a_datacenter(cluster_of_three: SimulatedCluster) -> None:
     cluster, outdated = cluster_of_three, cluster_of_three.followers[0]
     outdated.stop()
-    for server in cluster.servers.values():  # the simulator has no gateway; a restart undoes this
-        server.parts.clients.gateway.datacenters = lambda groups=False: (DatacenterInfo("dc2", "", up=False),)
+    join_dc2(cluster)
     host = await cluster.start_agent()
     assert (await host.dns("web.service.dc2.consul")).header.rcode == dnslib.RCODE.SERVFAIL
     await host.stop()

@@ -73,6 +73,21 @@ async def test_unanswered_request_for_datacenters_means_none_only_for_a_legacy_s
         assert (await consul.get(f"/v1/{path}")).status == (200 if is_legacy else 500)
 
 
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_cached_results_outlast_a_partition_but_not_a_leave(
+    gateway: Gateway, consul: ConsulApi, has_left: bool
+) -> None:
+    path = "/v1/health/service/web?dc=dc2&cached"
+    assert (await consul.get(path)).status == 200
+    gateway.partitioned.add("dc2")
+    if has_left:
+        del gateway.remotes["dc2"]
+    for _ in range(5):
+        await asyncio.sleep(20)
+        response = await consul.get(path)
+    assert response.status == (500 if has_left else 200)
+
+
 async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: ConsulApi) -> None:
     assert (await consul.put("/v1/kv/a?dc=dc2", b"1")).json is True
     assert (await consul.get("/v1/kv/a")).status == 404

@@ -104,7 +104,7 @@ async def restart_with_only_unknown_names(host: SimulatedHost) -> None:
     (host.settings.data_dir / FILE).unlink()
     await host.start()
     await asyncio.sleep(2)
-    kinds = ("service", "node", "service.dc9")
+    kinds = ("service", "node")
     await answers(host, [f"x{number}.{kind}.coord/A" for number in range(MAX_ABSENT) for kind in kinds])
 
 

@@ -25,6 +25,7 @@ class Gateway:
         self._groups: set[str] = set()
         process = cluster.server.parts.clients.gateway
         process.ask, process.datacenters = self._forward, self._datacenters
+        process.has_remotes = lambda: bool(self.remotes)
 
     def add_group(self, name: str, group: UnitCluster) -> None:
         """Add a Raft group. Its state has no tokens: it uses those of the root cluster."""
