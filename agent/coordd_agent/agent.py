@@ -218,6 +218,7 @@ class Agent:
             on_change=self._view_changed,
             trusted=self._dns_trusted,
             own=self._answer_locally,
+            foreign_cluster=lambda: self._client.foreign_cluster_id,
         )
         self._cache.token = self._tokens.dns
         self._federation = Federation(self._client)

@@ -129,9 +129,11 @@ class Cache:
         on_change: Callable[[AnyQuery], None] = lambda query: None,
         trusted: Callable[[], bool] = lambda: True,
         own: Callable[[AnyQuery], QueryResult | None] = lambda query: None,
+        foreign_cluster: Callable[[], str] = lambda: "",
     ) -> None:
         """`on_change` is called when a result changes, expires, is denied or is evicted. `trusted`
-        returns whether ACL filtering is intentional. `own` answers a query from this host's registrations."""
+        returns whether ACL filtering is intentional. `own` answers a query from this host's registrations.
+        `foreign_cluster` returns the id of a cluster that answers in place of the agent's own, or ""."""
         self.token: str | None = None
         """Token for the queries; None stands for the agent's own. Call `renew` after a change."""
         self.denied = False
@@ -146,6 +148,7 @@ class Cache:
         self._on_change = on_change
         self._trusted = trusted
         self._own = own
+        self._foreign_cluster = foreign_cluster
         # Least recently used first. A pin is in exactly one of them.
         self._present: OrderedDict[AnyQuery, _Pin] = OrderedDict()
         self._absent: OrderedDict[AnyQuery, _Pin] = OrderedDict()
@@ -350,20 +353,23 @@ class Cache:
                 self._deny(pin, str(shared.error))
             pin.settle()
         elif shared.view is not None:
-            self._take_unless_outdated(pin, shared.view, shared, self._confirmed_at(shared))
+            cluster_id = self._foreign_cluster() or shared.cluster_id
+            self._take_unless_outdated(pin, shared.view, shared, cluster_id, self._confirmed_at(shared))
 
     def _confirmed_at(self, shared: SharedView) -> float:
         freshness = shared.freshness
         return min(freshness.current_at, self._subscriptions.held_at) if freshness.is_confirmed else -math.inf
 
-    def _take_unless_outdated(self, pin: _Pin, view: View, shared: SharedView, confirmed_at: float) -> None:
-        if _is_no_path(view.value) or not pin.is_newer_than(view.index, shared.cluster_id, confirmed_at):
-            self._take(pin, view, shared)
+    def _take_unless_outdated(
+        self, pin: _Pin, view: View, shared: SharedView, cluster_id: str, confirmed_at: float
+    ) -> None:
+        if _is_no_path(view.value) or not pin.is_newer_than(view.index, cluster_id, confirmed_at):
+            self._take(pin, view, shared, cluster_id)
             return
         pin.freshness = copy.copy(pin.freshness)  # confirmations of the subscription don't cover the kept result
         pin.settle()
         # A confirmation may be for a view that is about to be published, so it counts only after the delay.
-        recheck = partial(self._take_unless_outdated, pin, view, shared, self._confirmed_at(shared))
+        recheck = partial(self._take_unless_outdated, pin, view, shared, cluster_id, self._confirmed_at(shared))
         pin.cancel_recheck = asyncio.get_running_loop().call_later(_RECHECK_S, recheck).cancel
 
     def _is_revoked(self, pin: _Pin, error: CoorddError) -> bool:
@@ -372,7 +378,7 @@ class Cache:
         is_denied = isinstance(error, DeniedError) and error.reason != reasons.UNKNOWN_TOKEN
         return is_denied and isinstance(pin.query, RemoteQuery) and pin.value is not None and self._trusted()
 
-    def _take(self, pin: _Pin, view: View, shared: SharedView) -> None:
+    def _take(self, pin: _Pin, view: View, shared: SharedView, cluster_id: str) -> None:
         if pin.value is not None and (_is_no_path(view.value) or lacks_known_names(view.value, pin.value)):
             pin.settle()
             return
@@ -391,7 +397,7 @@ class Cache:
         pin.backoff.reset()
         # Changes that cancel each other out leave the value equal, but the disk cache needs their index.
         has_missed_changes = not view.previous and pin.index < view.changed and pin.value == view.value
-        pin.index, pin.cluster_id = view.index, shared.cluster_id
+        pin.index, pin.cluster_id = view.index, cluster_id
         self._store(pin, view.value, shared.value_bytes, shared.freshness)
         if was_denied or has_missed_changes:
             self._on_change(pin.query)

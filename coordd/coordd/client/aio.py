@@ -209,6 +209,12 @@ class AsyncClient(AsyncRequests):
     def cluster_id(self, cluster_id: str) -> None:
         self._core.root.servers.cluster_id = cluster_id
 
+    @property
+    def foreign_cluster_id(self) -> str:
+        """The id of another cluster that answers in place of `cluster_id`, or "". The client uses a
+        recovered cluster at once, but switches to it only when most of its seeds lead there."""
+        return self._core.root.admission.foreign_cluster
+
     def accept_clusters(self, cluster_ids: Collection[str] | None) -> None:
         """Send requests only to servers that have reported `cluster_id` or, while none of those
         responds, one of these ids. None, the default, accepts any cluster that replaces the client's own."""

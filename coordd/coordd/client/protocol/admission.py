@@ -68,6 +68,12 @@ class Admission:
         """Return whether a server of the client's cluster is connected, and is not silent."""
         return bool(self._own_servers())
 
+    @property
+    def foreign_cluster(self) -> str:
+        """Return the id of the other cluster that gets the requests while the client's own does not respond, or ""."""
+        reported = (self._reported.get(server, "") for server in sorted(self._servers.up))
+        return next((cluster_id for cluster_id in reported if cluster_id not in ("", self._servers.cluster_id)), "")
+
     def _own_servers(self) -> list[str]:
         responsive = self._servers.up - self._servers.silent
         return sorted(server for server in responsive if self._reported.get(server) == self._servers.cluster_id)

@@ -157,6 +157,7 @@ async def test_new_cluster_replaces_the_disk_cache(cluster: SimulatedCluster) ->
     await cluster.bootstrap()
     await move(cluster, "db", 20)
     await host.start()
+    assert await version_of(host, "db") == 20, "before the client switches, which may take a majority of its seeds"
     await asyncio.sleep(SETTLE_S)
     assert await version_of(host, "db") == 20
 
