@@ -226,9 +226,8 @@ def for_dns(value: _Result) -> _Result:
     if isinstance(value, Catalog):
         return Catalog(tuple(CatalogEntry(entry.node, (), _node_checks(entry)) for entry in value.entries))
     if isinstance(value, Health):
-        return Health(
-            tuple(HealthEntry(entry.node, entry.service, tuple(map(_bare, entry.checks))) for entry in value.entries)
-        )
+        entries = (HealthEntry(entry.node, entry.service, tuple(map(_bare, entry.checks))) for entry in value.entries)
+        return Health(tuple(entries), is_unselected=value.is_unselected)
     if isinstance(value, PreparedQueries):
         return PreparedQueries(tuple(map(_without_credentials, value.queries)))
     return value

@@ -41,4 +41,5 @@ def filtered(reply: ReplyBody, authorizer: Authorizer | None) -> ReplyBody:
     value: object = reply.value
     health = value if isinstance(value, Health) else _health.decode(msgspec.msgpack.encode(value))
     entries = tuple(entry for entry in health.entries if authorizer.sees(entry.node.node, entry.service.service.name))
-    return msgspec.structs.replace(reply, value=Health(entries), filtered=True)
+    visible = Health(entries, is_unselected=health.is_unselected and bool(entries))
+    return msgspec.structs.replace(reply, value=visible, filtered=True)

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from coordd.errors import InvalidError
-from coordd.gateway import stale_cache
+from coordd.gateway import failover, stale_cache
 from coordd.gateway.main import Gateway
 from coordd.gateway.stale_cache import StaleCache
 from coordd.messages import command as c
@@ -23,7 +23,7 @@ from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
 from coordd.transport.pipe import Pipe
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import RequestHarness
-from tests.support.state.harness import StateHarness
+from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.gateway.fake_link import FakeLink, read, view
 from tests.unit.server.acl_setup import ROOT, hashed, secured
 from tests.unit.server.gateway_harness import GatewayFixture, gateway_fixture
@@ -113,6 +113,13 @@ async def test_remote_prepared_query_is_forwarded_but_never_cached(fixture: Gate
     for body, prepared in ((Read(query, "stale"), ""), (Read(query), "q")):
         with pytest.raises(InvalidError):
             await instances(fixture, remote, body, "db", prepared)
+
+
+def test_filtered_instances_stay_marked_as_unselected(remote: Remote) -> None:
+    health = remote.harness.get(Health, ServiceHealth("db", prepared="deleted"), with_rules(RULES))
+    assert health.is_unselected
+    assert failover.filtered(ReadResult(1, health), with_rules(RULES)) == ReadResult(1, health, filtered=True)
+    assert failover.filtered(ReadResult(1, health), with_rules("{}")) == ReadResult(1, Health(()), filtered=True)
 
 
 async def test_filtered_failover_has_no_pages(fixture: GatewayFixture, remote: Remote) -> None:

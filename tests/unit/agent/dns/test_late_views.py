@@ -21,11 +21,11 @@ READ_ALL = {"node": {"h1": "write"}, "node_prefix": {"": "read"}, "service_prefi
 PRIMARIES = {"blue": ["10.1.0.1"], "green": ["10.2.0.1"], "": []}
 
 
-def delay_views(monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
+def delay_views(monkeypatch: pytest.MonkeyPatch, kind: type, delay_s: float = DELAY_S) -> None:
     publish = Subscriptions._publish
 
     def publish_late(self: Subscriptions, key: Any, *rest: Any) -> None:
-        asyncio.get_running_loop().call_later(DELAY_S * isinstance(key.query, kind), publish, self, key, *rest)
+        asyncio.get_running_loop().call_later(delay_s * isinstance(key.query, kind), publish, self, key, *rest)
 
     monkeypatch.setattr(Subscriptions, "_publish", publish_late)
 
@@ -64,6 +64,26 @@ async def test_changing_query_returns_its_old_or_its_new_instances(
             assert await execute(host) in (PRIMARIES[old], PRIMARIES[new]), f"from {old!r} to {new!r}"
         assert await execute(host) == PRIMARIES[new]
         old = new
+
+
+async def test_unselected_instances_are_not_served_from_the_disk_cache(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("agent", READ_ALL)
+    host = await cluster.start_agent("h1", "agent")
+    primary = ServiceDefinition("db1", "db", ("primary",), "10.1.0.1")
+    replica = ServiceDefinition("db2", "db", ("replica",), "10.1.0.2")
+    cluster.state.done(Register("n1", "10.3.0.1", services=(primary, replica)))
+    cluster.state.done(PutPreparedQuery("id", PreparedQuery("db", "main", tags=("primary",))))
+    assert await over_dns(host) == ["10.1.0.1"]
+    delay_views(monkeypatch, FindPreparedQuery, 3600)
+    cluster.state.done(DeletePreparedQuery("id"))
+    await eventually(lambda: host.agent._cache.peek(ServiceHealth("db", prepared="main")).is_unselected)
+    await cluster.disconnect()
+    await host.stop()
+    await host.start()
+    assert (await host.dns("main.query.coord")).header.rcode == 2
 
 
 async def test_list_of_names_does_not_deny_a_name_whose_view_has_expired(cluster: UnitCluster) -> None:

@@ -57,7 +57,9 @@ def fill(state: StateHarness) -> None:
 def test_offline_restore_and_its_nodes_are_recognized(disk: StateHarness, restore_id: str, time: int | None) -> None:
     fill(disk)
     assert (disk.machine.offline_restore_time(), disk.machine.is_restored_without_owner("n")) == (None, False)
+    assert disk.machine.restored_at == 0
     restore(disk, *archive(disk), restore_id)
+    assert 0 < disk.machine.restored_at <= disk.machine.applied
     disk.done(c.Register("later", "10.0.0.2"))
     assert disk.machine.offline_restore_time() == time
     assert list(filter(disk.machine.is_restored_without_owner, ("N", "later", "unknown"))) == ["N"]

@@ -172,6 +172,20 @@ def test_query_lends_its_token_only_for_what_it_selects(lending: StateHarness) -
         assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "the instances exist"
 
 
+def test_instances_that_no_query_selects_are_marked(lending: StateHarness) -> None:
+    def is_unselected(service: str, prepared: str, query_access: str = "deny") -> bool:
+        rules = {"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "query_prefix": {"": query_access}}
+        authorizer = with_rules(msgspec.json.encode(rules).decode())
+        return lending.get(Health, ServiceHealth(service, prepared=prepared), authorizer).is_unselected
+
+    assert is_unselected("web", "deleted")
+    assert is_unselected("db", "a")
+    assert not is_unselected("web", "a")
+    assert not is_unselected("web", "")
+    assert not is_unselected("unknown", "a"), "an empty result needs no filters"
+    assert not is_unselected("db", "a", "read"), "the caller gets no outlines"
+
+
 def test_query_lends_its_token_where_it_fails_over(lending: StateHarness) -> None:
     def lends(service: str = "web", datacenter: str = "dc2", *, mesh: bool = False) -> bool:
         request = ServiceHealth(service, mesh, prepared="id-1")
