@@ -68,7 +68,7 @@ T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 _RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
-_MAX_REREADS, _REREAD_S = 50, 0.02
+_REREAD_FOR_S, _REREAD_S = 1.0, 0.02
 """A cached view or a follower may lag, so inconsistent reads are repeated for about a second."""
 _ACL_PATHS = ("/v1/acl/", "/v1/agent/token/")
 """Path prefixes that are rejected when ACLs are disabled."""
@@ -578,7 +578,9 @@ async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request)
 
 async def _read_until_consistent(endpoint: Endpoint, request: Request) -> tuple[Read, ReadResult]:
     """Repeat all reads of an endpoint until they agree. Raises: BusyError if they keep changing."""
-    for _ in range(_MAX_REREADS):
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + _REREAD_FOR_S  # one round may wait seconds for a remote datacenter
+    while loop.time() < deadline:
         await asyncio.sleep(_REREAD_S)
         if isinstance(outcome := await _outcome(endpoint, request), Read):
             result = await request.cluster.read(outcome.query)
