@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NoReturn, Protocol
 
 from coordd.errors import InvalidError
+from coordd.lru import LruCache
 from coordd.messages.client import Info, ServerInfo
 from coordd.messages.coordinate import Coordinate
 from coordd_agent.access.tokens import OwnToken
@@ -15,6 +16,9 @@ from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import LOCAL_ONLY_MESSAGE
 from coordd_agent.requests.local_requests import LocalRequests
+
+MAX_EVENT_VERDICTS = 4096
+"""Far more than the events that the servers keep, so a stored event never loses its verdict."""
 
 
 class MetricsSource(Protocol):
@@ -38,6 +42,8 @@ class AboutAgent:
     dashboard_url: str
     datacenters: Datacenters
     list_former_servers: Callable[[], tuple[ServerInfo, ...]]
+    event_verdicts: LruCache[bytes, bool] = field(default_factory=lambda: LruCache(MAX_EVENT_VERDICTS))
+    """Whether each user event is for this host; see `consul/events/targets.py`."""
 
     def for_datacenter(self, remote: Datacenter) -> "AboutAgent":
         return _RemoteView(self, remote)

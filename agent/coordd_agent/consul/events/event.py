@@ -68,18 +68,23 @@ def _event(event: FireEvent, index: Index) -> Event:
 
 
 async def _list(request: Request) -> Answer[list[Event]]:
-    services = [service.definition for service in request.agent.local.registered.services.values()]
-    target = Target(request.agent.node, services, [request.first(kind) for kind in ("node", "service", "tag")])
     query = ListEvents(request.first("name"))
     known, seen = read_options(request.parameters).index, 0
     latest = await request.cluster.read(query)
-    events = await target.select(expect(latest.value, Events).events, request.cluster)
+    events = await _select(request, expect(latest.value, Events))
     while _index(events) == known and latest.index > seen:
         seen = latest.index
         latest = await request.cluster.read_after(query, seen)
-        events = await target.select(expect(latest.value, Events).events, request.cluster)
+        events = await _select(request, expect(latest.value, Events))
     headers = {INDEX: str(_index(events)), **acl_filter_headers(latest.filtered, request.token)}
     return Answer([_event(event.event, event.index) for event in events], headers=headers)
+
+
+async def _select(request: Request, stored: Events) -> list[EventInfo]:
+    """Return the events for this host and request. New events are matched against the current services."""
+    agent, wanted = request.agent, [request.first(kind) for kind, _ in _FILTERS]
+    services = [service.definition for service in agent.local.registered.services.values()]
+    return await Target(agent.node, services, wanted, agent.event_verdicts).select(stored.events, request.cluster)
 
 
 def _index(events: Sequence[EventInfo]) -> Index:

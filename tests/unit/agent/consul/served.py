@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from coordd.client.aio import AsyncClient
 from coordd.errors import InvalidError
+from coordd.lru import LruCache
 from coordd.messages.client import ServerInfo
 from coordd.messages.command import AgentRun, NodeStatus, Register, SetNodeStatus
 from coordd.messages.coordinate import ORIGIN
@@ -23,7 +24,7 @@ from coordd_agent.future import StartTask
 from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.log_monitor import RecentLog
-from coordd_agent.requests.agent_info import AboutAgent
+from coordd_agent.requests.agent_info import MAX_EVENT_VERDICTS, AboutAgent
 from coordd_agent.requests.datacenters import Datacenters as JoinedDatacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local_requests import LocalRequests
@@ -121,6 +122,7 @@ class AgentStub:
         self.acl_known = asyncio.Event()
         self.acl_known.set()
         self.registry = Registry()
+        self.event_verdicts = LruCache[bytes, bool](MAX_EVENT_VERDICTS)
         node = LocalNode(self.node, self.address, self.node_id)
         runner = CheckRunner(self.registry, CheckSettings(), spawn, client, self.node)
         syncer = _CountingAntiEntropy(node, self.registry, client, SyncSettings(), AgentRun("run1"))

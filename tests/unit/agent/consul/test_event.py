@@ -1,6 +1,7 @@
 """Consul's user events, which each agent filters for its own host."""
 
 import asyncio
+import random
 import uuid
 from typing import Any
 from urllib.parse import quote
@@ -10,7 +11,9 @@ import pytest
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.event import FireEvent
 from coordd.server.rpc import validation
-from coordd_agent.services.registrations import register
+from coordd_agent.services.registrations import deregister, register
+from tests.support.seeds import seeds
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
@@ -23,6 +26,37 @@ def index_of(identity: str) -> int:
     """Return the index that Consul's clients derive from an event's ID to skip events that they have seen."""
     both = uuid.UUID(identity).int
     return both >> 64 ^ both & (1 << 64) - 1
+
+
+class Watch:
+    """Consul's event watch. It delivers what follows its last event, or the whole list if that event is gone."""
+
+    def __init__(self, consul: ConsulApi, query: str = "") -> None:
+        self.delivered: list[str] = []
+        self._consul, self.query, self._index = consul, query, 0
+
+    async def poll(self, wait: str) -> None:
+        response = await self._consul.get(f"/v1/event/list?index={self._index}&wait={wait}&{self.query}")
+        indexes = [index_of(event["ID"]) for event in response.json]
+        start = indexes.index(self._index) + 1 if self._index in indexes else 0
+        self.delivered += [event["ID"] for event in response.json[start:]]
+        self._index = response.index
+
+    async def run(self) -> None:
+        while True:
+            await self.poll("10m")
+
+
+async def fire(consul: ConsulApi, target: str) -> str:
+    return str((await consul.put(f"/v1/event/fire/{target}")).json["ID"])
+
+
+async def set_service(consul: ConsulApi, name: str, *tags: str) -> None:
+    await consul.agent.local.change(lambda known: register(known, ServiceDefinition(name, name, tags), ()))
+
+
+async def remove_service(consul: ConsulApi, name: str) -> None:
+    await consul.agent.local.change(lambda known: deregister(known, name))
 
 
 async def test_event_is_listed_as_fired(consul: ConsulApi) -> None:
@@ -52,6 +86,66 @@ async def test_agent_lists_only_events_that_match_its_host(consul: ConsulApi) ->
     assert await names(consul) == ["e0", "e1", "e3", "e5", "e7"]
     assert await names(consul, "?service=db") == ["e0", "e1"]
     assert await names(consul, "?node=x") == ["e0", "e3", "e5", "e7"]
+
+
+async def test_watch_gets_each_event_for_the_current_services_once(consul: ConsulApi) -> None:
+    watch = Watch(consul, "name=roll")
+    watching = asyncio.create_task(watch.run())
+    await set_service(consul, "shop")
+    expected = [await fire(consul, "roll"), await fire(consul, "roll?service=shop")]
+    await eventually(lambda: watch.delivered == expected)
+    await remove_service(consul, "shop")
+    await fire(consul, "roll?service=shop")
+    expected.append(await fire(consul, "roll"))
+    await eventually(lambda: expected[-1] in watch.delivered)
+    await set_service(consul, "blog")
+    expected += [await fire(consul, "roll?service=blog"), await fire(consul, "roll")]
+    await eventually(lambda: expected[-1] in watch.delivered)
+    watching.cancel()
+    assert watch.delivered == expected
+
+
+@seeds(25)
+@pytest.mark.parametrize("blocking_readers", [0, 1, 4])
+async def test_event_list_only_grows_at_its_end(consul: ConsulApi, seed: int, blocking_readers: int) -> None:
+    rng, queries = random.Random(seed), ("", "name=a", "name=b", "service=web", "name=a&tag=primary")
+    blocking = [Watch(consul, rng.choice(queries)) for _ in range(blocking_readers)]
+    polling = [Watch(consul, query) for query in queries]
+    tasks = [asyncio.create_task(watch.run()) for watch in blocking]
+    for _ in range(60):
+        action, service, tag = rng.random(), rng.choice(("web", "db")), rng.choice(("primary", "replica"))
+        if action < 0.4:
+            filters = rng.choice(("", "node=other", f"service={service}", f"service={service}&tag={tag}"))
+            await fire(consul, f"{rng.choice('ab')}?{filters}")
+        elif action < 0.7:
+            await asyncio.gather(*(watch.poll("1ms") for watch in rng.sample(polling, 2)))
+        elif action < 0.8 and service in consul.agent.registry.services:
+            await remove_service(consul, service)
+        else:
+            await set_service(consul, service, tag)
+    last = {await fire(consul, "a"), await fire(consul, "b")}
+    await asyncio.gather(*(watch.poll("1ms") for watch in polling))
+    for watch in (*polling, *blocking):
+        listed = [event["ID"] for event in (await consul.get(f"/v1/event/list?{watch.query}")).json]
+        assert listed[-1] in last
+        await eventually(lambda: listed[-1] in watch.delivered)  # noqa: B023
+        assert watch.delivered == listed
+    for task in tasks:
+        task.cancel()
+
+
+async def test_verdicts_are_bounded_and_readers_evict_none(consul: ConsulApi) -> None:
+    verdicts = consul.agent.event_verdicts
+    verdicts.max_size = 3
+    for _ in range(3):
+        await fire(consul, "missed?service=web")
+    for number in range(5):
+        assert await names(consul, f"?service=web{number}") == []
+    await set_service(consul, "web")
+    assert await names(consul) == []
+    await fire(consul, "reached?service=web")
+    assert await names(consul, "?name=reached") == ["reached"]
+    assert verdicts.size == 3
 
 
 @for_each(
