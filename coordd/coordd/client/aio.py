@@ -26,6 +26,7 @@ from coordd.client.connections import forks
 from coordd.client.connections.links import AllLinks, Connector
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.admission import Candidates
+from coordd.client.protocol.call_errors import abandoned_error
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
 from coordd.client.protocol.uploads import MEDIUM_BYTES
@@ -234,7 +235,8 @@ class AsyncClient(AsyncRequests):
         self._run_soon()
 
     def close(self) -> None:
-        """Close the connections. Pending calls and subscriptions fail with TransportError."""
+        """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
+        write may still take effect."""
         if self._closed:
             return
         self._closed = True
@@ -254,7 +256,7 @@ class AsyncClient(AsyncRequests):
             if self._timer is not None:
                 self._timer.cancel()
             for call in calls:
-                self._deliver(call.context, TransportError("this client was closed"))
+                self._deliver(call.context, abandoned_error(call.policy))
             for subscription in subscriptions:
                 if isinstance(subscription.context, asyncio.Queue):
                     subscription.context.put_nowait(TransportError("this client was closed"))

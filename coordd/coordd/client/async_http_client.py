@@ -20,6 +20,8 @@ from coordd.client.connections.http_exchange import RECEIVE_BYTES, Exchange
 from coordd.client.connections.pool import Connection, Pool
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog
+from coordd.client.protocol.call_errors import abandoned_error
+from coordd.client.protocol.calls import policy_of
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
@@ -96,7 +98,8 @@ class AsyncHttpClient(AsyncRequests):
         return frozenset() if self._closed else self._connected
 
     def close(self) -> None:
-        """Close the connections. Pending calls and subscriptions fail with TransportError."""
+        """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
+        write may still take effect."""
         self._closed = True
         self._pool.close()
         for exchange in self._exchanges.copy():
@@ -176,7 +179,7 @@ class AsyncHttpClient(AsyncRequests):
         with closing(Exchange(self._http, self._pool, ask, seconds_left)) as exchange:
             self._exchanges[exchange] = None
             try:
-                reply = await self._run(exchange)
+                reply = await self._run(exchange, ask)
             except CoorddError as error:
                 self._connected = frozenset((self.address,) if isinstance(error, ConflictError) else ())
                 raise
@@ -185,7 +188,7 @@ class AsyncHttpClient(AsyncRequests):
         self._connected = frozenset((self.address,))
         return reply
 
-    async def _run(self, exchange: Exchange) -> ReplyBody:
+    async def _run(self, exchange: Exchange, ask: ClientRequest[Any]) -> ReplyBody:
         while True:
             connection = exchange.connection or await self._connect(exchange)
             self._require_open()
@@ -197,6 +200,8 @@ class AsyncHttpClient(AsyncRequests):
                         while not exchange.receive(await _receive(connection)):
                             pass
             except OSError as error:
+                if self._closed and not self._is_inherited:
+                    raise abandoned_error(policy_of(ask.body)) from error
                 self._require_open()
                 exchange.retry_or_raise(error)
             else:

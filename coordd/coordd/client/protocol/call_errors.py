@@ -1,6 +1,6 @@
 """The errors of calls that got no result. Each says whether the request may have taken effect."""
 
-from coordd.client.protocol.calls import Call
+from coordd.client.protocol.calls import Call, Policy
 from coordd.client.protocol.servers import ServerList
 from coordd.errors import (
     BusyError,
@@ -10,6 +10,7 @@ from coordd.errors import (
     OutcomeUnknownError,
     RequestError,
     TimedOutError,
+    TransportError,
 )
 from coordd.messages.reasons import JOIN_PORT, UNCONFIRMED_WRITE
 
@@ -18,6 +19,17 @@ _ONLY_JOIN_PORT = (
     "no server of the cluster responded, only a join port: check that the cluster is bootstrapped, "
     "and that its client ports can be reached"
 )
+
+
+class _AbandonedWriteError(TransportError):
+    """The client has stopped waiting for a write. Unlike after OutcomeUnknownError, it can't retry."""
+
+    may_have_taken_effect = True
+
+
+def abandoned_error(policy: Policy, text: str = "this client was closed") -> TransportError:
+    """Return the error of a request that was pending when its client was closed."""
+    return _AbandonedWriteError(text) if policy.has_effect else TransportError(text)
 
 
 def deadline_error(call: Call, servers: ServerList, last_refusal: RequestError | None, now: float) -> RequestError:
