@@ -73,11 +73,12 @@ def as_label(value: object) -> str:
 
 
 def as_bytes(name: str, value: object) -> bytes:
-    """Accept bytes, or a string, which is encoded as UTF-8."""
+    """Accept bytes, or a string, which is encoded as UTF-8. The escapes in `KvCache.values` become
+    their original bytes."""
     if type(value) is bytes:
         return value
     if isinstance(value, str):
-        return value.encode()
+        return value.encode(errors="surrogateescape")
     if isinstance(value, _BINARY):
         return bytes(value)
     raise wrong_type(name, "str or bytes", value)

@@ -7,32 +7,40 @@ returns the key `other`. If a condition does not hold, nothing changes, and `Tra
 names every such condition.
 """
 
+import logging
+from functools import cache
+
 import msgspec
 
 from coordd.client.arguments import as_bool, as_bytes, as_count, as_fence, as_str, optional
 from coordd.messages.command import Deregister, Expect, Fence, KvDelete, KvPut, Look, Step
 from coordd.types import Index
 
+_log = logging.getLogger("coordd.client")
+
 
 def if_key(key: str, *, exists: bool | None = None, index: Index | None = None, session: str | None = None) -> Step:
-    """Require that a key exists, has this modify index, or is held by this session. `index=0` means
-    that the key does not exist, as with `kv_put(cas=0)`. `session=""` means that no session holds
-    the key. A lock NAME is held by the session of the key NAME/.lock."""
+    """Require that a key exists (`exists=True`), does not exist, has this modify index, or is held by
+    this session. `index=0` means that the key does not exist, as with `kv_put(cas=0)`. `session=""`
+    means that the key exists, and that no session holds it. A lock NAME is held by the session of the
+    key NAME/.lock.
+
+    Without an option, this and the other conditions check nothing, and log a warning."""
     return _condition(Expect("key", as_str("key", key), session=optional(as_str, "session", session)), exists, index)
 
 
 def if_node(node: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
-    """Require that a node exists, does not exist, or has this modify index."""
+    """Require that a node exists (`exists=True`), does not exist, or has this modify index."""
     return _condition(Expect("node", as_str("node", node)), exists, index)
 
 
 def if_service(node: str, service: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
-    """Require that a service exists or has this modify index. `service` is its id on the node."""
+    """Require that a service exists (`exists=True`) or has this modify index. `service` is its id on the node."""
     return _condition(Expect("service", as_str("node", node), as_str("service", service)), exists, index)
 
 
 def if_check(node: str, check: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
-    """Require that a check exists or has this modify index. `check` is its id on the node."""
+    """Require that a check exists (`exists=True`) or has this modify index. `check` is its id on the node."""
     return _condition(Expect("check", as_str("node", node), as_str("check", check)), exists, index)
 
 
@@ -42,7 +50,14 @@ def _condition(expect: Expect, exists: bool | None, index: Index | None) -> Step
     exists, index = optional(as_bool, "exists", exists), optional(as_count, "index", index)
     if index == 0 and not exists:
         exists, index = False, None
+    if exists is None and index is None and expect.session is None:
+        _warn_of_empty_condition(expect.thing)
     return Step(expect=msgspec.structs.replace(expect, exists=exists, index=index))
+
+
+@cache  # once for each kind, because programs build transactions in loops
+def _warn_of_empty_condition(kind: str) -> None:
+    _log.warning("if_%s() without an option checks nothing: pass exists=True to require that the %s exists", kind, kind)
 
 
 def put(key: str, value: bytes | str, *, fence: Fence | None = None) -> Step:

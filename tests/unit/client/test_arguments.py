@@ -270,6 +270,28 @@ def test_argument_that_worked_in_0_3_is_accepted(kind: Any, call: str) -> None:
         assert eval(call, globals() | recipes | {"client": client})
 
 
+@pytest.mark.parametrize(
+    ("name", "arguments"), [("if_key", "k"), ("if_node", "n"), ("if_service", "ns"), ("if_check", "nc")]
+)
+def test_condition_that_checks_nothing_warns_once(name: str, arguments: str, caplog: pytest.LogCaptureFixture) -> None:
+    transactions._warn_of_empty_condition.cache_clear()
+    condition = partial(getattr(transactions, name), *arguments)
+    for options in ({"exists": False}, {"index": 0}, {"index": 7}):
+        condition(**options)
+    transactions.if_key("k", session="")
+    assert not caplog.messages
+    assert [condition().expect.exists for _ in range(2)] == [None, None]
+    assert [message.split()[0] for message in caplog.messages] == [f"{name}()"]
+
+
+def test_binary_value_from_a_cache_is_written_back_unchanged() -> None:
+    value = bytes(range(256))
+    text = value.decode(errors="surrogateescape")
+    assert transactions.put("a", text) == transactions.put("a", value)
+    with closing(Offline("http://127.0.0.1:1")) as client, pytest.raises(SentError):
+        client.kv_put("a", text)
+
+
 @pytest.mark.parametrize("tries", [0.5, float("nan"), float("-inf")])
 def test_fewer_tries_than_one_are_refused(tries: float) -> None:
     with closing(Offline("http://127.0.0.1:1")) as client, pytest.raises(InvalidError, match="at least 1"):

@@ -111,6 +111,42 @@ def test_environment_chooses_the_client(tmp_path: Path) -> None:
             Client.from_environment(environ)
 
 
+@pytest.mark.parametrize(
+    ("environ", "ignored"),
+    [
+        ({"COORD_HTTP": "127.0.0.1:1", "COORD_HTTP_CA_FILE": "ca.pem"}, "COORD_HTTP_CA_FILE"),
+        ({"COORD_HTTP": "127.0.0.1:1", "COORD_HTTP_CERT_FILE": "own.pem"}, "COORD_HTTP_CERT_FILE"),
+        ({"COORD_HTTP_CA_DIR": "authorities"}, "COORD_HTTP_CA_DIR"),
+        ({"COORD_HTTP": "http://127.0.0.1:1", "COORD_HTTP_CA_FILE": "ca.pem"}, ""),
+        ({"COORD_HTTP": "https://127.0.0.1:1", "COORD_HTTP_SERVER_NAME": "h1"}, ""),
+        ({"COORD_HTTP": "127.0.0.1:1", "COORD_HTTP_AUTH": "a:b", "COORD_DATACENTER": ""}, ""),
+        ({"COORD_HTTP": "127.0.0.1:1", "COORD_DATACENTER": "east"}, "COORD_DATACENTER"),
+        ({"COORD_AGENT": "/none/agent.sock", "COORD_DATACENTER": "east"}, "COORD_DATACENTER"),
+    ],
+)
+def test_ignored_variable_gets_a_warning(
+    environ: dict[str, str], ignored: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """No request is sent."""
+    with closing(connect_async(environ)) as client:
+        assert not client._datacenter
+        assert client.agent.startswith("https:") == environ.get("COORD_HTTP", "").startswith("https:")
+    assert [message.split()[0] for message in caplog.messages] == ([ignored] if ignored else [])
+
+
+@pytest.mark.parametrize("over_http", [False, True])
+async def test_write_that_is_pending_at_close_may_have_taken_effect(over_http: bool, tmp_path: Path) -> None:
+    async with fake_agent(None) as (address, requests):
+        client = AsyncHttpClient(address, timeout=3600) if over_http else AsyncClient(agent=str(tmp_path / "none"))
+        calls = asyncio.gather(client.kv_put("a", "1"), client.kv_get("a"), return_exceptions=True)
+        await asyncio.sleep(0)
+        await eventually(lambda: len(requests) == 2 or not over_http)
+        client.close()
+        errors = [*await calls, *await asyncio.gather(client.kv_put("a", "2"), return_exceptions=True)]
+    outcomes = [(error.may_have_taken_effect, error.retryable) for error in errors if isinstance(error, TransportError)]
+    assert outcomes == [(True, False), (False, False), (False, False)]
+
+
 def test_socket_error_names_the_reason(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with socket.socket(socket.AF_UNIX) as stale:

@@ -46,6 +46,7 @@ from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.versioned_fields import fields_level
+from coordd.processes.file_access import is_directory
 
 PATH = "/v1/coordd/request"
 KEEP_ALIVE_HEADER = "X-Coordd-Keep-Alive"
@@ -67,12 +68,12 @@ class _ServerStatusError(OutcomeUnknownError, TransportError):
 
 @dataclass(frozen=True)
 class Tls:
-    """Settings for HTTPS."""
+    """Settings for HTTPS. They apply only to an address that begins with `https://`."""
 
     ca_file: Path | None = None
     ca_dir: Path | None = None
-    """A directory of trusted certificates. Without `ca_file` and `ca_dir`, the system's CAs are
-    trusted."""
+    """A directory of trusted certificates. Its subdirectories are ignored. Without `ca_file` and
+    `ca_dir`, the system's CAs are trusted."""
     cert_file: Path | None = None
     key_file: Path | None = None
     server_name: str = ""
@@ -242,9 +243,9 @@ def _parts(address: str) -> tuple[str, str, str, str]:
 
 
 def _files(directory: Path | None) -> list[Path]:
-    """Return the files in a directory. Raises: ConfigError."""
+    """Return the files in a directory, without its subdirectories. Raises: ConfigError."""
     files: list[Path] = []
-    _load(directory, lambda path: files.extend(sorted(path.iterdir())))
+    _load(directory, lambda path: files.extend(sorted(entry for entry in path.iterdir() if not is_directory(entry))))
     return files
 
 

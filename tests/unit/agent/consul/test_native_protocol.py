@@ -212,8 +212,10 @@ async def test_mutual_tls(real_io: None, cluster: UnitCluster, tmp_path: Path) -
     authority = create_authority(tmp_path, "ours", 1)
     shown = create_certificate(authority, tmp_path, "h1", 1, ["h1.example"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
-    (tmp_path / "authorities").mkdir()
-    shutil.copy(authority.certificate, tmp_path / "authorities" / "any-name")
+    (tmp_path / "authorities" / "..2027").mkdir(parents=True)  # the layout of a Kubernetes volume
+    shutil.copy(authority.certificate, tmp_path / "authorities" / "..2027" / "any-name")
+    (tmp_path / "authorities" / "..data").symlink_to("..2027")
+    (tmp_path / "authorities" / "any-name").symlink_to("..data/any-name")
     settings = TlsSettings(
         address="", cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate
     )
