@@ -241,7 +241,7 @@ class TransferRequest(Wire, frozen=True, tag="ot"):
 
 class LogRequest(Wire, frozen=True, tag="ol"):
     """Return `count` decoded entries of this server's log from `first` on, or the last ones for 0.
-    Permission: operator:read."""
+    The reply ends early after 1 MiB of entries. Permission: operator:read."""
 
     first: Index = 0
     count: int = 20

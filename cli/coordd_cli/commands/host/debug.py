@@ -15,8 +15,9 @@ from typing import Annotated, Any
 import typer
 
 from coordd.errors import CoorddError
-from coordd.messages.client import Info, InfoRequest, LogRequest, LogTail, Servers, ServersRequest
+from coordd.messages.client import Info, InfoRequest, Servers, ServersRequest
 from coordd_cli.call import Call, command
+from coordd_cli.raft_log import read_log
 from coordd_cli.render import as_object
 
 _LOG_ENTRIES = 200
@@ -68,7 +69,7 @@ def _servers(call: Call) -> list[dict[str, Any]]:
 
 def _log(call: Call) -> list[dict[str, Any]]:
     """Return the last log entries without their texts, which name keys."""
-    records = call.link.request(LogRequest(count=_LOG_ENTRIES), LogTail).records
+    records = read_log(call.link, _LOG_ENTRIES)
     return [{"index": record.index, "term": record.term, "kind": record.kind} for record in records]
 
 

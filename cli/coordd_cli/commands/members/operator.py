@@ -16,8 +16,6 @@ from coordd.messages.client import (
     ClusterHealth,
     HealthRequest,
     Info,
-    LogRequest,
-    LogTail,
     MoveServerRequest,
     Ok,
     PeerInfo,
@@ -38,6 +36,7 @@ from coordd_cli.explanations import explain, quorum_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
+from coordd_cli.raft_log import read_log
 from coordd_cli.render import as_object
 
 if TYPE_CHECKING:
@@ -312,8 +311,7 @@ def log(
     count: Annotated[int, typer.Option(min=1, max=1000, help="Number of entries.")] = 20,
 ) -> None:
     """Show entries of a server's log."""
-    records = call.link.request(LogRequest(first, count), LogTail).records
-    rows = [as_object(record) for record in records]
+    rows = [as_object(record) for record in read_log(call.link, count, first)]
     call.render.rows(rows, ["index", "term", "kind", "text"])
 
 
