@@ -16,6 +16,11 @@ KV_KEY = Limit("a key", 2 * KIB)
 KV_VALUE = Limit("a key's value", 512 * KIB, note="As in Consul.")
 ETCD_VALUE = Limit("a value that is written through etcd's API", 1536 * KIB, note="As etcd's largest request.")
 TRANSACTION_STEPS = Limit("a transaction", 256, "steps")
+TRANSACTION_RESULT = Limit(
+    "the result of a transaction",
+    2 * MIB,
+    note="Each key counts with its value, four times the length of its name, and 64 bytes.",
+)
 ETCD_TRANSACTION = Limit(
     "an etcd transaction", 1024, "operations and comparisons", depth=64, note="etcd's API allows 49 levels."
 )
@@ -193,6 +198,8 @@ NATIVE_REQUEST = Limit(
 # An agent registers 64 services and checks at once, each with 10 to 50 values.
 NATIVE_VALUES = Limit("the content of a native request", 32_768, "values", note="Lists, maps and their items count.")
 NATIVE_STRING = Limit("a name or token in a native request", KV_KEY.size)
+# The longest cursor is a node's name with a check's id, in characters of four bytes.
+PAGE_CURSOR = Limit("a page cursor", 4 * KIB)
 NATIVE_TEXT = Limit("a string inside a native command or query", 65_536, CHARACTERS, note="Policies may be longer.")
 OPEN_COMMAND = Limit(
     "a write that needs no token", 64 * KIB, note="ACL bootstrap, enrolment and joining by invitation."

@@ -29,6 +29,8 @@ _MAX_STRING_BYTES, _MAX_TEXT = limits.NATIVE_STRING.size, limits.NATIVE_TEXT.siz
 _WITH_RULES = frozenset((c.AclPutPolicy, AclSetPolicy, Offer))
 _RULES = ("rules", "text")
 """The fields of these messages that have the limit of a policy."""
+_CURSORS = ("after", "part")
+"""The fields of a query that hold a position in a list, which can be longer than a name."""
 _MAX_INDEX = (1 << 63) - 1
 
 
@@ -44,8 +46,10 @@ def check_request(token: str, body: wire.Body, frame_bytes: int) -> None:
         check(query)
     if frame_bytes <= _MAX_STRING_BYTES:
         return
-    fields = (token, msgspec.structs.astuple(body), () if query is None else msgspec.structs.astuple(query))
-    if max(map(len, map(str.encode, _strings(fields)))) > _MAX_STRING_BYTES:
+    fields = {} if query is None else msgspec.structs.asdict(query)
+    if _longest(fields.pop(name, None) for name in _CURSORS) > limits.PAGE_CURSOR.size:
+        raise InvalidError(f"a page cursor exceeds the limit of {limits.PAGE_CURSOR.size} bytes")
+    if _longest((token, msgspec.structs.astuple(body), *fields.values())) > _MAX_STRING_BYTES:
         # The size is not reported, because agents truncate etcd's keys.
         raise InvalidError(f"a name, key or token exceeds the limit of {_MAX_STRING_BYTES} bytes")
     if frame_bytes > _MAX_TEXT:
@@ -67,13 +71,13 @@ def changes_of(command: c.Command) -> Iterable[c.Command | None]:
     return [step.change for step in command.steps] if isinstance(command, c.Transaction) else [command]
 
 
-def _strings(fields: Iterable[Any]) -> list[str]:
-    """Return the strings among these fields and in their tuples, but not those in nested structs."""
+def _longest(fields: Iterable[Any]) -> int:
+    """Return the bytes of the longest string in these fields and their tuples, but not in nested structs."""
     values = list(fields)
     for value in values:
         if type(value) is tuple:
             values += value
-    return [value for value in values if type(value) is str]
+    return max((len(value.encode()) for value in values if type(value) is str), default=0)
 
 
 def _check_texts(message: msgspec.Struct) -> None:

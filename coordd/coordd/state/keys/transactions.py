@@ -15,7 +15,6 @@ from coordd.access.authorizer import ALLOW_ALL, EVERYTHING, Authorizer, Span
 from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages import levels
-from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import CheckInfo, KvPair, NodeInfo, ServiceInfo, StepError, Transacted
 from coordd.messages.refusals import Conflict, Invalid, NotFound, Refused
@@ -29,8 +28,7 @@ from coordd.state.topics import KV, KV_PREFIX, Topic, fold
 from coordd.types import Index
 
 MAX_STEPS = limits.TRANSACTION_STEPS.size
-_MAX_BYTES = MAX_FRAME_BYTES // 4
-"""Maximum bytes of keys and values that one transaction returns."""
+_MAX_BYTES = limits.TRANSACTION_RESULT.size
 _ROW_BYTES = 64
 
 

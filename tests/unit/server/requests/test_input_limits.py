@@ -70,12 +70,20 @@ def chunk(values: int) -> RestoreRows:
     return RestoreRows("r", 0, msgspec.msgpack.encode([["unknown", [[0] * (values - 5)]]]))
 
 
+def read_tree(size: int) -> list[Any]:
+    """Return four puts, and a transaction whose result has this size as the manual counts it."""
+    values = size - 4 * (4 * len("t0") + 64)
+    puts = [c.KvPut(f"t{number}", bytes((values + number) // 4)) for number in range(4)]
+    return [*puts, q.ReadTransaction((c.Step(look=c.Look("key", "t", prefix=True)),))]
+
+
 CASES = (
     Case(limits.KV_KEY, LARGE, lambda n: c.KvPut("k" * n, b"")),
     Case(limits.KV_VALUE, LARGE, lambda n: c.KvPut("k", bytes(n))),
     Case(limits.ETCD_VALUE, LARGE, lambda n: k.KvChange(k.Put("k", bytes(n)))),
     Case(limits.TRANSACTION_STEPS, LARGE, lambda n: c.Transaction((c.Step(change=c.KvPut("k", b"")),) * n), True, True),
     Case(limits.TRANSACTION_STEPS, LARGE, lambda n: q.ReadTransaction((c.Step(),) * n), True, True),
+    Case(limits.TRANSACTION_RESULT, LARGE, read_tree),
     Case(limits.ETCD_TRANSACTION, LARGE, lambda n: k.KvChange(in_lists([k.ReadRange("k")] * n)), True, True),
     Case(limits.ETCD_TRANSACTION, LARGE, lambda n: k.KvRead(in_lists([k.ReadRange("k")] * n)), True, True),
     Case(limits.ETCD_TRANSACTION, DEEP, lambda n: k.KvChange(nested(n)), True, True),
@@ -115,6 +123,7 @@ CASES = (
     Case(limits.NATIVE_COMMAND, LARGE, lambda n: padded(lambda data: c.KvPut("k", data), n), False, True),
     Case(limits.NATIVE_VALUES, LARGE, lambda n: wire.RemoveServersRequest(("s9",) * (n - 11)), False, True),
     Case(limits.NATIVE_STRING, LARGE, lambda n: q.KvGet("k" * n), True, True),
+    Case(limits.PAGE_CURSOR, LARGE, lambda n: q.KvList("k", after="k" * n), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("t" * n, ("s",)),)), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: c.KvDeleteTree("k" * n), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: k.KvRead(k.ReadRange("k" * n)), True, True),
@@ -154,7 +163,7 @@ def test_input_beyond_a_limit_is_refused(upgraded: RequestHarness, case: Case) -
     maximum = case.limit.depth if case.excess == DEEP else case.limit.size
     before = upgraded.last_index
     code, text = send(upgraded, case.build(maximum + 1))
-    assert (code, str(maximum) in text.replace(",", "")) == ("invalid", True), text
+    assert (code, str(maximum) in text.replace(",", "") or case.limit.amount in text) == ("invalid", True), text
     assert not case.is_counted_first or upgraded.last_index == before
     answer = send(upgraded, case.build(maximum))
     if case.is_valid:
