@@ -88,8 +88,8 @@ class KvDelete(CommandOfLevel1, frozen=True, tag="kd"):
 
 
 class KvDeleteTree(CommandOfLevel1, frozen=True, tag="kt"):
-    """Delete all keys with this prefix. If there are more than the machine's limit of rows, the
-    result is Failure `invalid`."""
+    """Delete all keys with this prefix. The leader deletes more than 256 keys in several steps. In a
+    transaction the deletion is atomic, and fails with `invalid` if there are too many keys."""
 
     prefix: str
     in_parts: Annotated[bool, since(3, dispensable=True)] = False

@@ -464,7 +464,7 @@ LIMITS = {
         "Value": _limit((512,), put_largest_keys_and_values),
         "Steps of a transaction": _limit((256,), run_longest_transactions),
         "Keys that one session holds": _limit((1024,), destroy_largest_session),
-        "Keys of a prefix that are deleted in one step": _limit((10_000,), delete_large_prefix),
+        "Keys of a prefix that are deleted atomically": _limit((256, 10_000), delete_large_prefix),
     },
 }
 ETCD_DEFAULTS = put_largest_requests, read_largest_range

@@ -4,7 +4,10 @@ There may be millions of keys. So listings are paginated, and the servers scan i
 which lets other requests run in between.
 """
 
+import logging
+import math
 import re
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
 from typing import Any, TypeAlias
@@ -12,9 +15,13 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from coordd.client._async.run import follow_async
+from coordd.client.procedures.deletion import delete_tree
 from coordd.client.protocol.routing import NO_SNAPSHOT
+from coordd.client.request_types import ClientRequest
 from coordd.errors import DeniedError, InvalidError
-from coordd.messages.command import Done, KvDelete, KvDeleteTree, KvPut, LockGrant
+from coordd.messages import client as wire
+from coordd.messages.command import Done, KvDelete, KvPut, LockGrant, command_decoder
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parameter, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
@@ -22,6 +29,9 @@ from coordd_agent.consul.replies import INDEX
 from coordd_agent.consul.schemas import Key
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
+from coordd_agent.limits import LOG_INTERVAL_S
+
+log = logging.getLogger(__name__)
 
 MAX_VALUE_BYTES = 512 * 1024
 PLAIN_PATH = re.compile(rb"/v1/kv/((?:[\w-][\w.:@=-]*/)*[\w-][\w.:@=-]*)")
@@ -60,6 +70,23 @@ def _key(request: Request) -> str:
     return request.arguments["key"] or request.first("key")
 
 
+class _RedirectWarning:
+    """Warns of a redirected recursive deletion, at most once a minute because anyone can send one."""
+
+    next_at = -math.inf
+
+    def record(self) -> None:
+        if (now := time.monotonic()) >= self.next_at:
+            self.next_at = now + LOG_INTERVAL_S
+            log.warning(
+                "redirected a recursive deletion whose path has an empty, '.' or '..' segment, so that"
+                " 'a//' deletes all of 'a/': check the client for an empty variable, or use /v1/kv/?key=PREFIX"
+            )
+
+
+_REDIRECT_WARNING = _RedirectWarning()
+
+
 def _by_path(run: _Run) -> _Run:
     """Let an endpoint accept paths with empty segments. The path `a//b` is used as sent if that key
     exists, or for `recurse` and `keys` if a key has that prefix. Otherwise the client is redirected
@@ -70,8 +97,10 @@ def _by_path(run: _Run) -> _Run:
         try:
             result = (await request.cluster.read(KvList(key, True, after=NO_SNAPSHOT) if below else KvGet(key))).value
         except DeniedError:
-            return moved
+            result = None
         if not (result.keys if isinstance(result, Keys) else isinstance(result, KvPairs) and result.pairs):
+            if request.method == "DELETE" and request.has("recurse"):
+                _REDIRECT_WARNING.record()
             return moved
         outcome = run(request)
         return outcome if isinstance(outcome, Outcome) else await outcome
@@ -159,10 +188,13 @@ def _delete(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
 
 
 async def _delete_tree(request: Request, prefix: str, until: int) -> Answer:
-    """Delete all keys with this prefix, a few thousand per command so that other writes are not
-    starved. With `until`, keys written after that index are kept."""
-    while not _ok(await request.cluster.write(KvDeleteTree(prefix, in_parts=True, until=until))):
+    async def write(step: ClientRequest[Done]) -> Done | LockGrant:
+        assert isinstance(step.body, wire.Write)
+        done = await request.cluster.write(command_decoder.decode(step.body.command))
         request.cluster.allow(_PART_S)
+        return done
+
+    await follow_async(delete_tree(prefix, until), write)
     return Answer(True)
 
 

@@ -10,10 +10,11 @@ import msgspec
 import typer
 
 from coordd import limits
+from coordd.client.procedures.deletion import delete_tree
 from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
-from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
+from coordd.messages.command import Done, Fence, KvDelete, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd_cli import grace_period, progress
 from coordd_cli.call import Call, UsageError, command
@@ -185,10 +186,7 @@ def _is_there(call: Call, key: str, recurse: bool) -> bool:
 
 
 def _delete_tree(call: Call, prefix: str) -> Done:
-    """Delete all keys with the prefix, in batches, so that other writes can interleave."""
-    while not (done := call.link.write(KvDeleteTree(prefix, in_parts=True), Done)).ok:
-        pass
-    return done
+    return call.link.client.follow(delete_tree(prefix))
 
 
 @app.command("list")

@@ -31,6 +31,7 @@ from coordd.client.arguments import (
     wrong_type,
 )
 from coordd.client.procedures.changes import Changes, Following, begin
+from coordd.client.procedures.deletion import delete_tree
 from coordd.client.procedures.pages import Pages
 from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import elections
@@ -44,7 +45,6 @@ from coordd.messages.command import (
     DestroySession,
     Done,
     Fence,
-    KvDeleteTree,
     LockGrant,
     SessionBehavior,
     Step,
@@ -193,11 +193,9 @@ class AsyncRequests(ABC):
         return await self.ask(request_types.kv_delete(key, cas=cas, fence=fence))
 
     async def kv_delete_prefix(self, prefix: str) -> None:
-        """Delete all keys with this prefix. "" deletes every key. A very large number of keys is
-        deleted in several steps, which other clients can observe."""
-        prefix = as_str("prefix", prefix)
-        while not request_types.expect(await self.write(KvDeleteTree(prefix, in_parts=True)), Done).ok:
-            pass
+        """Delete all keys with this prefix. "" deletes every key. More than 256 keys are deleted in
+        several steps, which other clients can observe. A key that changes after the first step is kept."""
+        await self.follow(delete_tree(as_str("prefix", prefix)))
 
     async def changes(
         self, prefix: str = "", *, since: Index | Changes | None = None, previous: bool = False

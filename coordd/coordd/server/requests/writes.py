@@ -257,6 +257,9 @@ class Writes:
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
+        if before and isinstance(command, KvDeleteTree):
+            command = self._sparing_later_writes(command)
+            raw, before = encode(command), [msgspec.structs.replace(command, in_parts=True)] * len(before)
         is_coordinated = self.coordinator.spans(requested) and self.coordinator.needs_group(command)
         propose = Writes._propose_across_groups if is_coordinated else special.propose
         propose(self, _Checked(body, command, raw, waiter, now, before, accessor))
@@ -360,6 +363,12 @@ class Writes:
                 raise BusyError("this write is already in progress: try again")
             self._begun[write] = waiter.deadline
         return preceding
+
+    def _sparing_later_writes(self, deletion: KvDeleteTree) -> KvDeleteTree:
+        """Return the deletion with `until` at the entry before its first chunk, if the cluster supports that."""
+        start = self._node.raft.replica.log.last + len(self._proposals.batch)
+        bounded = msgspec.structs.replace(deletion, until=min(deletion.until or start, start))
+        return bounded if features.level_of(bounded) <= self._node.machine.feature_level else deletion
 
     def _is_duplicate_or_expired(self, body: wire.Write) -> bool:
         """Return whether the write will have no effect, because it is a duplicate or its client has

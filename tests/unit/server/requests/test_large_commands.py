@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetPolicy, AclSetToken, AclStart
-from coordd.messages.client import Error, Written
+from coordd.messages.client import Error, Read, ReadResult, Written
 from coordd.messages.command import (
     AclPutPolicy,
     CreateSession,
@@ -19,6 +19,7 @@ from coordd.messages.command import command_decoder as commands
 from coordd.messages.datacenter import InviteDatacenter, Offer
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.levels import LARGE_POLICIES, SUPPORTED
+from coordd.messages.query import Keys, KvList
 from tests.support.policies import native_policy
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
@@ -73,6 +74,14 @@ def test_tree_is_deleted_in_chunks_and_once(server: RequestHarness) -> None:
     forgotten = expect(Written, server.request(delete))
     assert isinstance(forgotten.result, Failure)
     assert (forgotten.result.code, count(server, "kv")) == ("unknown-client", 24)
+
+
+def test_tree_deletion_spares_writes_between_its_chunks(server: RequestHarness) -> None:
+    put_many(server, 23)
+    for command in (KvPut("k/earlier", b""), KvDeleteTree("k/"), KvPut("k/later", b"")):
+        server.enqueue(write(command))
+    server.run()
+    assert expect(ReadResult, server.request(Read(KvList("k/", keys_only=True)))).value == Keys(("k/later",))
 
 
 def test_tokens_of_an_auth_method_are_deleted_before_it(server: RequestHarness) -> None:

@@ -1,21 +1,22 @@
 """Applies the committed log to the model.
 
 Only whether a command succeeded is taken from the servers' results: other tests check conditions and locks.
+A recursive deletion follows docs/kv.md: the model ignores the command's `until`, and spares the keys that
+changed after the first step.
 """
 
 import time
 from collections import Counter
 
 from coordd.messages import command as c
-from coordd.messages.entry import COMMAND, decode_command
+from coordd.messages.entry import COMMAND, NOOP, decode_command
 from coordd.messages.key_versions import DisableVersions, EnableVersions, PurgeVersions
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put
 from coordd.state.machine import Applied
 from coordd.types import Index
 from tests.correctness.sim.agents.cluster import accessor_of
 from tests.correctness.sim.agents.versions.model import Change, Content, Model, Pair
-
-CHUNK_KEYS = 256
+from tests.support.deletions import ATOMIC_KEYS
 
 
 def _subject_of(write: object) -> str | None:
@@ -49,9 +50,17 @@ class Replay:
         self._descriptions: dict[str, str] = {}
         self._applied_writes: set[tuple[int, int]] = set()
         self._open_deletions: dict[tuple[str, str], Index] = {}
+        self._deletion_starts: dict[str, Index] = {}
+        """The first step of each unfinished large deletion, by prefix."""
+        self._split_by_leader: set[str] = set()
+        """The prefixes among these whose deletion is a single command, which a new leader begins again."""
 
     def on_entry(self, entry: bytes, applied: Applied) -> None:
-        if applied.index <= self.index or entry[0] != COMMAND:
+        if applied.index <= self.index:
+            return
+        if entry[0] != COMMAND:
+            while entry[0] == NOOP and self._split_by_leader:
+                self._deletion_starts.pop(self._split_by_leader.pop(), None)
             return
         header, encoded = decode_command(entry)
         command = c.command_decoder.decode(encoded)
@@ -61,10 +70,27 @@ class Replay:
             return
         self._applied_writes.add((header.client, header.number))
         is_ok = isinstance(command, c.KvDeleteTree) or getattr(applied.result, "ok", True)
-        if is_ok and not isinstance(applied.result, c.Failure):
-            self._apply(command)
-        else:
+        if not is_ok or isinstance(applied.result, c.Failure):
             self._counts["entries: failed"] += 1
+        elif isinstance(command, c.KvDeleteTree):
+            self._apply_deletion_step(command, is_leaders=not header.client and command.in_parts)
+        else:
+            self._apply(command)
+
+    def _apply_deletion_step(self, command: c.KvDeleteTree, *, is_leaders: bool) -> None:
+        prefix = command.prefix
+        if len(self._to_delete(prefix)) >= ATOMIC_KEYS:
+            self._deletion_starts.setdefault(prefix, self.index)
+            if is_leaders:
+                self._split_by_leader.add(prefix)
+        self._apply(command)
+        if not is_leaders and not self._to_delete(prefix):
+            self._deletion_starts.pop(prefix, None)
+            self._counts["deletions: spared a key"] += any(key.startswith(prefix) for key in self._pairs)
+
+    def _to_delete(self, prefix: str) -> list[str]:
+        start = self._deletion_starts.get(prefix, self.index)
+        return sorted(key for key, pair in self._pairs.items() if key.startswith(prefix) and pair.modify_index <= start)
 
     def _apply(self, command: c.Command) -> None:
         match command:
@@ -91,7 +117,7 @@ class Replay:
         first = self.index
         if isinstance(command, c.KvDeleteTree):
             first = self._open_deletions.pop((accessor, command.prefix), first)
-            if any(key.startswith(command.prefix) for key in self._pairs):
+            if self._to_delete(command.prefix):
                 self._open_deletions[accessor, command.prefix] = first
             self._counts["entries: continued deletion"] += first != self.index
         return Change(first, self.index, accessor, self._descriptions.get(accessor, ""), time.time_ns())
@@ -107,8 +133,7 @@ class Replay:
             case DeleteRange(start, str(end)):
                 self._pairs = {key: pair for key, pair in self._pairs.items() if not start <= key < end}
             case c.KvDeleteTree(prefix, in_parts):
-                keys = sorted(key for key in self._pairs if key.startswith(prefix))
-                for key in keys[: CHUNK_KEYS if in_parts else None]:
+                for key in self._to_delete(prefix)[: ATOMIC_KEYS if in_parts else None]:
                     del self._pairs[key]
             case c.DestroySession(session):
                 self._end_session(session)

@@ -95,6 +95,7 @@ class _Simulation:
         work = [self._operate(number), *(_repeat(workload.write_randomly, _WRITES) for _ in range(_WRITERS))]
         if number == _TREE_ROUND:
             work.append(workload.delete_tree(self._tree_api))
+            work += (_repeat(workload.write_into_tree, _WRITES) for _ in range(_WRITERS))
         if number == _LARGE_ROUND:
             work.append(_repeat(workload.write_large_value, 20))
         writes = asyncio.gather(*work)

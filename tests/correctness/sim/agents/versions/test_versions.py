@@ -18,6 +18,7 @@ REQUIRED = (
         for kind in ("KvPut", "KvDelete", "transaction")
     ),
     "entries: continued deletion",
+    "deletions: spared a key",
 )
 
 

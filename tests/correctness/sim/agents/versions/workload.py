@@ -16,9 +16,10 @@ from tests.correctness.sim.agents.applications.processes import Process
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, SimulatedCluster
 from tests.correctness.sim.agents.grpc import GrpcError
 from tests.correctness.sim.agents.versions.model import Model
-from tests.correctness.sim.agents.versions.replay import CHUNK_KEYS, Replay
+from tests.correctness.sim.agents.versions.replay import Replay
 from tests.correctness.sim.agents.versions.tokens import TOKENS, access
 from tests.correctness.sim.randomness import SeededRandom
+from tests.support.deletions import ATOMIC_KEYS
 
 CONFIG, NESTED, SHORT_LIVED, LARGE, TREE = "cfg/", "cfg/db/", "tmp/", "large/", "tree/"
 _DIRECTORIES = (CONFIG, NESTED, "cfg/secret/", SHORT_LIVED, "plain/")
@@ -68,13 +69,19 @@ class Workload:
         await self._send("app", [write], rng.choice(("Consul", "library")))
 
     async def fill_tree(self) -> None:
-        count = self._rng.choice((CHUNK_KEYS + 1, 300, 2 * CHUNK_KEYS, 530))
+        count = self._rng.choice((ATOMIC_KEYS + 1, 300, 2 * ATOMIC_KEYS, 530))
         puts = [KvPut(f"{TREE}{number:03}", self._rng.randbytes(2)) for number in range(count)]
         for start in range(0, count, _TRANSACTION_STEPS):
             await self._send("deploy", puts[start : start + _TRANSACTION_STEPS])
 
     async def delete_tree(self, api: str) -> None:
         await self._send("deploy", [KvDeleteTree(TREE)], api)
+
+    async def write_into_tree(self) -> None:
+        """Write a key of the first or the second step of the tree's deletion, or a new key."""
+        rng = self._rng
+        key = f"{TREE}{rng.choice((0, ATOMIC_KEYS, 900)) + rng.randrange(4):03}"
+        await self._send("deploy", [KvPut(key, rng.randbytes(4))])
 
     async def with_library(self, token: str, use: Callable[[Library], Awaitable[None]]) -> None:
         """Call `use` with a client of a random agent, over its socket or over HTTP."""
