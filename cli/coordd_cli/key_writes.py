@@ -1,6 +1,6 @@
 """Write many keys for one command, continuing if the cluster rejects some of them."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from typing import cast
 
 from coordd.client.recipes import elections, semaphores
@@ -22,12 +22,12 @@ def records_holders(flags: int) -> bool:
 
 
 def write_keys(link: Link, writes: Collection[KvPut], *, written_before: int = 0) -> int:
-    """Write what can be written, and return the highest index.
+    """Write what can be written, and return the highest index. The last write of a key wins.
     Raises: the first refusal, with the names of the refused keys."""
     refused: list[tuple[str, RequestError]] = []
     index = 0
     with progress.phase("writing keys"):
-        for write, outcome in zip(progress.counted(writes), link.outcomes(map(_command, writes)), strict=True):
+        for write, outcome in zip(progress.counted(writes), _outcomes(link, writes), strict=True):
             if isinstance(outcome, RequestError):
                 refused.append((write.key, outcome))
             elif not _has_changed(outcome):
@@ -43,6 +43,17 @@ def write_keys(link: Link, writes: Collection[KvPut], *, written_before: int = 0
     if len(refused) > _MAX_NAMED:
         parts.append(f"{len(refused) - _MAX_NAMED} more were refused")
     raise reworded(refused[0][1], f"{'; '.join(parts)}. Keys written: {written_before + len(writes) - len(refused)}")
+
+
+def _outcomes(link: Link, writes: Iterable[KvPut]) -> Iterator[object]:
+    """Pipeline the writes, but wait before a key is written again, because HTTP does not order concurrent requests."""
+    pending: dict[str, KvPut] = {}
+    for write in writes:
+        if write.key in pending:
+            yield from link.outcomes(map(_command, pending.values()))
+            pending = {}
+        pending[write.key] = write
+    yield from link.outcomes(map(_command, pending.values()))
 
 
 def _command(write: KvPut) -> Command:
