@@ -1,13 +1,12 @@
 """Read the keys under a prefix, and apply a plan's transactions."""
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError, reworded
 from coordd.messages.command import Done, KvPut
-from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
-from coordd_cli import progress
+from coordd.messages.query import KvGet, KvList, KvPair, KvPairs
+from coordd_cli import leading_slash, progress
 from coordd_cli.connect import Link
 from coordd_cli.key_writes import write_keys
 from coordd_cli.render import shortened
@@ -19,22 +18,8 @@ _STEP_ERRORS: dict[str, type[RequestError]] = {"denied": DeniedError, "invalid":
 
 
 def resolve_prefix(link: Link, prefix: str) -> str:
-    """Return the prefix with a trailing slash, so that `app` never matches `apple/`. As in
-    `kv put`, a leading slash is dropped unless keys in the same top-level directory have one."""
-    if prefix and not prefix.endswith("/"):
-        prefix += "/"
-    if not prefix.startswith("/"):
-        return prefix
-    if _has_keys(link, prefix):
-        return prefix
-    with suppress(DeniedError):  # the token may be limited to the prefix
-        if _has_keys(link, prefix[: prefix.find("/", 1) + 1] or prefix):
-            return prefix
-    return prefix[1:]
-
-
-def _has_keys(link: Link, prefix: str) -> bool:
-    return bool(expect(link.client.read(KvList(prefix, keys_only=True, separator="/")).value, Keys).keys)
+    """Return the prefix with a trailing slash, so that `app` never matches `apple/`."""
+    return leading_slash.prefix_to_sync(link, prefix + "/" if prefix and not prefix.endswith("/") else prefix)
 
 
 def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool) -> tuple[KvPair, ...]:

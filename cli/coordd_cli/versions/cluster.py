@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from coordd.messages.key_versions import (
 )
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, Query
 from coordd.processes.advice import shell_command
-from coordd_cli import progress
+from coordd_cli import leading_slash, progress
 from coordd_cli.connect import Link
 
 T = TypeVar("T")
@@ -40,15 +41,23 @@ class History(NamedTuple):
 
 
 def read(link: Link, query: ListVersions, limit: float = math.inf, consistency: Consistency = "default") -> History:
-    """Return at least one version. As in `kv get`, /app/a means app/a, unless /app/a exists or has
-    versions. Raises: NotFoundError."""
-    history, hint = _pages(link, query, limit, consistency), ""
-    if query.key.startswith("/") and query.key[1:] and not _has_changes(history):
-        stripped = replace(query, key=query.key[1:])
-        if _exists(link, query, consistency):
-            hint = f" ({stripped.key} is a different {'prefix' if query.recurse else 'key'})"
-        elif not history.is_enabled or _has_readable_changes(link, stripped, consistency):
+    """Return at least one version, of the name that `leading_slash` chooses. Raises: NotFoundError."""
+    stripped, hint = replace(query, key=leading_slash.stripped(query.key)), ""
+    try:
+        history = _pages(link, query, limit, consistency)
+    except DeniedError:
+        if not (stripped.key and _has_readable_changes(link, stripped, consistency)):
+            raise
+        return _pages(link, stripped, limit, consistency)
+    if stripped.key and not _has_changes(history):
+        exists = _exists(link, query, consistency)
+        has_changes = partial(_has_readable_changes, link, stripped, consistency)
+        if leading_slash.history_is_stripped(
+            exists=exists, is_versioned=history.is_enabled, stripped_has_changes=has_changes
+        ):
             query, history = stripped, _pages(link, stripped, limit, consistency)
+        elif exists:
+            hint = f" ({stripped.key} is a different {'prefix' if query.recurse else 'key'})"
     if history.versions:
         return history
     subject = f"keys under {query.key!r}{hint} have" if query.recurse else f"the key {query.key!r}{hint} has"

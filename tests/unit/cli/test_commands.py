@@ -110,6 +110,12 @@ def test_leading_slash_is_stripped_as_by_consuls_cli(cli: Cli, server: SmallClus
     assert run("list", "/", "--keys")[1].split() == ["KEY", "/app/b", "/app/x"]
 
 
+def test_txn_splits_standard_input_only_at_cr_and_lf(cli: Cli) -> None:
+    value = "a\u2028b\x85c\x0cd"
+    cli("txn", stdin=f"put a '{value}'\r\nput b 1\rput c 2\n".encode())
+    assert [cli("kv", "get", key) for key in "abc"] == [value, "1", "2"]
+
+
 HOSTILE = "\x1b[1m\x9b31m\x7f\u202etxt.\u2028\U000e0001 é 🙂"
 
 

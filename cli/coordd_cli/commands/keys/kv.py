@@ -16,7 +16,7 @@ from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
-from coordd_cli import grace_period, progress
+from coordd_cli import grace_period, leading_slash, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
 from coordd_cli.explanations import explain
@@ -52,15 +52,12 @@ def get(call: Call, key: Key) -> None:
     On a terminal, control characters are escaped. In an interactive shell, a final newline is added if missing.
     As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
     """
-    pairs = call.link.read(KvGet(key), KvPairs).pairs
-    if not pairs and key.startswith("/"):
-        pairs = call.link.read(KvGet(key[1:]), KvPairs).pairs if key[1:] else ()
-    if not pairs:
+    if (pair := leading_slash.read_key(call.link, key)) is None:
         raise NotFoundError(f"there is no key {key!r}")
     if call.render.json:
-        call.render.record(key_document(pairs[0]))
+        call.render.record(key_document(pair))
     else:
-        print_value(pairs[0].value)
+        print_value(pair.value)
 
 
 def _cas_index(call: Call, cas: int | None, modify_index: int | None) -> int | None:
@@ -91,7 +88,9 @@ def put(
     them."""
     from coordd_cli.updates import losses
 
-    key = _own_name(call, key)
+    requested, key = key, leading_slash.key_to_put(call.link, key)
+    if key != requested:
+        call.render.note(f"the key is {key}, without the first slash")
     cas = _cas_index(call, cas, modify_index)
     content = value.encode("utf-8", "surrogateescape") if literal else _content(call, value)
     if len(content) > MAX_VALUE_BYTES:
@@ -99,6 +98,8 @@ def put(
     with losses.of_keys(call, [key] if flags is None else [], losses.repeat_with("--flags") + " {}"):
         done = call.link.write(KvPut(key, content, flags or 0, cas=cas, fence=fence), Done)
         _require(done, key, cas)
+    if done.version == 1 and requested == key:
+        call.render.note(leading_slash.kept_slash_warning([key]))
     call.render.done(
         f"{key}: version {done.version}, index {done.index}", key=key, index=done.index, version=done.version
     )
@@ -130,8 +131,8 @@ def delete(
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
     nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
-    if not existed and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
-        nothing += f"; {key[1:]} is a different key"
+    if not existed:
+        nothing += leading_slash.deletion_hint(call.link, key, recurse=recurse)
     outcome = f"deleted, index {done.index}" if existed else nothing
     counts = {"keys": count} if recurse else {}
     call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed, **counts)
@@ -151,21 +152,6 @@ def _announce_deleting_all(call: Call) -> None:
 def _count(call: Call, prefix: str) -> int:
     """Count the readable keys with a prefix. The reply to a deletion has no count."""
     return sum(map(len, call.link.key_pages(prefix)))
-
-
-def _own_name(call: Call, key: str) -> str:
-    """Strip the key's leading slash, because HTTP clients can't address such a key. Keep the slash
-    if sibling keys have one."""
-    directory = key[: key.find("/", 1) + 1] or key
-    if not key[1:] or not key.startswith("/") or _is_there(call, directory, recurse=True):
-        return key
-    call.render.note(f"the key is {key[1:]}, without the first slash")
-    return key[1:]
-
-
-def _own_prefix(call: Call, prefix: str) -> str:
-    """Return the prefix. Its first slash is removed if no key begins with the whole prefix."""
-    return prefix[1:] if prefix.startswith("/") and not _is_there(call, prefix, recurse=True) else prefix
 
 
 def _content(call: Call, value: str) -> bytes:
@@ -200,7 +186,7 @@ def list_(
     ] = "",
 ) -> None:
     """List keys with their values. Long values are truncated in a table."""
-    prefix = _own_prefix(call, prefix)
+    prefix = leading_slash.prefix_to_list(call.link, prefix)
     if keys or separator:
         names = call.link.read(KvList(prefix, keys_only=True, separator=separator), Keys).keys
         rows = [{"key": name} for name in names]
@@ -280,7 +266,7 @@ def export(call: Call, prefix: Prefix = "") -> None:
     """
     from coordd_cli.key_writes import records_holders
 
-    prefix = _own_prefix(call, prefix)
+    prefix = leading_slash.prefix_to_list(call.link, prefix)
     stored = call.link.read(KvList(prefix, lasting=True), KvPairs).pairs
     pairs = [
         {"key": pair.key, "flags": pair.flags, "value": _text(pair)}

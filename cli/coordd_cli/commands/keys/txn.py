@@ -9,6 +9,7 @@ import typer
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.command import Done, Fence, KvPut, Step
 from coordd.messages.query import Transacted
+from coordd_cli import leading_slash
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
 from coordd_cli.parsing.values import parse_fence, read_text, whole_number
@@ -53,12 +54,14 @@ def transact(
     If a condition does not hold, nothing has changed (exit code 1). Quotes around a word hold it together, as in a shell;
     any other word is taken as it is: put config {"limit":5}.
     """
-    lines = steps or [line for line in read_text("-").splitlines() if line.strip()]
+    lines = steps or [line for line in re.split("[\r\n]", read_text("-")) if line.strip()]
     if not lines:
         raise UsageError("no steps on standard input; see coordctl txn --help")
     parsed = _steps(lines)
     written = [step.change.key for step in parsed if isinstance(step.change, KvPut)]
-    with losses.of_keys(call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"):
+    with losses.of_keys(
+        call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"
+    ) as existing:
         result = call.link.client.transact(parsed)
         if isinstance(result, Done):
             if not result.ok:
@@ -67,6 +70,7 @@ def transact(
         if result.errors:
             faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
             raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
+    call.render.note(leading_slash.kept_slash_warning(written, existing))
     _show(call, result)
 
 
