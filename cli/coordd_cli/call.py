@@ -187,6 +187,7 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
                 render.defer_warnings()
             if not isinstance(context.command, TyperGroup):  # a noun without a verb runs its listing, which warns
                 warn_of_overridden_options(context, render)
+                render.note(resolved.token_warning)
             if name in _LINUX_ONLY:
                 require_linux(f"`coordctl {name}`")
             for warning in likely_mistakes.missing_values(context):

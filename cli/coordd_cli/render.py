@@ -90,8 +90,8 @@ def visible(value: Any) -> str:
 
 def shortened(value: Any) -> str:
     """Return the beginning of a long text, for a cell of a table."""
-    # The slice first: a value may have half a megabyte.
-    text = visible(value[: _CELL_CHARACTERS + 1])
+    # The slice first: a value may have half a megabyte. A character has up to four bytes.
+    text = visible(value[: 4 * (_CELL_CHARACTERS + 1)])
     return text if len(text) <= _CELL_CHARACTERS else text[: _CELL_CHARACTERS - 1] + "…"
 
 

@@ -181,6 +181,16 @@ class Resolved:
         """Return the source with the highest precedence that names the token or its file."""
         return self.source("token_file" if self._rank("token_file") < self._rank("token") else "token")
 
+    @property
+    def token_warning(self) -> str:
+        """Return a warning if Consul's CLI would use another token, or ""."""
+        token, file = CONSUL["token"], CONSUL["token_file"]
+        if (self.source("token"), self.source("token_file")) != (token, file):
+            return ""
+        return (
+            f"warning: {file} is ignored because {token} is set, but Consul's CLI prefers the file; unset one of them"
+        )
+
     def read_token(self) -> str:
         """Return the token's secret, or "" for the anonymous token. Raises: ConfigError."""
         if (rotation := self._token_file()) is not None:

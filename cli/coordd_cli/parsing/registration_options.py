@@ -47,10 +47,12 @@ def with_registration_options(function: Callable[..., None]) -> Callable[..., No
 
 
 def _check_advice(options: Sequence[Given]) -> Iterator[str]:
-    """Yield advice on options that look like a second check, or like the check's timeout."""
+    """Yield advice on options that look like a missing or second check, or like the check's timeout."""
     by_flag = {given.option.opts[0]: given for given in options}
     kinds = [kind for kind in KINDS if flag(kind.target) in by_flag]
     for kind in kinds:
+        if not by_flag[flag(kind.target)].values[-1][-1]:
+            yield f"warning: {flag(kind.target)} is empty, so it defines no check: is a variable not set?"
         if by_flag[flag(kind.target)].warning:
             first, second = ('"FIRST"', '"SECOND"') if kind.target.kind is str else ("FIRST", "SECOND")
             yield "to register both checks, define the service in a .toml file in the agent's services_dir:"

@@ -117,3 +117,18 @@ def test_registration_at_an_agent_without_a_token_names_the_setting(manual: Manu
     agent.edit(join_token_file=None)
     agent.start(registers=False)
     assert "join_token_file" in manual.shell("coordctl --token-file root.token services register db", agent)
+
+
+def test_service_without_a_readable_instance_has_no_status(manual: ManualCluster) -> None:
+    manual.shell("coordctl --token-file root.token services register db --ttl 1h", manual.agents[0])
+    manual.shell("coordctl --token-file root.token services register cache", manual.agents[0])
+    manual.new_agent("h2").start()
+    known, unknown = {"db": "critical", "cache": "passing"}, {"db": "", "cache": ""}
+    cases = (("", unknown), ('node "h2"', unknown), ('node "h1"', known), ('node_prefix ""', known))
+    for number, (nodes, expected) in enumerate(cases):
+        rules = " ".join(f'{name} {{ policy = "read" }}' for name in ('service "db"', 'service "cache"', nodes) if name)
+        manual.shell(f"coordctl acl policy write p{number} '{rules}'")
+        manual.shell(f"coordctl acl token create --policy p{number} --out {number}.token")
+        own = {"COORD_HTTP": manual.agents[0].http, "COORD_TOKEN_FILE": str(manual.directory / f"{number}.token")}
+        done = fork_server.run("coordctl", ["services", "-o", "json"], manual.environment | own | {"COORD_SERVERS": ""})
+        assert {row["service"]: row["status"] for row in json.loads(done.stdout)} == expected, nodes

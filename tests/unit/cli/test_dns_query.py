@@ -5,6 +5,7 @@ import struct
 from contextlib import closing
 from itertools import count
 from pathlib import Path
+from unittest import mock
 from unittest.mock import MagicMock
 
 import dns.flags
@@ -15,7 +16,7 @@ import dns.rrset
 import pytest
 
 from coordd.errors import InvalidError, TimedOutError, TransportError
-from coordd.messages.client import DnsTrace, InstanceTrace, Read, ReadResult
+from coordd.messages.client import DnsTrace, Error, InfoRequest, InstanceTrace, Read, ReadResult
 from coordd.messages.command import CheckDefinition, ServiceDefinition
 from coordd.messages.local import ListLocalServices, TraceQuestion
 from coordd.messages.query import Health, HealthEntry, NodeInfo, Registered, RegisteredService, ServiceInfo
@@ -254,3 +255,19 @@ def test_trace_reports_an_unknown_service(agent_cli: Cli, agent: SmallCluster) -
     }
     done = agent_cli.run("resolve", "none", "--trace")
     assert (done.stdout, "no service 'none' is known" in done.stderr) == ("", True)
+
+
+@pytest.mark.parametrize(("rcode", "status"), [(dns.rcode.REFUSED, 1), (dns.rcode.NXDOMAIN, 3)])
+def test_resolve_reports_that_it_had_to_assume_the_domain(
+    agent: SmallCluster, environment: dict[str, str], rcode: dns.rcode.Rcode, status: int
+) -> None:
+    def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
+        response = reply(question)
+        response.set_rcode(rcode)
+        return [response.to_wire()]
+
+    agent.errors[InfoRequest] = Error("denied", "agent:read is required")
+    with name_server(answer) as port, mock.patch("coordd_cli.commands.services.resolve._INFO_S", 60.0):
+        cli = Cli(environment | {"COORD_DNS_ADDRESS": f"127.0.0.1:{port}"}, agent.option)
+        assert "agent:read" in cli("resolve", "web", status=status)
+        assert "agent:read" not in cli("resolve", "web.service.consul", status=status)

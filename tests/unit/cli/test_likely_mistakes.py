@@ -31,6 +31,8 @@ def test_once_without_a_run_id_warns_on_every_run(cli: Cli, words: str) -> None:
         ("elect a --value -wait=1h -- true", ["--value"]),
         ("services register web --tag --meta=a=secret", ["--tag"]),
         ("services register web --tag v1,blue", ["--tag"]),
+        ("services register web --http=", ["--http"]),
+        ("services register web --tcp= --ttl 1h", ["--tcp"]),
         ("lock a --also b,c -- true", ["--also"]),
         ("services register web --tag v1 --tag traefik.http.routers.web.entrypoints=web,websecure", []),
         ("lock a --once env --purpose --secret -- true --purpose --", []),
@@ -84,3 +86,24 @@ def test_new_token_gets_a_note_while_access_control_is_off(
     server.errors.clear()
     cli("acl", "bootstrap", "--out", str(tmp_path / "root"))
     assert "access control" not in cli(*line.split(), "--token-file", str(tmp_path / "root"))
+
+
+def test_new_key_with_a_leading_slash_gets_a_warning(cli: Cli) -> None:
+    def warns(*arguments: str) -> bool:
+        return "is a different key" in cli(*arguments)
+
+    assert not warns("kv", "put", "/app/a", "1")
+    assert not warns("txn", "put app/t 1", "get app/a")
+    assert warns("txn", "put /app/t 1")
+    assert warns("kv", "put", "/app/a", "2")
+    assert not warns("kv", "put", "/app/a", "3")
+    assert not warns("txn", "put /app/t 2", "put /app/u 1")
+    assert (cli("kv", "get", "app/a"), cli("kv", "get", "/app/a")) == ("1", "3")
+
+
+def test_both_of_consuls_token_variables_get_a_warning(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    both = {**cli.environment, "CONSUL_HTTP_TOKEN": "secret", "CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
+    assert "warning: CONSUL_HTTP_TOKEN_FILE is ignored" in Cli(both, cli.options)("kv", "list")
+    assert server.tokens[-1] == "secret"
+    for other in ({"COORD_TOKEN": "ours"}, {"CONSUL_HTTP_TOKEN_FILE": ""}):
+        assert "warning" not in Cli(both | other, cli.options)("kv", "list")

@@ -87,3 +87,9 @@ def test_forced_terminal_gets_a_table_of_any_width(
     set_terminal(monkeypatch, 40, interactive=False)
     Renderer("table").rows([HOLDER], ["state", "id"])
     assert capsys.readouterr().out == f"STATE  ID\nholds  {SESSION}\nit\n"
+
+
+@pytest.mark.parametrize("character", ["e", "é", "🙂"])
+def test_only_a_truncated_value_ends_with_an_ellipsis(character: str) -> None:
+    assert render.shortened((character * 120).encode()) == character * 120
+    assert render.shortened((character * 121).encode()) == character * 119 + "…"

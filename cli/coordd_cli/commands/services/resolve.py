@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from coordd.errors import CoorddError, InvalidError, NotFoundError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.client import DnsTrace, Info, InfoRequest
 from coordd.messages.local import TraceQuestion
 from coordd.messages.query import Health, HealthEntry, RegisteredService, ServiceHealth
@@ -22,6 +22,7 @@ from coordd_cli.render import as_object
 
 _DEFAULT_ADDRESS = "127.0.0.1:8600"
 _DEFAULT_DOMAIN = "coord"
+_ASSUMED_DOMAIN = "; the token lacks agent:read to look up the domain, so give the full name if yours differs"
 _INFO_S = 1.0
 
 
@@ -48,23 +49,24 @@ def resolve(
 
     if record_type.upper() not in dns_query.record_types():
         raise UsageError(f"{record_type!r} is not a DNS record type; try A, AAAA, SRV, TXT, PTR or ANY")
-    address, domain = _dns_endpoint(call)
+    address, domain, is_denied = _dns_endpoint(call)
     host, port = split_address(address)
     full = name if "." in name else f"{name}.service.{domain}"
+    hint = _ASSUMED_DOMAIN if is_denied and full != name else ""
     if trace:
         _trace(call, dns_query.question(full, record_type.upper()))
         return
     answer = dns_query.query(host, dns_port or port, full, record_type.upper(), call.settings.timeout_s)
     if answer.status not in ("NOERROR", "NXDOMAIN"):
         raise InvalidError(
-            f"the agent at {host}:{dns_port or port} answers {answer.status} to {full} {record_type.upper()}"
+            f"the agent at {host}:{dns_port or port} answers {answer.status} to {full} {record_type.upper()}{hint}"
         )
     if not answer.answers:
         reason = "no such name" if answer.status == "NXDOMAIN" else f"no {record_type.upper()} record"
         can_trace = answer.status == "NXDOMAIN" and {"service", "query"} & set(full.lower().split(".")[1:])
         if can_trace and is_interactive_job(sys.stderr):  # a script that polls for a name gets only the error
             explain(call, [f"`{shell_command('coordctl resolve {} --trace', full)}` shows why no instance is in DNS"])
-        raise NotFoundError(f"{full}: {reason}")
+        raise NotFoundError(f"{full}: {reason}{hint if answer.status == 'NXDOMAIN' else ''}")
     if call.render.json:
         call.render.record(asdict(answer))
     else:
@@ -141,12 +143,17 @@ def _local_only(registered: RegisteredService) -> dict[str, object]:
     }
 
 
-def _dns_endpoint(call: Call) -> tuple[str, str]:
-    """Return the address of the agent's DNS and its domain. They come from the settings, or from
-    the agent, or are the default ones: the agent's DNS may answer even if its socket does not."""
+def _dns_endpoint(call: Call) -> tuple[str, str, bool]:
+    """Return the address of the agent's DNS, its domain, and whether the agent denied the request for them. They
+    come from the settings, or from the agent, or are the default ones: the agent's DNS may answer even if its
+    socket does not."""
     metrics: Mapping[str, object] = {}
+    is_denied = False
     if resolved := call.resolved.for_local_agent() if call.resolved.direct else call.resolved:
-        with contextlib.suppress(CoorddError), contextlib.closing(Call(resolved)) as at_agent:
-            metrics = at_agent.link.request(InfoRequest(), Info, _INFO_S).figures
+        try:
+            with contextlib.closing(Call(resolved)) as at_agent:
+                metrics = at_agent.link.request(InfoRequest(), Info, _INFO_S).figures
+        except CoorddError as error:
+            is_denied = isinstance(error, DeniedError)
     address = call.settings.dns_address or metrics.get("dns_address", _DEFAULT_ADDRESS)
-    return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN))
+    return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN)), is_denied

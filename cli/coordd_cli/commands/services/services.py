@@ -2,11 +2,11 @@
 whole catalog."""
 
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal, cast, get_args
 
 import typer
 
-from coordd.messages.client import Ok
+from coordd.messages.client import Consistency, Ok
 from coordd.messages.command import CheckStatus
 from coordd.messages.local import (
     DeregisterService,
@@ -17,11 +17,14 @@ from coordd.messages.local import (
 )
 from coordd.messages.query import (
     Catalog,
+    CheckInfo,
     Checks,
     Health,
     ListChecks,
+    ListNodes,
     ListServices,
     NodeCatalog,
+    Nodes,
     RegisteredService,
     ServiceHealth,
     ServiceNames,
@@ -130,8 +133,9 @@ def list_services(
     else:
         names = call.link.read(ListServices(), ServiceNames).services
         worst = _worst_statuses(call)
+        statuses = worst | dict.fromkeys(_without_readable_instances(call, dict(names).keys() - worst.keys()), "")
         rows = [
-            {"service": service_name, "tags": tags, "status": worst.get(service_name, "passing")}
+            {"service": service_name, "tags": tags, "status": statuses.get(service_name, "passing")}
             for service_name, tags in names
         ]
         call.render.rows(rows, ["service", "tags", "status"])
@@ -153,6 +157,22 @@ def _worst_statuses(call: Call) -> dict[str, str]:
             names |= {service.service.name for entry in entries for service in entry.services}
         worst |= dict.fromkeys(names, status)
     return worst
+
+
+def _without_readable_instances(call: Call, names: set[str]) -> set[str]:
+    """Return the services whose status is unknown, because the token may read none of their nodes."""
+    if not names or not call.link.filtered:
+        return set()
+    consistency = cast(Consistency, call.settings.consistency)
+    if not call.link.client.read(ListNodes(only_index=True), consistency=consistency).filtered:
+        return set()
+    if not call.link.read(ListNodes(), Nodes).nodes:
+        return names
+    return {name for name in names if not call.link.read(ServiceHealth(name), Health).entries}
+
+
+def _is_on(node: str, info: CheckInfo) -> bool:
+    return node.lower() in ("", info.node.lower())
 
 
 def _local_row(registered: RegisteredService) -> dict[str, Any]:
@@ -194,13 +214,13 @@ def list_checks(
         listed = call.link.local_read(ListLocalChecks(service), Checks).checks
     else:
         listed = call.link.read(ListChecks(node, service, status, times=True), Checks).checks
-    wanted = [info for info in listed if node in ("", info.node) and status in ("", info.check.status)]
+    wanted = [info for info in listed if _is_on(node, info) and status in ("", info.check.status)]
     rows = [check_document(info) for info in wanted]
     if not call.render.json:
         rows = [row | {"output": shortened(row["output"] or row["notes"])} for row in rows]
     call.render.rows(rows, ["node", "check", "service", "status", "since", "output"])
     if service and not local and (health := optional_read(call, ServiceHealth(service), Health)):
-        explain(call, host_notes(info for entry in health.entries for info in entry.checks if node in ("", info.node)))
+        explain(call, host_notes(info for entry in health.entries for info in entry.checks if _is_on(node, info)))
 
 
 @checks.command("pass")
