@@ -3,6 +3,10 @@
 One background thread owns the sockets and the protocol (`core.py`). Other threads put work into its
 inbox, wake it, and wait for a future. Any number of threads may share a `Client`, but only in the
 process that created it: make a new one after a fork.
+
+Views go from that thread to the caches' thread, if there are caches, and on to the thread of the
+application's callbacks. So no callback can hold up a cache, and a callback finds the caches updated
+with all earlier views.
 """
 
 import _thread
@@ -11,15 +15,17 @@ import os
 import queue
 import random
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from coordd.client import request_types, settings
 from coordd.client._sync.renewer import Renewer
+from coordd.client._sync.shell import CacheCallback
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function, as_label
 from coordd.client.background import subscription_log
@@ -34,7 +40,16 @@ from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile
-from coordd.errors import ConfigError, CoorddError, NoAnswerError, NoLeaderError, RequestError, TransportError
+from coordd.errors import (
+    BusyError,
+    ConfigError,
+    CoorddError,
+    InternalError,
+    NoAnswerError,
+    NoLeaderError,
+    RequestError,
+    TransportError,
+)
 from coordd.messages.client import View
 from coordd.messages.query import Query
 from coordd.transport.clients import Poller, Wakeup, close_context, open_context
@@ -84,6 +99,8 @@ class Subscribed:
             return self.state.refusal
         if not is_overdue(self.freshness):
             return None
+        if self.state is not None and self.state.queued_at:
+            return BusyError("a view waits for a callback of this client to return")
         if self._client.connected:
             return NoLeaderError(UNCONFIRMED)
         return NoAnswerError(f"no {'agent' if self._client.agent else 'server'} can be reached")
@@ -92,8 +109,28 @@ class Subscribed:
         """Record the error that has ended the subscription. Only for the client's own threads."""
         self._final_error, self.ended = error, True
         self.freshness.lapse()
-        if isinstance(error, RequestError):  # otherwise the application has closed the client
+        # Any other error means that the application has closed the client.
+        if isinstance(error, RequestError) and not isinstance(self.callback, CacheCallback):
             log_final_error(error)
+
+    def _show(self, view: View | CoorddError) -> None:
+        """Pass a queued view to the callback. A callback that exits ends only this subscription."""
+        if self.state is not None and not isinstance(view, CoorddError):
+            self.state.queued_at.popleft()
+        if self.ended:
+            return
+        if isinstance(view, CoorddError):
+            self._fail(view)
+        try:
+            show(self.callback, view)
+        except BaseException as error:
+            if self._client._process != os.getpid():  # the callback has forked, and its child exits
+                raise
+            self._final_error = self._final_error or report_exit(error)
+            self.close()
+            self.freshness.lapse()
+        with suppress(TransportError):
+            self._client._hand_over(self.taken)
 
     def _end_in_worker(self) -> None:
         """Log that this subscription does not continue under gevent, unlike one over HTTP."""
@@ -116,6 +153,10 @@ class Subscribed:
     def _end(self, now: float) -> None:
         if self.state is not None:
             self._client._core.unsubscribe(self.state, now)
+
+
+_Views: TypeAlias = "queue.SimpleQueue[tuple[Subscribed, View | CoorddError] | None]"
+"""The input of a thread that runs callbacks. None stops the thread."""
 
 
 class Client(AnyClient):
@@ -172,8 +213,12 @@ class Client(AnyClient):
         self._woken: Collection[object] = ()
         """The objects that were ready in the last poll: connections, or the wakeup."""
         self._inbox: deque[Callable[[float], None]] = deque()
-        self._views: queue.SimpleQueue[tuple[Subscribed, View | CoorddError] | None] = queue.SimpleQueue()
+        self._waking: list[None] = []
+        """One item for each call that may be using `_wakeup`."""
+        self._views: _Views = queue.SimpleQueue()
+        self._cache_views: _Views = queue.SimpleQueue()
         self._views_thread: threading.Thread | None = None
+        self._caches_thread: threading.Thread | None = None
         self._closing = False
         self._lock = threading.Lock()
         self.renewer = Renewer(self.start)
@@ -208,8 +253,11 @@ class Client(AnyClient):
             self._closing = True
             self._wakeup.wake()  # under the lock, since the thread may see `_closing` and close the wakeup
         self._thread.join()
-        if self._views_thread is not None and self._views_thread is not threading.current_thread():
-            self._views_thread.join()
+        for thread in (self._caches_thread, self._views_thread):
+            if thread is threading.current_thread():
+                break  # the next thread waits for this one
+            if thread is not None:
+                thread.join()
 
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
@@ -273,7 +321,7 @@ class Client(AnyClient):
         self, query: Query, callback: Callable[[View | CoorddError], None], *, token: str | None = None
     ) -> Subscribed:
         """Call `callback` with the query's result, and again after each change. One thread runs the
-        callbacks of all subscriptions.
+        callbacks of all subscriptions, so a callback that blocks delays the others, but no cache.
 
         After a reconnect the subscription resumes with the full result. An error passed to the
         callback is final: a RequestError if the server cancelled the subscription, or a
@@ -282,10 +330,10 @@ class Client(AnyClient):
         token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
         subscribed = Subscribed(self, callback)
         with self._lock:
-            if self._views_thread is None:
-                thread = threading.Thread(target=self._run_callbacks, name="coordd-views", daemon=True)
-                thread.start()
-                self._views_thread = thread  # only now, because a thread may fail to start
+            if isinstance(callback, CacheCallback):
+                self._caches_thread = self._caches_thread or _start_thread(self._update_caches, "coordd-caches")
+            else:
+                self._views_thread = self._views_thread or _start_thread(self._run_callbacks, "coordd-views")
 
         def begin(now: float) -> None:
             try:
@@ -293,7 +341,7 @@ class Client(AnyClient):
                     query, now, token=token, context=subscribed, freshness=subscribed.freshness
                 )
             except RequestError as error:
-                self._views.put((subscribed, error))
+                self._enqueue((subscribed, error))
 
         self._hand_over(begin)
         return subscribed
@@ -302,14 +350,33 @@ class Client(AnyClient):
 
     def _hand_over(self, work: Callable[[float], None]) -> None:
         """Let the background thread call `work` with the current time. Raises: TransportError if
-        that thread does not run."""
+        that thread does not run.
+
+        This takes no lock, because a signal handler may interrupt it and make a request."""
         if self._process != os.getpid() or not (self._thread.is_alive() or self._closing):
             raise TransportError("this client's thread is not running: create the client after a fork, not before")
-        with self._lock:
-            if self._closing:
-                raise TransportError("this client was closed")
-            self._inbox.append(work)
-            self._wakeup.wake()
+        self._inbox.append(work)
+        self._waking.append(None)
+        try:
+            if not self._closing:
+                self._wakeup.wake()
+                return
+        finally:
+            self._waking.pop()
+        with suppress(ValueError):  # the thread has taken the work before it stopped
+            self._inbox.remove(work)
+            raise TransportError("this client was closed")
+
+    def _run_inbox(self, now: float) -> None:
+        while self._inbox:
+            try:
+                work = self._inbox.popleft()
+            except IndexError:  # `_hand_over` has taken the work back
+                return
+            work(now)
+
+    def _enqueue(self, item: tuple[Subscribed, View | CoorddError]) -> None:
+        (self._views if self._caches_thread is None else self._cache_views).put(item)
 
     def _on_cancelled(self, call: Call, future: "Future[Any]") -> None:
         def cancel(now: float) -> None:
@@ -335,27 +402,30 @@ class Client(AnyClient):
     def _shut_down(self, failure: TransportError) -> None:
         """Fail all pending calls and subscriptions. Work still in the inbox is started first, so
         that it fails the same way."""
-        while self._inbox:
-            self._inbox.popleft()(settings.clock())
+        self._run_inbox(settings.clock())
         self._deliver()  # results that were ready when an iteration failed
         for call in self._core.abandon():
             _end(call, failure)
         for subscription in self._core.abandon_subscriptions():
             if isinstance(subscription.context, Subscribed):
-                self._views.put((subscription.context, failure))
-        self._views.put(None)
+                self._enqueue((subscription.context, failure))
+        self._cache_views.put(None)
+        if self._caches_thread is None:
+            self._views.put(None)
         self._links.close()
         close_context(self._context)
         with self._lock:
-            self._wakeup.close()
+            if self._waking:
+                weakref.finalize(self, self._wakeup.close)
+            else:
+                self._wakeup.close()
 
     def _run_once(self) -> None:
         self._wakeup.clear()
         if self._closing:  # `clear` may have removed the wakeup of `close`
             return
         now = settings.clock()
-        while self._inbox:
-            self._inbox.popleft()(now)
+        self._run_inbox(now)
         more = self._links.run_once(now, self._woken)
         self._deliver()
         deadline = self._links.next_deadline
@@ -368,18 +438,27 @@ class Client(AnyClient):
         for subscription, view in self._core.take_views():
             subscribed = subscription.context
             if isinstance(subscribed, Subscribed):
-                self._views.put((subscribed, view))
+                if not isinstance(view, CoorddError):
+                    subscription.queued_at.append(settings.clock())
+                self._enqueue((subscribed, view))
+
+    def _update_caches(self) -> None:
+        while (item := self._cache_views.get()) is not None:
+            if isinstance(item[0].callback, CacheCallback):
+                item[0]._show(item[1])
+            else:
+                self._views.put(item)
+        self._views.put(None)
 
     def _run_callbacks(self) -> None:
         while (item := self._views.get()) is not None:
-            subscribed, view = item
-            if subscribed.ended:
-                continue
-            if isinstance(view, CoorddError):
-                subscribed._fail(view)
-            show(subscribed.callback, view)
-            with suppress(TransportError):
-                self._hand_over(subscribed.taken)
+            item[0]._show(item[1])
+
+
+def _start_thread(work: Callable[[], None], name: str) -> threading.Thread:
+    thread = threading.Thread(target=work, name=name, daemon=True)
+    thread.start()
+    return thread
 
 
 def show(callback: Callable[[View | CoorddError], None], view: View | CoorddError) -> None:
@@ -389,6 +468,13 @@ def show(callback: Callable[[View | CoorddError], None], view: View | CoorddErro
         callback(view)
     except Exception:
         _log.exception("subscription callback failed")
+
+
+def report_exit(error: BaseException) -> InternalError:
+    """Log that a callback has ended its subscription, as by `sys.exit`, and return the subscription's error."""
+    failure = InternalError(f"the subscription's callback raised {error!r}")
+    log_final_error(failure)
+    return failure
 
 
 def log_final_error(error: CoorddError) -> None:

@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 from coordd.client import request_types, settings
 from coordd.client._sync.renewer import Renewer
-from coordd.client._sync.shell import begin
+from coordd.client._sync.shell import CacheCallback, begin
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
 from coordd.client.blocking import log_final_error
@@ -273,7 +273,7 @@ class HttpClient(AnyClient):
                 _poll_cancellation.set(None)  # the callback's requests must not be interrupted
 
         def deliver(view: View | CoorddError) -> None:
-            if isinstance(view, CoorddError):
+            if isinstance(view, CoorddError) and not isinstance(callback, CacheCallback):
                 log_final_error(view)
             callback(view)
 

@@ -15,8 +15,17 @@ from msgspec.structs import replace
 
 from coordd.client import AsyncHttpClient, AsyncKvCache, Freshness, HttpClient, KvCache, KvList, KvPair, KvPairs, View
 from coordd.client._sync.shell import begin
+from coordd.client.protocol import visibility
 from coordd.client.settings import clock
-from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError, TransportError
+from coordd.errors import (
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    NoAnswerError,
+    NoLeaderError,
+    NoPathError,
+    TransportError,
+)
 from coordd.messages.client import ReadResult
 from coordd.messages.query import Query, ResolveToken, TokenRules
 from tests.support.waiting import eventually, wait_for
@@ -56,15 +65,11 @@ class RestrictedClient(Client):
     """Also answers reads: of the keys with `stored`, and of the rules with the `readable` prefix."""
 
     readable = "app/"
-    stored: View | CoorddError = view()
-    reads = 0
+    stored = view()
 
     def read(self, query: Query, timeout: float | None = None) -> ReadResult:
         if isinstance(query, ResolveToken):
             return ReadResult(1, TokenRules("a", True, False, (json.dumps({"key_prefix": {self.readable: "read"}}),)))
-        self.reads += 1
-        if isinstance(self.stored, CoorddError):
-            raise self.stored
         return ReadResult(1, self.stored.value)
 
     def send_filtered(self, **values: bytes) -> None:
@@ -134,25 +139,16 @@ def test_cache_follows_a_partial_loss_and_a_real_deletion(caplog: pytest.LogCapt
     assert caplog.messages == ["the token may no longer read all of prefix 'app/': following the rest"]
 
 
-def test_view_from_rules_that_were_restored_does_not_empty_the_cache() -> None:
+def test_view_from_rules_that_were_restored_does_not_empty_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd.client._sync.caches.MAX_RETRY_S", 0.0)
+    monkeypatch.setattr(visibility, "RECHECK_RULES_S", 0.0)
     client = RestrictedClient(view(limit=b"10"))
     client.stored = view(limit=b"10")
     with KvCache(client, "app/") as cache:
         client.send_filtered()
-        wait_for(lambda: client.reads > 1)
+        wait_for(lambda: len(client.subscriptions) == 2)
         assert cache.values == {"limit": "10"}
-
-
-def test_denied_cache_subscribes_again_only_when_a_read_succeeds() -> None:
-    """Each denied subscription would log a warning."""
-    client = RestrictedClient(view(limit=b"10"), view(limit=b"20"))
-    client.stored = DeniedError("token not found")
-    with KvCache(client, "app/") as cache:
-        client.subscriptions[0].send(client.stored)
-        wait_for(lambda: client.reads > 1)
-        assert len(client.subscriptions) == 1
-        client.stored = view()
-        wait_for(lambda: cache.values == {"limit": "20"})
+        assert isinstance(cache.error, DeniedError)
 
 
 def test_child_that_cannot_start_a_thread_reads_the_inherited_values() -> None:
@@ -243,3 +239,24 @@ def test_cache_rejects_the_wrong_kind_of_client(client: object) -> None:
 async def test_async_cache_rejects_the_wrong_kind_of_client(client: object) -> None:
     with pytest.raises(TypeError, match="client must be a client as from connect_async"):
         await AsyncKvCache(client, "app/", wait=1).__aenter__()
+
+
+@pytest.mark.parametrize("error", [InvalidError("result exceeds 4 MiB"), NoPathError("no path to 'east'")])
+def test_filled_cache_outlasts_any_request_error(error: CoorddError, caplog: pytest.LogCaptureFixture) -> None:
+    client = Client(view(limit=b"10"), error, view(limit=b"20"))
+    with KvCache(client, "app/") as cache:
+        client.subscriptions[0].send(error)
+        wait_for(lambda: (cache.values, cache.error) == ({"limit": "20"}, None))
+        client.subscriptions[0].send(view(limit=b"late"))
+        assert cache.values == {"limit": "20"}
+    assert caplog.messages == [f"following prefix 'app/' failed: {error}"]
+
+
+def test_closing_wakes_a_thread_that_waits_for_the_first_result() -> None:
+    cache = KvCache(client := Client(), "app/")
+    starting = begin(cache.start)
+    wait_for(lambda: client.subscriptions and cache._worker)
+    cache.close()
+    wait_for(starting.done)
+    with pytest.raises(NoAnswerError, match="closed"):
+        starting.result()

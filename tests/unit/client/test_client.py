@@ -3,6 +3,7 @@
 import _thread
 import concurrent.futures
 import contextlib
+import itertools
 import math
 import os
 import signal
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient, Client, ClientRequest, connect, request_types, settings
+from coordd.client._sync.shell import CacheCallback, begin
 from coordd.client.http_client import HttpClient
 from coordd.client.protocol import core
 from coordd.errors import (
@@ -301,6 +303,21 @@ def test_failing_callback_does_not_end_the_subscription(caplog: pytest.LogCaptur
         client.subscribe(KvGet("k"), fail)
         wait_for(lambda: len(calls) == 2)
     assert "planted" in caplog.text
+
+
+def test_callback_runs_after_the_caches_have_taken_earlier_views() -> None:
+    order, released = list[str](), threading.Event()
+
+    def answer(request: Request) -> list[View]:
+        return [View(request.body.subscription, 7, 0, KvPairs(()))] if isinstance(request.body, Subscribe) else []
+
+    with fake_server(answer) as server, Client([server.target]) as client:
+        client.subscribe(KvGet("k"), CacheCallback(lambda _: (released.wait(60), order.append("cache"))))
+        subscribed = client.subscribe(KvGet("k"), lambda _: order.append("application"))
+        wait_for(lambda: order or (subscribed.state and subscribed.state.queued_at))
+        released.set()
+        wait_for(lambda: len(order) == 2)
+        assert order == ["cache", "application"]
 
 
 def test_subscription_works_after_a_thread_could_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -613,6 +630,36 @@ def test_exception_from_a_signal_handler_leaves_the_client_working() -> None:
         finally:
             sys.settrace(None)
         assert client.start(request_types.read(KvGet("k"))).result(30)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_signal_handler_can_use_the_client_during_a_request(closes: bool) -> None:
+    """The handler waits for another thread's request too, as it does when it closes a `Service`."""
+
+    def run(client: Client, lines_before_signal: int) -> bool:
+        lines = itertools.count()
+
+        def trace(frame: FrameType, event: str, argument: object) -> Any:
+            if event == "line" and next(lines) == lines_before_signal:
+                assert client.kv_get("k") == begin(client.kv_get, "k").result() == PAIR
+                if closes:
+                    client.close()
+            return trace if frame.f_code is Client._hand_over.__code__ else None
+
+        sys.settrace(trace)
+        try:
+            with contextlib.suppress(*[TransportError] * closes):
+                client.kv_get("k")
+        finally:
+            sys.settrace(None)
+        return next(lines) > lines_before_signal
+
+    with fake_server(pair_reader) as server:
+        for line in itertools.count():
+            wait_for((request := begin(run, client := Client([server.target]), line)).done)
+            client.close()
+            if not request.result():
+                break
 
 
 @pytest.mark.parametrize("wrong", [math.inf, math.nan, "5", None])

@@ -7,6 +7,9 @@
 Reading a cache costs no request, and works during an outage. In a forked child, the first read of a
 blocking cache subscribes again. An at-fork hook would miss uWSGI, and would start threads in children
 that never use the cache.
+
+A filled cache has one rule for recovery: it sets `error`, backs off, and subscribes again. That follows
+any RequestError, and an empty view that the token's rules or a direct read call into question.
 """
 
 import logging
@@ -16,11 +19,12 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple, NoReturn, Self, cast
 
 from coordd.backoff import MAX_RETRY_S, RetryPolicy
 from coordd.client import request_types
-from coordd.client._async.permissions import read_rules
+from coordd.client._async.permissions import read_rules, rotating_token
 from coordd.client._async.requests import AsyncRequests, as_client, healthy_instances
 from coordd.client._async.shell import IS_ASYNC, Event, Worker, start, subscribe, wait
 from coordd.client.arguments import as_seconds, as_str, optional
@@ -30,7 +34,16 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import STALE_S, UNCONFIRMED, is_overdue
 from coordd.client.settings import clock
-from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError, TransportError
+from coordd.client.token_rotation import REREAD_S
+from coordd.errors import (
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    NoAnswerError,
+    NoLeaderError,
+    RequestError,
+    TransportError,
+)
 from coordd.messages.client import View
 from coordd.messages.query import HealthEntry, KvList, KvPairs, Query, QueryResult, ServiceHealth
 
@@ -75,7 +88,7 @@ class _AsyncCache(ABC):
         self._query, self._subject = query, subject
         self._wait = optional(as_seconds, "wait", wait)
         self._status = TaskStatus(f"following {subject}")
-        self._retry = RetryPolicy(DeniedError)  # an operator may yet replace the token
+        self._retry = RetryPolicy(RequestError)
         self._is_filled = False
         self._is_closed = False
         self._result: QueryResult | None = None
@@ -91,9 +104,9 @@ class _AsyncCache(ABC):
 
     @property
     def error(self) -> CoorddError | None:
-        """Return the error that has stopped the updates, or a NoLeaderError in an outage, or None.
-        A DeniedError means that the token is unknown, or may read nothing that the cache covers. The cache
-        then keeps its content until access is restored."""
+        """Return the error that has interrupted the updates, or a NoLeaderError in an outage, or None.
+        A DeniedError means that the token is unknown, or may read nothing that the cache covers. After a
+        RequestError, the cache keeps its content and subscribes again until it succeeds."""
         self._check_process()
         if self._status.error is None and self._is_filled and not self._is_closed and is_overdue(self._freshness):
             return NoLeaderError(UNCONFIRMED)
@@ -123,6 +136,8 @@ class _AsyncCache(ABC):
             else:
                 await wait(self._answered, self._wait)
             if not self._is_filled:
+                if self._is_closed:
+                    raise NoAnswerError(f"the cache of {self._subject} was closed before its first result")
                 raise self.error or NoAnswerError(f"{self._subject} could not be read within {self._wait:g} s")
         except BaseException:
             self._close()
@@ -140,14 +155,19 @@ class _AsyncCache(ABC):
         self._answered, self._interrupted = Event(), Event()
         self._mutex = threading.RLock()
         self._unverified: _Unverified | None = None
+        self._subscription: object = None
+        """Identifies the current subscription, because an earlier one may still deliver a view."""
         self._final_error: CoorddError | None = None
         """The error that has ended the current subscription."""
+        self._is_filtered = False
+        """Whether another token might see more than the current subscription's last view has."""
 
     def _close(self) -> None:
         self._is_closed = True
         self._lapse()
         if self._process == os.getpid():
             self._interrupted.set()
+            self._answered.set()
 
     def _lapse(self) -> None:
         """Age from the last confirmation on, whatever the subscription still reports."""
@@ -204,44 +224,44 @@ class _AsyncCache(ABC):
     # --- updates -----------------------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
+        process = os.getpid()
         while not self._is_closed:
-            self._final_error = None
-            unsubscribe = subscribe(self._client, self._query, self._receive)
+            self._subscription, self._is_filtered = object(), False
+            token = rotating_token(self._client)
+            unsubscribe = subscribe(self._client, self._query, partial(self._receive, self._subscription))
             try:
-                error = await self._verify_views()
+                await self._verify_views(token)
             finally:
+                if process == os.getpid():  # under gevent, a child's copy of this greenlet exits here
+                    with self._mutex:
+                        self._subscription = self._unverified = None
+                        self._interrupted.clear()
                 unsubscribe()
-            while error is not None and not self._is_closed:
+            error, self._final_error = self._final_error, None
+            if error is not None and not self._is_closed:
                 if not self._retry.retries(error):
                     return
                 await wait(self._interrupted, self._retry.delay_after(error))
-                self._interrupted.clear()
-                error = await self._probe()
 
-    async def _probe(self) -> CoorddError | None:
-        """Return the denial that a new subscription would get. Unlike a subscription, a read does not log it."""
-        try:
-            if not self._is_closed and hasattr(self._client, "read"):  # a test double may only subscribe
-                await self._client.read(self._query)
-        except CoorddError as error:
-            return error if isinstance(error, DeniedError) else None
-        return None
+    def _end_subscription(self, error: CoorddError) -> None:
+        self._subscription, self._unverified, self._final_error = None, None, error
+        self._fail(error)
+        self._interrupted.set()
 
-    def _receive(self, view: View | CoorddError, freshness: Freshness) -> None:
+    def _receive(self, subscription: object, view: View | CoorddError, freshness: Freshness) -> None:
         with self._mutex:
-            if self._is_closed:
+            if self._is_closed or subscription is not self._subscription:
+                return
+            if not isinstance(view, View):
+                self._end_subscription(view)
                 return
             before = self._unverified.before if self._unverified else self._result
-            self._unverified = None
-            if not isinstance(view, View):
-                self._final_error = view
-                self._fail(view)
-                self._interrupted.set()
-                return
+            self._unverified, self._is_filtered = None, view.filtered
             if not (view.filtered and visibility.is_empty(view.value)):
                 self._accept(view, freshness)
-            if view.filtered and visibility.needs_rules(before, view.value):
-                self._unverified, self._is_filled = _Unverified(view, freshness, before), True
+            if view.filtered:
+                if visibility.needs_rules(before, view.value):
+                    self._unverified, self._is_filled = _Unverified(view, freshness, before), True
                 self._interrupted.set()
 
     def _accept(self, view: View, freshness: Freshness) -> None:
@@ -252,33 +272,43 @@ class _AsyncCache(ABC):
         self._retry.reset()
         self._answered.set()
 
-    async def _verify_views(self) -> CoorddError | None:
-        """Verify views until the block or the subscription ends, and return the subscription's error."""
+    async def _verify_views(self, token: str | None) -> None:
+        """Verify views until the block or the subscription ends, or a filtered view's `token` is replaced."""
+        verified, due_at = None, math.inf
         while True:
-            self._interrupted.clear()
+            with self._mutex:
+                self._interrupted.clear()
+                unverified = self._unverified
             if self._is_closed or self._final_error is not None:
-                return self._final_error
-            if (unverified := self._unverified) is None:
+                return
+            if not self._is_filtered:
                 await self._interrupted.wait()
+            elif rotating_token(self._client) != token:
+                return
+            elif unverified is not None and (unverified.view is not verified or clock() >= due_at):
+                delay = await self._verify(unverified)
+                verified, due_at = unverified.view, clock() + delay
             else:
-                await wait(self._interrupted, await self._verify(unverified))
+                await wait(self._interrupted, REREAD_S)
 
     async def _verify(self, unverified: _Unverified) -> float:
         """Check a view against the token's rules, and return the seconds until the next check."""
         view, freshness, before = unverified
         is_empty = visibility.is_empty(view.value)
         try:
-            rules = await read_rules(self._client, None if self._answered.is_set() else STALE_S)
+            timeout = None if self._answered.is_set() else STALE_S
+            rules = await read_rules(self._client, timeout)
             if visibility.is_hidden(rules, self._query, view.value):
                 raise visibility.hidden_error(self._query)
             # The view may stem from stricter rules, which have been replaced since.
-            is_doubtful = is_empty and (self._status.error is not None or self._result not in (None, view.value))
-            if is_doubtful and not visibility.is_empty((await self._client.read(self._query)).value):
-                return MAX_RETRY_S
+            if is_empty and not visibility.is_empty((await self._client.read(self._query, timeout=timeout)).value):
+                await wait(self._interrupted, MAX_RETRY_S)  # after a new write, the next view is on its way
+                raise DeniedError(
+                    f"the subscription hides {visibility.describe(self._query)}, which the token may read"
+                )
         except CoorddError as error:
-            with self._mutex:
-                if is_empty and self._unverified is unverified and not self._is_closed:
-                    self._fail(error)
+            if is_empty:
+                await self._reject(unverified, error)
             return MAX_RETRY_S if error.retryable else visibility.RECHECK_RULES_S
         with self._mutex:
             if self._unverified is unverified and not self._is_closed:
@@ -289,6 +319,18 @@ class _AsyncCache(ABC):
                     self._accept(view, freshness)
                     self._unverified = _Unverified(view, freshness, view.value)
         return _RECHECK_EMPTY_S
+
+    async def _reject(self, unverified: _Unverified, error: CoorddError) -> None:
+        """Report why an empty view is not accepted. After a denial, subscribe again unless a new view arrives."""
+        with self._mutex:
+            if self._unverified is not unverified or self._is_closed:
+                return
+            self._fail(error)
+        if not error.retryable:
+            await wait(self._interrupted, visibility.RECHECK_RULES_S)
+            with self._mutex:
+                if self._unverified is unverified and not self._is_closed:
+                    self._end_subscription(error)
 
 
 @forks.checked_attribute("instances")

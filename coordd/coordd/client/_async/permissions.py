@@ -2,7 +2,7 @@
 
 import logging
 import math
-from typing import Protocol
+from typing import Any, Protocol
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client import request_types
@@ -10,6 +10,7 @@ from coordd.client.background import TaskStatus
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import STALE_S
 from coordd.client.settings import clock
+from coordd.client.token_rotation import TokenRotation
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult
 from coordd.messages.query import Query, ResolveToken, TokenRules
@@ -27,6 +28,14 @@ class _Reader(Protocol):
 async def read_rules(client: _Reader, seconds: float | None = STALE_S) -> Authorizer:
     result = await client.read(ResolveToken(), timeout=seconds)
     return authorizer_of(request_types.expect(result.value, TokenRules))
+
+
+def rotating_token(client: Any) -> str | None:
+    """Return the token that a new subscription would take from the client's token file. Return None
+    without such a file, and over HTTP, where a subscription follows the file by itself."""
+    core = getattr(getattr(client, "_core", None), "root", None)
+    rotation = getattr(core, "rotation", None)
+    return rotation.token_for(None, clock()) if isinstance(rotation, TokenRotation) else None
 
 
 class AsyncHiddenLists:

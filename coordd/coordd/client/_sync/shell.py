@@ -7,13 +7,14 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass
 from threading import Event
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
 from coordd.client.freshness import Freshness
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import View
 from coordd.messages.query import Query
 
@@ -86,18 +87,30 @@ def notify(callback: Callable[[], None], name: str) -> None:
     start(callback, name)
 
 
+@dataclass(frozen=True)
+class CacheCallback:
+    """Marks the callback of a cache. It never waits for the application's callbacks, and logs its own errors."""
+
+    receive: Callable[[View | CoorddError], None]
+
+    def __call__(self, view: View | CoorddError) -> None:
+        self.receive(view)
+
+
 def subscribe(
     client: Any, query: Query, receive: Callable[[View | CoorddError, Freshness], None]
 ) -> Callable[[], object]:
     """Pass each view of a query to `receive`, and then the error that ends the subscription. Return
-    a function that unsubscribes."""
+    a function that unsubscribes. `receive` must ignore calls after that error and after unsubscribing."""
     freshness: Future[Freshness] = Future()  # the first view may arrive before `client.subscribe` returns
     try:
-        subscription = client.subscribe(query, lambda view: receive(view, freshness.result()))
+        subscription = client.subscribe(query, CacheCallback(lambda view: receive(view, freshness.result())))
     except CoorddError as error:
         receive(error, Freshness())
         return lambda: None
     freshness.set_result(subscription.freshness)
+    if isinstance(stopped := getattr(subscription, "_stopped", None), Future):  # `HttpClient.close` passes no error
+        stopped.add_done_callback(lambda _: receive(TransportError("this client was closed"), Freshness()))
     hook = forks.Hook(lambda: subscription.close())  # a cache subscribes again when a child first reads it
     return lambda: hook.after_fork()
 

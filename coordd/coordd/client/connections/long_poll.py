@@ -4,12 +4,13 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextvars import ContextVar
 from typing import Self
 
 from coordd.backoff import MAX_RETRY_S
 from coordd.client import settings
-from coordd.client.blocking import show
+from coordd.client.blocking import report_exit, show
 from coordd.client.connections import forks, green
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog, RepeatedRead
@@ -82,6 +83,8 @@ class LongPoll:
         self._delivered: View | None = None
         """The last view for which the callback has returned."""
         self._wakeup = threading.Event()
+        self._stopped: Future[None] = Future()
+        """Completes after the last callback."""
         forks.start_thread(self._run, "coordd-reads")
 
     @property
@@ -118,7 +121,7 @@ class LongPoll:
         if self._is_closed or self._process == os.getpid():
             return
         process = self._process = os.getpid()
-        self._wakeup = threading.Event()
+        self._wakeup, self._stopped = threading.Event(), Future()
 
         def run() -> None:
             deadline = settings.clock() + _INHERITED_CALLBACK_S
@@ -145,6 +148,7 @@ class LongPoll:
             if process == os.getpid():
                 self._state.close()
                 self.close()
+                self._stopped.set_result(None)
 
     def _step(self) -> float:
         """Read once, and return the seconds until the next read. Raises: a permanent error."""
@@ -158,10 +162,14 @@ class LongPoll:
                 show(self._callback, error)
             return delay
         if not self._is_closed and (view := self._state.received(result, settings.clock())) is not None:
-            self._is_in_callback = True
+            process, self._is_in_callback = os.getpid(), True
             try:
                 show(self._callback, view)
                 self._delivered = view
+            except BaseException as error:
+                if process == os.getpid():
+                    self._state.error = report_exit(error)
+                raise
             finally:
                 self._is_in_callback = False
         return self._interval_s

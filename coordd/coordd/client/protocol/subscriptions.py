@@ -23,7 +23,9 @@ has processed some.
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import cast
 
@@ -84,7 +86,7 @@ class Subscription:
     changed: Index = 0
     """This and `filtered`: as in the last view that was assembled from deltas."""
     freshness: Freshness = field(default_factory=lambda: Freshness(0.0))
-    """The age of the last view that was received."""
+    """The age of the last view that was delivered."""
     has_view: bool = False
     """Whether this server has sent a complete view."""
     is_reset: bool = False
@@ -98,8 +100,12 @@ class Subscription:
     """Supplies another token after a denial. None if the token must not be replaced."""
     denied: tuple[str, ...] = ()
     """The tokens that were denied since the last view."""
+    queued_at: deque[float] = field(default_factory=deque)
+    """The arrival times of the views that wait for a callback thread. The shell's threads maintain them."""
 
     def confirm(self, current_at: float, grace_s: float) -> None:
+        with suppress(IndexError):  # another thread may empty the queue at any moment
+            current_at = min(current_at, self.queued_at[0])
         if current_at > -math.inf:
             self.freshness.confirm(current_at, grace_s)
 
