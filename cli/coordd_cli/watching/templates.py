@@ -231,7 +231,7 @@ class _Functions:
         """Return the instances of a service that are passing. With `status="any"` all are returned."""
         if status not in _STATES:
             raise CoorddError(f"{status!r} is not a service status: expected one of {', '.join(_STATES)}")
-        instances = self._ask(q.ServiceHealth(name))
+        instances = self._ask(q.ServiceHealth(_string(name)))
         if not instances and name.lower() == SERVERS:
             instances = self._ask(ServerInstances())
         return [
@@ -244,7 +244,7 @@ class _Functions:
         return self._ask(q.ListServices())
 
     def key(self, name: str, default: object = None) -> object:
-        pairs = self._ask(q.KvGet(name))
+        pairs = self._ask(q.KvGet(_string(name)))
         if pairs:
             value = pairs[0]["value"]
             if value is None:
@@ -261,7 +261,7 @@ class _Functions:
     def keys(self, prefix: str, required: bool = False) -> list[Document]:
         """Return all keys that begin with a prefix. `name` in each is what follows the prefix. With
         `required` it is an error if there are none."""
-        pairs = self._ask(q.KvList(prefix))
+        pairs = self._ask(q.KvList(_string(prefix)))
         if required and not pairs and self._dependencies.whole:
             raise CoorddError(f"there are no keys that begin with {prefix!r}")
         if binary := next((pair["key"] for pair in pairs if pair["value"] is None), None):
@@ -271,7 +271,7 @@ class _Functions:
         return [pair | {"name": pair["key"].removeprefix(prefix)} for pair in pairs]
 
     def node(self, name: str) -> Document | None:
-        nodes = self._ask(q.NodeCatalog(name))
+        nodes = self._ask(q.NodeCatalog(_string(name)))
         return nodes[0] if nodes else None
 
     def nodes(self) -> list[Document]:
@@ -285,6 +285,14 @@ class _Functions:
             result = self._dependencies.ask(query)
             self._items[query] = [] if result is None else list(items_of(result).values())
         return self._items[query]
+
+
+def _string(name: object) -> str:
+    """Return a name for a query. Raises: CoorddError, or UndefinedError for an undefined variable."""
+    text = str(name)
+    if not isinstance(name, str):
+        raise CoorddError(f"invalid name {name!r}: expected a string")
+    return text
 
 
 def _computed_once(function: Callable[..., list[Document]]) -> Callable[..., list[Document]]:
