@@ -16,6 +16,7 @@ Shared options may also precede the command's name. If an option is given twice,
 import functools
 import inspect
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, TypeAlias
@@ -84,6 +85,7 @@ _STREAMING = ("template", "watch")
 """Commands whose warnings can't wait for the exit."""
 _LOCKING = ("elect", "lock")
 """Commands that handle a rate limit themselves, within their own deadlines."""
+_AGENT_POLL_S = 0.5
 _CONTEXT = "typer_context"
 _HOW_TO_BE_ALLOWED = (
     "--token-file or COORD_TOKEN_FILE names the file with a token's secret. "
@@ -116,7 +118,17 @@ class Call:
     @property
     def lasting_link(self) -> "Link":
         """Return the connection for a long-running command, which waits if the agent is
-        unavailable."""
+        unavailable. Block while the choice of that connection is provisional."""
+        while (link := self.provisional_link).is_provisional:
+            self.render.note(f"warning: {link.peer_description} can't be reached; retrying")
+            while not link.agent_has_started():
+                time.sleep(_AGENT_POLL_S)
+            self.close()
+        return link
+
+    @property
+    def provisional_link(self) -> "Link":
+        """Like `lasting_link`, but never block. The caller must replace a link that `is_provisional`."""
         return self._opened(lasting=True)
 
     def _opened(self, *, lasting: bool) -> "Link":

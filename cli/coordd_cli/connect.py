@@ -54,7 +54,9 @@ class Link:
     def __init__(self, resolved: Resolved, *, lasting: bool = False, retries_rate_limited: bool = False) -> None:
         """Connect. With `lasting`, an unavailable agent is not an error, because it may come
         back."""
-        self._resolved = _reachable(resolved, lasting)
+        self._resolved, self.is_provisional = _reachable(resolved, lasting)
+        """`is_provisional`: no agent listened at the default socket. Only a running agent shows which
+        socket is right, or that this user needs HTTP, so the link must be replaced once `agent_has_started`."""
         self.client = _client(self._resolved, retries_rate_limited=retries_rate_limited)
         self._local: Link | None = None
         self.filtered = False
@@ -66,6 +68,10 @@ class Link:
         if self._resolved.over_http:
             return f"the agent at {self.client.agent}"
         return "the cluster" if self._resolved.direct else f"the agent at {_agent_socket(self._resolved)}"
+
+    def agent_has_started(self) -> bool:
+        """Return whether the agent's socket accepts connections, or belongs to another user."""
+        return isinstance(_socket_fault(_agent_socket(self._resolved)), PermissionError | None)
 
     def to_group(self, group: GroupInfo) -> "Link":
         """Return a connection to the servers of a group. The caller closes it."""
@@ -246,14 +252,14 @@ def _agent_socket(resolved: Resolved) -> Path:
     return resolved.settings.agent or default_agent_socket(os.environ)
 
 
-def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
-    """Return settings that reach the agent or the servers. Fall back to HTTP if the user may not
-    use the agent's default socket. Raises: TransportError if there is no agent, where the client
-    library would retry until its timeout."""
+def _reachable(resolved: Resolved, lasting: bool) -> tuple[Resolved, bool]:
+    """Return settings that reach the agent or the servers, and whether they are provisional. Fall back
+    to HTTP if the user may not use the agent's default socket. Raises: TransportError if there is no
+    agent, where the client library would retry until its timeout."""
     if resolved.direct and not (lasting or resolved.over_http):
         _require_resolved(resolved)
     if resolved.direct or resolved.over_http:
-        return resolved
+        return resolved, False
     path, source = _agent_socket(resolved), resolved.source("agent")
     error = _socket_fault(path)
     is_denied = isinstance(error, PermissionError)
@@ -261,9 +267,9 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
         other = resolved.with_http(DEFAULT_HTTP)
         if not lasting:
             _require_http(other, path)
-        return other
+        return other, False
     if error is None or lasting:
-        return resolved
+        return resolved, error is not None and resolved.settings.agent is None
     advice = (
         f"is coordd-agent running? --server asks a server instead, and COORD_HTTP={DEFAULT_HTTP} an agent over HTTP"
     )

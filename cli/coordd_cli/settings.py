@@ -197,6 +197,14 @@ class Resolved:
             return rotation.token
         return secret_of(self.settings.token, f"the token of {self.source('token')}")
 
+    def reread_token(self) -> None:
+        """Read the token file now, if there is one. Open connections use its token from then on."""
+        if (rotation := self._token_file()) is not None:
+            from coordd.client.settings import clock
+
+            rotation.reread_soon()
+            rotation.token_for(None, clock())
+
     def token_arguments(self) -> dict[str, Any]:
         """Return the argument `token` or `token_file` for a new client, which reads the file again.
         Raises: ConfigError."""

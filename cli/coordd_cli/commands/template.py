@@ -7,7 +7,7 @@ command has succeeded, an empty file named `.NAME.due` lies beside the file.
 """
 
 import time
-from contextlib import suppress
+from contextlib import closing, nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -28,6 +28,7 @@ from coordd_cli.watching.handler import print_when_possible, retry_backoff, run_
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from coordd_cli.connect import Link
     from coordd_cli.watching.template_core import File
 
 
@@ -73,26 +74,30 @@ def template(
     ).run(reload)
 
 
-def _agent_metrics(call: Call, metric: str) -> "Mapping[str, object]":
+def _agent_metrics(link: "Link", metric: str) -> "Mapping[str, object]":
     from coordd.messages.client import Info, InfoRequest, Servers, ServersRequest
 
     try:
-        metrics = call.link.request(InfoRequest(), Info).figures
+        metrics = link.request(InfoRequest(), Info).figures
     except DeniedError:
         if metric != "datacenter":
             raise
-        servers = call.link.request(ServersRequest(), Servers)  # needs no permission
+        servers = link.request(ServersRequest(), Servers)  # needs no permission
         return {"datacenter": servers.datacenter or servers.cluster_name}
     # A server's cluster has the datacenter's name.
     return {"datacenter": metrics["cluster_name"]} | metrics if "cluster_name" in metrics else metrics
 
 
 def _about_agent(call: Call, once: bool, metric: str) -> str:
-    """Return one of the agent's metrics. Unless `once` is set, wait for the agent."""
+    """Return one of the agent's metrics. Unless `once` is set, wait for the agent, with a new link for
+    each attempt: the command's own may be provisional."""
+    from coordd_cli.connect import Link
+
     backoff = retry_backoff()
     while True:
         try:
-            metrics = _agent_metrics(call, metric)
+            with closing(Link(call.resolved, lasting=True)) if not once else nullcontext(call.link) as link:
+                metrics = _agent_metrics(link, metric)
         except CoorddError as error:
             if once or not (error.retryable or isinstance(error, TransportError)):
                 raise
@@ -153,6 +158,7 @@ class _Target:
             return is_changed
         if content == self._written:
             return False
+        self._written = None  # a failed write may have had its effect
         if self.path is None:
             show(content)
         else:
@@ -188,28 +194,24 @@ class _Run:
         settle_s: float,
         timeout_s: float,
     ) -> None:
+        from coordd_cli.watching.subscriber import Subscriber
+        from coordd_cli.watching.template_core import TemplateCore
+
         self._call = call
         self._targets = targets
         self._arguments = arguments
         self._once = once
         self._atomic = atomic
-        self._settle_s = settle_s
         self._timeout_s = timeout_s
-        self._connect(any(target.due for target in targets))
-
-    def _connect(self, is_due: bool) -> None:
-        from coordd_cli.watching.subscriber import Subscriber
-        from coordd_cli.watching.template_core import TemplateCore
-
-        self._subscriber = Subscriber(self._call, lasting=not self._once)
+        self._subscriber = Subscriber(call, lasting=not once)
         self._core = TemplateCore(
-            [target.template.render for target in self._targets],
+            [target.template.render for target in targets],
             self._subscriber.latest,
-            once=self._once,
-            atomic=self._atomic,
-            settle_s=self._settle_s,
-            is_due=is_due,
-            command=next(iter(self._arguments), ""),
+            once=once,
+            atomic=atomic,
+            settle_s=settle_s,
+            is_due=any(target.due for target in targets),
+            command=next(iter(arguments), ""),
         )
 
     def run(self, reload: Reload) -> None:
@@ -238,14 +240,14 @@ class _Run:
                 self._subscriber.perform(action)
 
     def _read_again(self) -> None:
-        """Read the templates again, and the token's file too, by closing the connection."""
+        """Read the templates and the token file again."""
         for target in self._targets:
             try:
                 target.read_again()
             except ConfigError as error:
                 self._call.render.note(f"{error}; the previous template is used until this is fixed")
-        self._subscriber.close()
-        self._connect(self._core.is_due)
+        self._call.resolved.reread_token()
+        self._core.reload([target.template.render for target in self._targets])
 
     def _write_all(self, files: "Sequence[File]") -> None:
         """Replace all regular files or none. Pipes and devices come last, since they have no rollback."""
@@ -286,7 +288,8 @@ class _Run:
         if self._once:
             raise error
         is_retried = not isinstance(error, DeniedError)
-        self._call.render.note(f"{error}; this will be tried again" if is_retried else str(error))
+        waits = ", and the command does not run until the write succeeds" if self._arguments else ""
+        self._call.render.note(f"{error}; this will be tried again{waits}" if is_retried else str(error))
         return is_retried
 
     def _show(self, content: bytes) -> None:

@@ -2,7 +2,8 @@
 
 One command runs at a time, and changes during a run are passed to the next run. A failed command is
 retried. The newest state is therefore always handled, even if intermediate states are skipped. With
-`--state` this also holds across restarts, because the file is written after each success.
+`--state` this also holds across restarts, because the file is written before each run and after each
+success.
 """
 
 import math
@@ -136,20 +137,20 @@ class _Watch:
         """What the file of `--state` holds."""
 
     def run(self, kind: str, name: str, reload: Reload) -> None:
-        from coordd_cli.watching.changes import QUERIES, Seen, difference, fingerprints, items_of
+        from coordd_cli.watching.changes import QUERIES, Seen, changes_since, fingerprints, items_of, with_unconfirmed
+        from coordd_cli.watching.schedule import Schedule
         from coordd_cli.watching.subscriber import Subscriber
 
         seen = self._load()
         query = QUERIES[kind](name)
-        backoff = retry_backoff()
+        schedule = Schedule(is_due=not seen.index or bool(seen.unconfirmed))
         subscriber, version, retry_at = Subscriber(self._call), 0, math.inf
+        latest = subscriber.latest
+        latest.follow([query], subscriber.now())
         while True:
-            if reload.due:  # a new connection reads the token's file again
-                reload.due = False
-                subscriber.close()
-                subscriber, version = Subscriber(self._call), 0
-            latest = subscriber.latest
-            latest.follow([query], subscriber.now())
+            if reload.due:
+                reload.due, retry_at = False, -math.inf
+                self._call.resolved.reread_token()
             subscriber.step()
             if query in latest.errors:
                 raise latest.errors[query]
@@ -158,14 +159,19 @@ class _Watch:
                 continue
             version, retry_at = latest.version, math.inf
             result = latest.results.get(query)
-            if result is None or (seen.items and result.is_hidden):
+            if result is None or ((seen.items or seen.unconfirmed) and result.is_hidden):
                 continue
             items = items_of(result.value)
-            changes = difference(seen.items, items)
-            done = not changes and bool(seen.index)
-            if not done and (done := self._act(result.index, changes, list(items.values()), subscriber.step)):
-                seen = Seen(result.index, fingerprints(items))
-            retry_at = subscriber.now() + (backoff.after(done and self._keep(seen)) or math.inf)
+            changes = changes_since(seen, items)
+            if schedule.should_run(changed=bool(changes)):
+                seen = with_unconfirmed(seen, changes)
+                if seen.index:  # the file's existence shows that a first run has succeeded
+                    self._keep(seen)
+                succeeded = self._act(result.index, changes, list(items.values()), subscriber.step)
+                schedule.command_ended(succeeded=succeeded)
+                seen = Seen(result.index, fingerprints(items)) if succeeded else seen
+            write_failed = not schedule.is_due and not self._keep(seen)
+            retry_at = schedule.end_round(subscriber.now(), write_failed=write_failed)
 
     def run_for_each(self, name: str, since: int | None) -> None:
         """Act on each write to the cluster, in order, with all its changes together. A write whose

@@ -21,8 +21,7 @@ _MIN_WAIT_S = 0.001
 def connect(call: Call, name: str, wait: float | None) -> float | None:
     """Open `call.link`, retrying for `wait` seconds, and return what is left of them.
 
-    `call.lasting_link` would not do: only the running agent's socket shows whether this user must
-    use HTTP instead.
+    `call.lasting_link` would not do, because it waits without a deadline.
     """
     deadline, backoff, has_failed = clock() + (wait or 0.0), Backoff(MIN_RETRY_S, MAX_RETRY_S), False
     while True:

@@ -28,6 +28,9 @@ from coordd_cli.documents import (
     node_document,
 )
 
+MAX_UNCONFIRMED_REMOVALS = 10_000
+"""Limits the memory of a watch whose command keeps failing while items come and go."""
+
 
 class Change(msgspec.Struct, frozen=True):
     """What has happened to one item."""
@@ -46,6 +49,8 @@ class Seen(msgspec.Struct, frozen=True):
     """Fingerprint of each item, by id."""
     cluster: str = ""
     """With `--changes`: the id of the cluster that the index belongs to."""
+    unconfirmed: dict[str, str] = {}
+    """The last change of each id that was passed to a later action, which has not succeeded."""
 
 
 QUERIES: Mapping[str, Callable[[str], Query]] = {
@@ -102,6 +107,26 @@ def difference(before: Mapping[str, str], items: Mapping[str, Document]) -> list
         Change("changed" if id_ in before else "added", id_, items[id_]) for id_ in now if before.get(id_) != now[id_]
     ]
     return sorted(changes, key=lambda change: change.id)
+
+
+def changes_since(seen: Seen, items: Mapping[str, Document]) -> list[Change]:
+    """Return the changes since the last success, and those that undo what a failed action may have done."""
+    changes = {change.id: change for change in difference(seen.items, items)}
+    for id_, last in seen.unconfirmed.items():
+        if id_ not in items:
+            changes[id_] = Change("removed", id_)
+        elif id_ not in changes:
+            changes[id_] = Change("changed" if last == "changed" else "added", id_, items[id_])
+    return [changes[id_] for id_ in sorted(changes)]
+
+
+def with_unconfirmed(seen: Seen, changes: Iterable[Change]) -> Seen:
+    """Return the state to record before an action gets these changes."""
+    unconfirmed: dict[str, str] = seen.unconfirmed | {change.id: change.change for change in changes}
+    transient = [id_ for id_, last in unconfirmed.items() if last == "removed" and id_ not in seen.items]
+    for id_ in transient[:-MAX_UNCONFIRMED_REMOVALS]:
+        del unconfirmed[id_]
+    return msgspec.structs.replace(seen, unconfirmed=unconfirmed)
 
 
 def changes_of(events: Iterable[KvEvent], name: str) -> list[Change]:

@@ -18,14 +18,14 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import Literal, NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import CURRENT_AGAIN, STALE_S, WARN_S, stale_warning
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoLeaderError, NoPathError, RequestError
-from coordd.messages.client import ReadResult, View
+from coordd.messages.client import Consistency, ReadResult, View
 from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules
 from coordd.types import Index
 from coordd_cli.watching.batches import Planner, datacenter_of, divide, in_datacenter, is_batch, local_part
@@ -58,7 +58,7 @@ class Read(NamedTuple):
 
     number: int
     query: Query | RemoteQuery
-    consistency: Literal["default", "stale"] = "default"
+    consistency: Consistency = "default"
     timeout_s: float | None = None
     """None for the client's own."""
 
@@ -135,11 +135,17 @@ class Latest:
     """The newest result of each query. Call `step` after each event, and at `next_deadline`.
 
     With `lasting`, an unreachable datacenter is not an error, because it may come back.
-    `about_token` names the token in messages.
+    `about_token` names the token in messages. With `is_consistent`, each query is a linearizable read
+    and not a subscription, and a failed read is not repeated.
     """
 
     def __init__(
-        self, *, lasting: bool = True, about_token: str = "", max_subscriptions: int = MAX_HTTP_SUBSCRIPTIONS
+        self,
+        *,
+        lasting: bool = True,
+        about_token: str = "",
+        max_subscriptions: int = MAX_HTTP_SUBSCRIPTIONS,
+        is_consistent: bool = False,
     ) -> None:
         self.results: dict[AnyQuery, Result] = {}
         self.errors: dict[AnyQuery, CoorddError] = {}
@@ -149,6 +155,7 @@ class Latest:
         self.is_filtered = False
         """Whether ACLs have filtered any result."""
         self._lasting, self._about_token, self._max_subscriptions = lasting, about_token, max_subscriptions
+        self._is_consistent = is_consistent
         self._planner = Planner()
         self._wanted: frozenset[AnyQuery] = frozenset()
         self._suspended: dict[AnyQuery, Result] = {}
@@ -205,6 +212,14 @@ class Latest:
                 self._open(feed, now)
         self._check_at = now + CHECK_S  # the ages are unknown until `subscribed`
 
+    def reconnected(self, max_subscriptions: int, now: float) -> None:
+        """Plan and open all sources again, for a new connection. The results stay."""
+        for feed in self._feeds.values():
+            self._close(feed)
+        self._feeds, self._unanswered, self._max_subscriptions = {}, set(), max_subscriptions
+        self._plan(now)
+        self._check_at = now + CHECK_S  # the ages are unknown until `subscribed`
+
     def subscribed(self, number: int, subscription: Subscription) -> None:
         if feed := self._by_number.get(number):
             feed.subscription = subscription
@@ -234,12 +249,13 @@ class Latest:
         if now >= self._check_at:
             self._check_at = now + CHECK_S
             self._poll_refused_subscriptions(now)
-            self._check_age(now)
+            self._actions += self.check_age(now)
         self._read_rules(now)
         while self._polls and self._polls[0][0] <= now and len(self._polls_in_flight) < MAX_POLLS_IN_FLIGHT:
             if feed := self._by_number.get(number := heapq.heappop(self._polls)[1]):
                 self._polls_in_flight.add(number)
-                consistency: Literal["default", "stale"] = "stale" if datacenter_of(feed.source) else "default"
+                consistency: Consistency = "stale" if datacenter_of(feed.source) else "default"
+                consistency = "consistent" if self._is_consistent else consistency
                 self._actions.append(Read(number, feed.source, consistency))  # type: ignore[arg-type]  # no topology
         actions, self._actions = self._actions, []
         return actions
@@ -259,7 +275,7 @@ class Latest:
             self._unanswered.discard(feed)
         free = self._max_subscriptions - sum(not feed.is_polled for feed in self._feeds.values())
         for source, queries in plan.items():
-            is_polled = free <= 0 and not isinstance(source, TopologyQuery)
+            is_polled = (free <= 0 or self._is_consistent) and not isinstance(source, TopologyQuery)
             if source not in self._feeds:
                 feed = self._feeds[source] = _Feed(source, queries, is_polled)
                 self._unanswered.add(feed)
@@ -317,7 +333,9 @@ class Latest:
         return error.retryable
 
     def _on_error(self, feed: _Feed, error: CoorddError, now: float) -> None:
-        if self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
+        if self._is_consistent and error.retryable:
+            self._fail(feed, error)
+        elif self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
             self._last_error = error
             feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
             if all(query in self.results for query in feed.queries):  # from the source that this one replaces
@@ -452,13 +470,16 @@ class Latest:
         is_held = feed.newest is not None and feed.newest.serial > feed.applied and feed in self._rules_due
         return max(age, now - feed.newest.at) if feed.newest and is_held else age
 
-    def _check_age(self, now: float) -> None:
+    def check_age(self, now: float) -> list[Note]:
+        """Return a note if the results have become outdated, or current again. `step` does this every `CHECK_S`."""
         oldest = max(self._feeds.values(), key=lambda feed: self._age(feed, now), default=None)
         age = self._age(oldest, now) if oldest else 0.0
-        if oldest and age > WARN_S:
+        if oldest and age > WARN_S and "stale" not in self._reported:
+            self._reported.add("stale")
             error = oldest.subscription.error if oldest.subscription else self._last_error
             reason = f" ({error})" if error and not isinstance(error, NoLeaderError) else ""
-            self._report("stale", stale_warning(age) + reason)
-        elif not age and "stale" in self._reported:
+            return [Note(("" if self._lasting else "warning: ") + stale_warning(age) + reason)]
+        if not age and "stale" in self._reported:
             self._reported.remove("stale")
-            self._actions.append(Note(CURRENT_AGAIN))
+            return [Note(CURRENT_AGAIN)]
+        return []

@@ -35,11 +35,15 @@ class Subscriber:
         `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
         subscription_log.disabled = True  # `Latest` gives these warnings, once for all kinds of sources
         self._call = call
-        self._link = call.lasting_link if lasting else call.link
+        self._link = call.provisional_link if lasting else call.link
         self._client = self._link.client
         self._token = call.resolved.read_token()
-        maximum = MAX_SUBSCRIPTIONS if isinstance(self._client, Client) else MAX_HTTP_SUBSCRIPTIONS
-        self.latest = Latest(lasting=lasting, about_token=call.about_token, max_subscriptions=maximum)
+        self.latest = Latest(
+            lasting=lasting,
+            about_token=call.about_token,
+            max_subscriptions=self._max_subscriptions,
+            is_consistent=not lasting and call.settings.consistency == "consistent",
+        )
         self._is_filtering_reported = not lasting
         """A one-shot command reports it on exit."""
         self._is_reachable = True
@@ -53,6 +57,10 @@ class Subscriber:
     @staticmethod
     def now() -> float:
         return settings.clock()
+
+    @property
+    def _max_subscriptions(self) -> int:
+        return MAX_SUBSCRIPTIONS if isinstance(self._client, Client) else MAX_HTTP_SUBSCRIPTIONS
 
     def close(self) -> None:
         while self._subscriptions:
@@ -68,6 +76,8 @@ class Subscriber:
         """Pass on the replies that have arrived, and return the time."""
         with self._arrived:
             replies, self._replies = self._replies, {}
+        if self._link.is_provisional and self._link.agent_has_started():
+            self._reconnect()
         if (token := self._call.resolved.read_token()) != self._token:
             self._token = token
             self.latest.token_changed(self.now())
@@ -125,6 +135,13 @@ class Subscriber:
             self._queue(read.number, self._client.ask(request))
         except CoorddError as error:
             self._queue(read.number, error)
+
+    def _reconnect(self) -> None:
+        self.close()
+        self._link = self._call.provisional_link
+        self._client = self._link.client
+        self._check_connection_at = self.now() + _CONNECTION_CHECK_S
+        self.latest.reconnected(self._max_subscriptions, self.now())
 
     def _check_connection(self) -> None:
         self._check_connection_at = self.now() + _CONNECTION_CHECK_S

@@ -9,6 +9,7 @@ The contract, beyond that of `latest.py`:
   while it runs. A command that runs for more than `WARN_S` is reported.
 - With `atomic`, no file is written and the command does not run while any template fails, or uses
   data that is hidden from the token.
+- With `once`, outdated data is reported before it is written.
 - A query's error ends the run only if a template needs the query. While results are missing, a
   template may ask for names that it has built from empty values.
 
@@ -45,9 +46,10 @@ from coordd.client.protocol import visibility
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.query import QueryResult
 from coordd_cli.watching.batches import local_part, reads_keys
-from coordd_cli.watching.handler import CommandTimer, retry_backoff
+from coordd_cli.watching.handler import CommandTimer
 from coordd_cli.watching.latest import Action, Latest, Note, Result
 from coordd_cli.watching.remote import AnyQuery
+from coordd_cli.watching.schedule import Schedule
 from coordd_cli.watching.templates import Lookup, Rendering
 
 MAX_PINNED_S = 5.0
@@ -102,16 +104,13 @@ class TemplateCore:
     ) -> None:
         self.is_done = False
         """Whether `once` is set, and everything has succeeded."""
-        self.is_due = is_due
-        """Whether a file has changed since the command last succeeded."""
         self.renderings: list[Rendering] = []
         self._templates, self._latest, self._once, self._settle_s = templates, latest, once, settle_s
         self._command, self._atomic = command, atomic
         self._warnings: set[str] = set()
         self._timer: CommandTimer | None = None
         """Set while the command runs."""
-        self._attempts = 0
-        self._backoff = retry_backoff()
+        self._schedule = Schedule(is_due=is_due)
         self._render_at = -math.inf
         self._version = latest.version
         self._followed: set[AnyQuery] = set()
@@ -121,6 +120,11 @@ class TemplateCore:
         self._pinned_at = -math.inf
         self._has_warned_of_mixing = False
         self._actions: list[TemplateAction] = []
+
+    @property
+    def is_due(self) -> bool:
+        """Return whether a file has changed since the command last succeeded."""
+        return self._schedule.is_due
 
     @property
     def next_deadline(self) -> float:
@@ -133,6 +137,10 @@ class TemplateCore:
     def render_again(self) -> None:
         """Render for a reason outside the cluster, such as a changed include file."""
         self._version = -1
+
+    def reload(self, templates: Sequence[Callable[[Lookup], Rendering]]) -> None:
+        """Replace the templates, and render them without a delay. The results stay."""
+        self._templates, self._render_at = templates, -math.inf
 
     def step(self, now: float) -> list[TemplateAction]:
         """Return what to do now. Raises: CoorddError if the run must end."""
@@ -155,26 +163,23 @@ class TemplateCore:
 
     def files_written(self, now: float, *, changed: bool, failed: bool = False) -> None:
         """Take the outcome of `WriteFiles`. If a file has `failed`, all are tried again later."""
-        self.is_due |= changed
-        if self.is_due and not failed:
-            self._timer, self._attempts = CommandTimer(self._command, now), self._attempts + 1
-            self._actions.append(RunCommand(self._attempts))
+        if self._schedule.should_run(changed=changed) and not failed:
+            self._timer = CommandTimer(self._command, now)
+            self._actions.append(RunCommand(self._schedule.attempts + 1))
         else:
-            self._end_round(not failed, now)
+            self._end_round(now, write_failed=failed)
 
     def command_ended(self, error: CoorddError | None, now: float) -> None:
         """Take the outcome of `RunCommand`. Raises: `error`, with `once`."""
         self._timer = None
-        if error is None:
-            self.is_due, self._attempts = False, 0
-        else:
+        self._schedule.command_ended(succeeded=error is None)
+        if error is not None:
             self._fail(error, ", and will be run again")
-        self._end_round(error is None, now)
+        self._end_round(now)
 
-    def _end_round(self, succeeded: bool, now: float) -> None:
+    def _end_round(self, now: float, *, write_failed: bool = False) -> None:
         self.is_done = self._once
-        if (delay := self._backoff.after(succeeded)) is not None:
-            self._render_at = min(self._render_at, now + delay)
+        self._render_at = min(self._render_at, self._schedule.end_round(now, write_failed=write_failed))
 
     def _fail(self, error: CoorddError, what_follows: str = "") -> None:
         if self._once:
@@ -208,6 +213,8 @@ class TemplateCore:
         if is_mixed and not self._has_warned_of_mixing:
             self._has_warned_of_mixing = True
             self._actions.append(Note(_MIXED))
+        if self._once:
+            self._actions += latest.check_age(now)
         self._write(results)
 
     def _write(self, results: dict[AnyQuery, Result]) -> None:

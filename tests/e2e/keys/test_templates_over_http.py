@@ -1,5 +1,9 @@
 """Tests templates and watches as an ordinary user runs them: over HTTP, with a restricted token."""
 
+import signal
+import subprocess
+import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -90,6 +94,7 @@ def test_atomic_writes_all_files_or_none_and_its_absence_warns(site: Site, tmp_p
         rotate(b"3")
         wait_for(lambda: "cert can't be written" in content(atomic / "stderr"), "the failed write")
         assert content(atomic / "key") == "1"
+        assert "the command does not run until the write succeeds" in content(atomic / "stderr")
         (atomic / "moved").rename(atomic / "certs")
         wait_for(lambda: content(atomic / "out") == "11;33;", "the next complete pair")
 
@@ -145,3 +150,101 @@ def test_old_token_that_loses_its_policy_does_not_empty_the_file(site: Site, tmp
         site.root.write(c.KvPut("app/a", b"2"))
         wait_for(lambda: content(reloads).count(";") > 1, "the second reload")
     assert content(reloads) == "1;2;"
+
+
+@pytest.mark.extended
+def test_single_run_in_an_outage_warns_or_fails(site: Site, tmp_path: Path) -> None:
+    (source := tmp_path / "in").write_text('{{key("app/x")}}{{key("app/y", "")}}{{service("web")|length}}')
+    site.root.write(c.KvPut("app/x", b"old"))
+    once = ("template", f"{source}:-", "--once")
+    consistent = (*once, "--consistency", "consistent")
+    with running(site.socket, tmp_path, "template", f"{source}:-") as (stderr, _):  # keeps the agent's views
+        wait_for(lambda: content(tmp_path / "out") == "old0", "the output")
+        for environment in (site.http, site.socket):
+            for arguments in (once, consistent):
+                done = coordctl(*arguments, environment=environment)
+                assert (done.returncode, done.stdout, "outdated" in done.stderr) == (0, "old0", False)
+        site.cluster.servers[0].kill()
+        wait_for(lambda: "may be outdated" in stderr.read_text(), "the outage")
+        for environment in (site.http, site.socket):
+            done = coordctl(*once, environment=environment)
+            assert (done.returncode, done.stdout, done.stderr.count("may be outdated")) == (0, "old0", 1)
+            done = coordctl(*consistent, "--timeout", "1", environment=environment)
+            assert (bool(done.returncode), done.stdout) == (True, "")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["watch", "template"])
+def test_sighup_does_not_delete_hidden_data(site: Site, tmp_path: Path, kind: str) -> None:
+    (source := tmp_path / "in").write_text('{% for one in service("web") %}{{one.node}} {% endfor %};')
+    arguments = ("watch", "service", "web") if kind == "watch" else ("template", f"{source}:-")
+    output = tmp_path / "out"
+
+    def register(node: str) -> None:
+        site.root.write(c.Register(node, "10.0.0.1", services=(c.ServiceDefinition("web", "web"),)))
+
+    register("a1")
+    register("b1")
+    with running(site.http, tmp_path, *arguments) as (stderr, process):
+        wait_for(lambda: "b1" in content(output), "both instances")
+        site.root.write(c.AclPutPolicy("reader", RULES.replace('"node_prefix": {""', '"node_prefix": {"a"')))
+        wait_for(lambda: "may no longer read" in stderr.read_text(), "the lost permission")
+        process.send_signal(signal.SIGHUP)
+        time.sleep(3)  # lets a wrong result appear
+        register("c1")
+        site.root.write(c.AclPutPolicy("reader", RULES))
+        wait_for(lambda: "c1" in content(output), "the restored permission")
+    assert "removed" not in content(output)
+    assert "a1 ;" not in content(output)
+
+
+DEFAULTS = """
+import errno, os, pathlib
+from coordd_cli import connect, main, settings
+system, probe = pathlib.Path(os.environ["SYSTEM_SOCKET"]), connect._socket_fault
+connect.default_agent_socket = lambda environ: settings.default_agent_socket(environ, system)
+connect.DEFAULT_HTTP = os.environ["DEFAULT_HTTP"]
+connect._socket_fault = lambda path: PermissionError(errno.EACCES, "denied") if path.is_file() else probe(path)
+main.main()
+"""
+"""Runs coordctl with other defaults. A regular file stands for a socket that the user may not open."""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_denied", [True, False], ids=["user", "root"])
+def test_lasting_commands_find_an_agent_that_starts_later(site: Site, tmp_path: Path, is_denied: bool) -> None:
+    site.root.write(c.KvPut("app/x", b"found"))
+    (tmp_path / "in").write_text('{{key("app/x")}}')
+    (tmp_path / "in.ctmpl").write_text('{{with node}}{{end}}{{key "app/x"}}')  # first asks for the agent's name
+    (tmp_path / "static").write_text("found")
+    system = tmp_path / "system.sock"
+    environment = clean_environment(
+        tmp_path,
+        COORD_TOKEN="root",
+        XDG_RUNTIME_DIR=str(tmp_path),
+        SYSTEM_SOCKET=str(system),
+        DEFAULT_HTTP=site.http["CONSUL_HTTP_ADDR"],
+    )
+    commands = {
+        "watch": ("watch", "kv", "app/x"),
+        "changes": ("watch", "kv", "app/*", "--changes"),
+        "template": ("template", f"{tmp_path}/in:-"),
+        "consul": ("template", "--consul", f"{tmp_path}/in.ctmpl:-"),
+        "static": ("template", f"{tmp_path}/static:-"),
+        "elect": ("elect", "job", "--follow"),
+    }
+    with ExitStack() as stack:
+        for name, arguments in commands.items():
+            out, errors = (stack.enter_context((tmp_path / f"{name}.{end}").open("wb")) for end in ("out", "err"))
+            command = [sys.executable, "-c", DEFAULTS, *arguments]
+            process = stack.enter_context(subprocess.Popen(command, env=environment, stdout=out, stderr=errors))
+            stack.callback(process.kill)
+        wait_for(lambda: content(tmp_path / "static.out") == "found", "the template that needs no agent")
+        wait_for(lambda: all("be reached" in content(tmp_path / f"{name}.err") for name in commands), "the warnings")
+        system.touch() if is_denied else system.symlink_to(site.socket["COORD_AGENT"].removeprefix("ipc://"))
+
+        def waiting() -> list[str]:
+            site.root.write(c.KvPut("app/clock", str(time.time()).encode()))  # for --changes
+            return [name for name in commands if not content(tmp_path / f"{name}.out")]
+
+        wait_for(lambda: not waiting(), "the outputs")

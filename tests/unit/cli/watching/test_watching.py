@@ -11,6 +11,7 @@ from coordd.messages import query as q
 from coordd.messages.keyspace import KvEvent, KvPair
 from coordd_cli.documents import key_document
 from coordd_cli.files import replace_file
+from coordd_cli.watching import changes
 from coordd_cli.watching.changes import ITEMS, QUERIES, Change, changes_of, difference, fingerprints, items_of
 from coordd_cli.watching.templates import ConsulTemplate, Template, _Functions
 from tests.unit.cli.support import instance
@@ -52,6 +53,14 @@ def test_difference_lists_added_changed_and_removed_items() -> None:
         Change("added", "d", {"n": 1}),
     ]
     assert difference(fingerprints(now), now) == []
+
+
+def test_failing_watch_remembers_a_bounded_number_of_removals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "MAX_UNCONFIRMED_REMOVALS", 2)
+    seen = changes.Seen(1, fingerprints({"old": {}}))
+    for id_ in "abcde":
+        seen = changes.with_unconfirmed(seen, changes.changes_since(seen, {id_: {}}))
+    assert seen.unconfirmed == {"old": "removed", "c": "removed", "d": "removed", "e": "added"}
 
 
 def test_check_output_is_not_a_change() -> None:
@@ -145,6 +154,11 @@ def test_incomplete_rendering_lists_its_queries(render) -> None:
             "'passng' is not a service status: expected one of any, passing, warning, critical",
         ),
         ("{{ nothing }}", "'nothing' is undefined"),
+        ("{{ key(nothing) }}", "'nothing' is undefined"),
+        ("{{ service(none) }}", "invalid name None: expected a string"),
+        ('{{ key(5, "") }}', "invalid name 5: expected a string"),
+        ("{{ keys(5) }}", "invalid name 5: expected a string"),
+        ("{{ node(none) }}", "invalid name None: expected a string"),
         ("{{ 1 / 0 }}", "division by zero"),
     ],
 )
