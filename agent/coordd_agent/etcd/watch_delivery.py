@@ -208,7 +208,7 @@ class Watch:
             if not self._send():
                 return
             while not (cursor.place or reader.skips_buffer) and (page := reader.peek(cursor.revision)) is not None:
-                if page.events:
+                if page.events or not self.timeline.is_source(page.cluster, page.changes):
                     self._accept(page)
                     if not self._send():
                         return

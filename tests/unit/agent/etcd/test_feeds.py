@@ -5,13 +5,15 @@ import json
 
 import pytest
 
-from coordd.errors import CoorddError, NoLeaderError
+from coordd.errors import CoorddError, NoLeaderError, TimedOutError
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.client import ReplyBody
+from coordd.messages.client import Read, ReplyBody
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvDelete, KvPut
 from coordd.messages.keyspace import KeyDelta, SetHistory
 from coordd.messages.stream import Delta
 from coordd_agent.etcd import event_buffers
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.pages import Page
 from coordd_agent.keys import feeds
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.watch_client import WatchStream
@@ -128,6 +130,31 @@ async def test_watch_without_events_is_compacted_in_a_recovered_cluster(etcd: Et
         etcd.state.done(SetHistory(first_use=True))
         while etcd.state.index <= index:
             etcd.state.done(KvPut("a", b"1"))
+        etcd.proxy.resume()
+        response = await stream.next()
+        assert (response.canceled, response.compact_revision > 0) == (True, True)
+
+
+async def test_failed_read_does_not_hide_a_new_cluster_with_lower_revisions(
+    etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    next_page, errors = Caller.next_page, list[CoorddError]()
+
+    async def fail_once(caller: Caller, read: Read) -> Page:
+        if errors:
+            raise errors.pop()
+        return await next_page(caller, read)
+
+    monkeypatch.setattr(Caller, "next_page", fail_once)
+    for number in range(30):
+        await etcd.apply(KvPut("a", b"%d" % number))
+    async with WatchStream(etcd) as stream:
+        await stream.create(key=b"a")
+        errors.append(TimedOutError())
+        etcd.proxy.pause()
+        await etcd.cluster.bootstrap()
+        etcd.state.done(SetHistory(first_use=True))
+        etcd.state.done(KvPut("a", b"new"))
         etcd.proxy.resume()
         response = await stream.next()
         assert (response.canceled, response.compact_revision > 0) == (True, True)
