@@ -23,7 +23,7 @@ from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.indexes import NODE_IS_ALIVE
-from coordd.state.keys import retention
+from coordd.state.keys import mvcc, retention
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
@@ -132,6 +132,10 @@ class LeaderQueries:
 
     def offline_restore_time(self) -> int | None:
         return restore.offline_time(self._rows)
+
+    @property
+    def has_watch_history(self) -> bool:
+        return mvcc.current_revision(self._rows) > 0
 
     @property
     def restored_at(self) -> Index:

@@ -70,21 +70,26 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._waiting) + len(self.batch)
 
-    def add(self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = (), *, marked: bool = False) -> None:
+    def add(
+        self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = (), *, marked: bool = False, after: bytes = b""
+    ) -> None:
         """Queue a client's entry for proposal. The commands in `before` are proposed first, one at a
         time; if one fails, the client gets its error. `has_marked` reports a `marked` entry once it
-        is its turn. Raises: BusyError."""
+        is its turn. The entry `after` gets the index right after the client's. Raises: BusyError."""
         if len(self._waiting) + len(self.batch) >= self.limit:
             raise BusyError("too many writes are waiting to commit: try again")
         if before:
             first, *rest = before
-            entry, waiter = first, waiter._replace(then=partial(self._propose_next, entry, waiter, rest, marked))
+            waiter = waiter._replace(then=partial(self._propose_next, entry, waiter, rest, marked, after))
+            entry, after = first, b""
         elif marked:
             self._is_batch_marked = True
         if waiter.deadline < self._deadline:
             self._deadline = waiter.deadline
         self.batch.append(entry)
         self._concerned.append(waiter)
+        if after:
+            self.add_own(after, lambda: None)
 
     def add_all(self, entries: list[bytes], waiters: list[Waiter]) -> None:
         """Queue one entry for each waiter. The caller has checked that they fit within `limit`."""
@@ -93,7 +98,7 @@ class Proposals:
         self._concerned += waiters
 
     def _propose_next(
-        self, entry: bytes, waiter: Waiter, before: Sequence[bytes], marked: bool, body: ReplyBody
+        self, entry: bytes, waiter: Waiter, before: Sequence[bytes], marked: bool, after: bytes, body: ReplyBody
     ) -> None:
         """Propose the next entry after a preceding command has returned `body`. An error goes to
         the client; a retry generates the preceding commands again."""
@@ -101,7 +106,7 @@ class Proposals:
             self._replies.send_to(waiter, body)
             return
         try:
-            self.add(entry, waiter, before, marked=marked)
+            self.add(entry, waiter, before, marked=marked, after=after)
         except BusyError as error:
             self._replies.send_to(waiter, error_body(error))
 

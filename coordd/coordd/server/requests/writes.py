@@ -32,6 +32,7 @@ from coordd.messages.command import (
     DecideTransaction,
     DestroySession,
     Done,
+    ExpireClients,
     Failure,
     ForceLockRelease,
     KvDelete,
@@ -48,11 +49,12 @@ from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command, pac
 from coordd.messages.footprint import footprint
 from coordd.messages.groups import AddGroup
 from coordd.messages.key_versions import EnableVersions
-from coordd.messages.keyspace import KvChange
+from coordd.messages.keyspace import KvChange, SetHistory
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
-from coordd.messages.mirror import FollowKeys
+from coordd.messages.mirror import FollowKeys, PromoteKeys
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Transacted
+from coordd.messages.timeline import BringPast
 from coordd.messages.versioned_fields import known_fields, without_dispensable
 from coordd.messages.write_batch import WriteBatch
 from coordd.raft.output import Refusal
@@ -209,7 +211,22 @@ class Writes:
                 self._versions_term = self._node.raft.replica.term
             if write.before or self._needs_author():  # versions may be enabled between its entries
                 author = pack_author(write.accessor or ANONYMOUS)
-        self._add(write.body, write.raw, write.waiter, write.now, write.before, author=author, marked=marked)
+        # A new watch history reports its next index as the compaction hint, and clients resume after the hint.
+        # An empty entry takes that index, so that they skip no write.
+        after = ExpireClients(self._node.raft.replica.term, ()) if self._may_begin_history(write.command) else None
+        self._add(
+            write.body, write.raw, write.waiter, write.now, write.before, author=author, marked=marked, after=after
+        )
+
+    def _may_begin_history(self, command: Command) -> bool:
+        match command:
+            case SetHistory(first_use=True) | PromoteKeys():
+                return not self._node.machine.has_watch_history
+            case SetHistory(enabled=True) | BringPast(history=SetHistory()):
+                return True
+            case FinishRestore():
+                return self._node.machine.has_watch_history
+        return False
 
     def _handle_special(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False
@@ -399,6 +416,7 @@ class Writes:
         *,
         author: bytes = b"",
         marked: bool = False,
+        after: Command | None = None,
     ) -> None:
         client, number, lowest = body.client, body.number, body.lowest
         if not (0 <= client <= _MAX_NUMBER and 0 <= number <= _MAX_NUMBER and 0 <= lowest <= _MAX_NUMBER):
@@ -411,6 +429,7 @@ class Writes:
             waiter,
             [_entry_without_client(state_time, author + encode(earlier)) for earlier in before] if before else (),
             marked=marked,
+            after=b"" if after is None else _entry_without_client(state_time, encode(after)),
         )
 
     def _stamped(self, command: Command, authorizer: Authorizer) -> Command:

@@ -231,3 +231,14 @@ def test_marked_entry_that_is_never_proposed_is_not_pending(proposals: Proposals
     proposals.add(b"marked", waiter(1), marked=True)
     assert not proposals.take_batch(100.0)
     assert not proposals.has_marked(0)
+
+
+def test_entry_after_a_write_is_adjacent_even_with_preceding_commands(proposals: Proposals) -> None:
+    proposals.add(b"write", waiter(1), [b"before"], after=b"after")
+    assert proposals.batch == [b"before"]
+    proposals.proposed(Accepted(first=5, count=1, term=2), "")
+    then = proposals._waiting[5][1].then
+    assert then is not None
+    then(Written(Done(5)))
+    add(proposals, 2)
+    assert proposals.batch == [b"write", b"after", b"e2"]
