@@ -1,44 +1,42 @@
 """Follow the watch history for `coordctl watch --changes`, from a saved position or `--since`."""
 
+import math
+import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
+from itertools import chain
 
-from coordd.client import AnyClient, Changes
-from coordd.client._sync.following import retry_transient
-from coordd.client.procedures.changes import Following, begin
-from coordd.errors import CompactedError
+from coordd.client import AnyClient, Changes, settings
+from coordd.client._sync.changes import start_and_changes
+from coordd.client.protocol.blocking_query import RepeatedRead
+from coordd.errors import CompactedError, CoorddError
 from coordd_cli.watching.changes import Seen
 
 
-def resume(client: AnyClient, prefix: str, saved: Seen, since: int | None) -> Iterator[Changes]:
+def resume(
+    client: AnyClient, prefix: str, saved: Seen, since: int | None, *, is_single_key: bool = False
+) -> Iterator[Changes]:
     """Yield the starting position, without events, and then every write after it.
 
     The later of `saved` and `since` is the start, so a restart with the same options continues from `saved`.
-    `since` also replaces a saved position that the cluster rejects. Raises: as `Client.changes`.
+    `since` also replaces a saved position that the cluster rejects. Raises: the permanent errors of `Client.changes`.
     """
-    if obstacle := client.agent_obstacle():
-        raise obstacle
+    open_at, position = partial(_open, client, prefix, is_single_key), Changes(saved.index, (), saved.cluster)
     if saved.index and since is None:
-        return _open(client, prefix, saved.index, saved.cluster)
+        return open_at(position)
     if saved.index and since is not None and saved.index >= since:
         with suppress(CompactedError):
-            return _open(client, prefix, saved.index, saved.cluster)
-    return _open(client, prefix, since, "")
+            return open_at(position)
+    return open_at(since)
 
 
-def _open(client: AnyClient, prefix: str, index: int | None, cluster: str) -> Iterator[Changes]:
-    """Read the first page at once, so that only a position that the cluster accepts is saved."""
-    now = client.follow(begin(prefix, index))
-    start = now.index if isinstance(now, Changes) else now
-    following = Following(prefix, Changes(start, (), cluster), previous=False)
-
-    def next_page() -> list[Changes]:
-        return list(following.take(retry_transient(client.ask, following.next())))
-
-    def writes(first_page: list[Changes]) -> Iterator[Changes]:
-        yield Changes(start, (), following.cluster_id)
-        yield from first_page
-        while True:
-            yield from next_page()
-
-    return writes(next_page())
+def _open(client: AnyClient, prefix: str, is_single_key: bool, since: Changes | int | None) -> Iterator[Changes]:
+    """Wait until the cluster has accepted the position, and log an outage meanwhile."""
+    attempts = RepeatedRead(settings.clock(), wait_s=math.inf)
+    while True:
+        stream = start_and_changes(client, prefix, since, is_single_key=is_single_key)
+        try:
+            return chain([next(stream)], stream)
+        except CoorddError as error:
+            time.sleep(attempts.failed(error, settings.clock()))

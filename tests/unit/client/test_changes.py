@@ -3,6 +3,7 @@
 import pytest
 
 from coordd.client.procedures.changes import Changes, Following
+from coordd.client.protocol.routing import INDEXES
 from coordd.errors import CompactedError
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair
@@ -30,3 +31,9 @@ def test_older_servers_do_not_report_their_cluster_id() -> None:
         for changes in following.take(page(revision, cluster))
     ]
     assert indexes == [4, 5, 6]
+
+
+@pytest.mark.parametrize("offset", [0, 2 * INDEXES])
+def test_compaction_hint_has_the_offset_of_the_raft_group(offset: int) -> None:
+    error = Following("a", offset + 3, previous=False).with_group_offset(CompactedError("watch from revision 9", "9"))
+    assert (int(error.hint), error.text.endswith(f"revision {offset + 9}")) == (offset + 9, True)

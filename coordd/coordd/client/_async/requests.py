@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from coordd.client import request_types
+from coordd.client._async.changes import start_and_changes
 from coordd.client._async.election import AsyncElection
-from coordd.client._async.following import results, retry_transient
+from coordd.client._async.following import results
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.run import follow_async
@@ -30,7 +31,7 @@ from coordd.client.arguments import (
     require_decodable,
     wrong_type,
 )
-from coordd.client.procedures.changes import Changes, Following, begin
+from coordd.client.procedures.changes import Changes
 from coordd.client.procedures.deletion import delete_tree
 from coordd.client.procedures.pages import Pages
 from coordd.client.procedures.steps import Steps
@@ -198,27 +199,27 @@ class AsyncRequests(ABC):
         await self.follow(delete_tree(as_str("prefix", prefix)))
 
     async def changes(
-        self, prefix: str = "", *, since: Index | Changes | None = None, previous: bool = False
+        self, prefix: str = "", *, since: Index | Changes | str | None = None, previous: bool = False
     ) -> AsyncIterator[Changes]:
         """Watch a prefix: yield each change exactly once and in order, starting after the index
-        `since`, or now if it is None. With `previous`, each event includes the key's previous
-        state.
+        `since`. If it is None, the changes start at the first iteration, not at the call. To miss
+        nothing after a list, pass the `index` of `read(KvList(prefix))`. With `previous`, each event
+        includes the key's previous state.
 
         The iteration continues until the caller stops it, even while there is no leader. To resume
         later, pass the last processed `Changes` as `since`, or its `index`. The index alone can't
         detect that the cluster was bootstrapped again in the meantime.
 
         Raises: CompactedError if the changes have been compacted, the keys have moved to their own
-        cluster, or the cluster was bootstrapped again. Reread the keys, and resume from the index
-        in the error's `hint`. HistoryOffError if an operator has disabled the watch history.
+        cluster, or the cluster was bootstrapped again. Reread the keys, and then pass the error's
+        `hint` as `since`. HistoryOffError if an operator has disabled the watch history.
         """
         prefix, previous = as_str("prefix", prefix), as_bool("previous", previous)
-        since = since if isinstance(since, Changes) else optional(as_int, "since", since)
-        if obstacle := await self.agent_obstacle():
-            raise obstacle
-        following = Following(prefix, await self.follow(begin(prefix, since)), previous=previous)
-        while True:
-            for changes in following.take(await retry_transient(self.ask, following.next())):
+        if isinstance(since, str) and since.isdecimal():
+            since = int(since)
+        start = since if isinstance(since, Changes) else optional(as_int, "since", since)
+        async for changes in start_and_changes(self, prefix, start, previous=previous):
+            if changes.events:
                 yield changes
 
     async def write(

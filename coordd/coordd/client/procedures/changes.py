@@ -15,7 +15,7 @@ from coordd.client.procedures.steps import Steps
 from coordd.client.protocol.blocking_query import SLOW_WAIT_S
 from coordd.client.protocol.routing import INDEXES, cluster_of
 from coordd.client.request_types import ClientRequest
-from coordd.errors import CompactedError, FutureRevisionError, HistoryOffError
+from coordd.errors import CompactedError, DeniedError, FutureRevisionError, HistoryOffError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Done
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
@@ -34,13 +34,18 @@ class Changes:
     """Id of the cluster to which the index belongs."""
 
 
-def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
+def begin(prefix: str, since: Index | Changes | None, *, is_single_key: bool = False) -> Steps[Index | Changes]:
     """Return the start position. Enable the watch history unless an operator has already configured it.
-    Raises: HistoryOffError if an operator has disabled it."""
+    Raises: HistoryOffError if an operator has disabled it; DeniedError if it is off and the token may only read."""
+    end = None if is_single_key else prefix_end(prefix)
     try:
-        result = yield request_types.read(ListKvEvents(prefix, prefix_end(prefix), AFTER_ALL_REVISIONS))
+        result = yield request_types.read(ListKvEvents(prefix, end, AFTER_ALL_REVISIONS))
     except HistoryOffError:
-        done = yield request_types.write(SetHistory(first_use=True))
+        try:
+            done = yield request_types.write(SetHistory(first_use=True))
+        except DeniedError as error:
+            advice = "the watch history is off: ask an operator to run `coordctl operator history on`"
+            raise DeniedError(f"{error.text}, and {advice}", error.hint, error.reason) from None
         if not request_types.expect(done, Done).ok:
             raise HistoryOffError(
                 "the watch history is disabled: enable it with `coordctl operator history on`"
@@ -51,13 +56,13 @@ def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
 
 
 class Following:
-    """The position of a reader in the history of the keys with one prefix."""
+    """The position of a reader in the history of the keys with one prefix, or of a single key."""
 
-    def __init__(self, prefix: str, since: Index | Changes, *, previous: bool) -> None:
+    def __init__(self, prefix: str, since: Index | Changes, *, previous: bool, is_single_key: bool = False) -> None:
         index, self._cluster_id = (since.index, since.cluster) if isinstance(since, Changes) else (since, "")
         self._cluster, revision = divmod(index, INDEXES)
         """The number of the cluster to which the revisions belong; see `routing.cluster_of`."""
-        self._query = ListKvEvents(prefix, prefix_end(prefix), revision, previous=previous)
+        self._query = ListKvEvents(prefix, None if is_single_key else prefix_end(prefix), revision, previous=previous)
         self._index: Index = 0
         """Index of the last answer, for a blocking read. 0 if there may be more events already."""
         self._open: tuple[KvEvent, ...] = ()
@@ -70,6 +75,14 @@ class Following:
 
     def next(self) -> ClientRequest[ReadResult]:
         return request_types.read(self._query, index=self._index, wait=SLOW_WAIT_S)
+
+    def with_group_offset(self, error: CompactedError) -> CompactedError:
+        """Return a server's error with an index that `since` accepts. A Raft group names its own revision."""
+        if not (self._cluster and error.hint.isdecimal()):
+            return error
+        index = self._cluster * INDEXES + int(error.hint)
+        text = f"the changes have been compacted: read the keys again, then watch from revision {index}"
+        return CompactedError(text, str(index), error.reason)
 
     def take(self, answer: ReadResult) -> Iterator[Changes]:
         """Yield the changes on a page, holding back a write that continues on the next page.
