@@ -182,7 +182,8 @@ class _Watch:
 
         seen, client = self._load(), self._call.lasting_link.client
         backoff = retry_backoff()
-        for batch in resume(client, name.removesuffix("*"), seen, since):
+        is_single_key = bool(name) and not name.endswith("*")
+        for batch in resume(client, name.removesuffix("*"), seen, since, is_single_key=is_single_key):
             changes = changes_of(batch.events, name)
             while changes and (seconds := backoff.after(self._act(batch.index, changes, []))) is not None:
                 time.sleep(seconds)
