@@ -1,19 +1,28 @@
 """Runs `procedures/changes.py`, for `changes()` and `coordctl watch --changes`."""
 
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeVar
 
 from coordd.client._async.following import retry_transient
 from coordd.client.procedures.changes import Changes, Following, begin
-from coordd.errors import CompactedError
+from coordd.client.procedures.steps import Steps
+from coordd.client.request_types import ClientRequest
+from coordd.errors import CompactedError, ConflictError
 from coordd.types import Index
 
-if TYPE_CHECKING:
-    from coordd.client._async.requests import AsyncRequests
+T = TypeVar("T")
+
+
+class _Client(Protocol):
+    async def agent_obstacle(self) -> ConflictError | None: ...
+
+    async def ask(self, ask: ClientRequest[T]) -> T: ...
+
+    async def follow(self, steps: Steps[T]) -> T: ...
 
 
 async def start_and_changes(
-    client: "AsyncRequests",
+    client: _Client,
     prefix: str,
     since: Index | Changes | None,
     *,
