@@ -82,7 +82,7 @@ SHARED: dict[str, Any] = {
 """The options of every command, by the names of their parameters."""
 _LINUX_ONLY = ("dev", "demo", "setup", "install-units")
 _STREAMING = ("template", "watch")
-"""Commands whose warnings can't wait for the exit."""
+"""Commands whose warnings can't wait for the exit, except with --once."""
 _LOCKING = ("elect", "lock")
 """Commands that handle a rate limit themselves, within their own deadlines."""
 _AGENT_POLL_S = 0.5
@@ -195,11 +195,12 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
             resolved = resolve(context.obj, os.environ, user_file(os.environ), system_file())
             call = Call(resolved, retries_rate_limited=name not in _LOCKING)
             render = call.render
-            if name not in _STREAMING:
+            if name not in _STREAMING or kwargs.get("once"):
                 render.defer_warnings()
             if not isinstance(context.command, TyperGroup):  # a noun without a verb runs its listing, which warns
                 warn_of_overridden_options(context, render)
                 render.note(resolved.token_warning)
+                render.note(resolved.tls_warning)
             if name in _LINUX_ONLY:
                 require_linux(f"`coordctl {name}`")
             for warning in likely_mistakes.missing_values(context):

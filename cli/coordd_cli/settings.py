@@ -56,6 +56,7 @@ CONSUL = {
 """Environment variables of Consul's clients, by the setting that they give if nothing else does."""
 _CONSUL_HTTPS = "CONSUL_HTTP_SSL"
 """Selects https for an address without a scheme."""
+_TLS_KEYS = ("http_ca_file", "http_ca_dir", "http_cert_file", "http_key_file", "http_server_name")
 _FILE_RANKS = (2, 3)
 """The positions of the user's and the system's file among the sources in `resolve`."""
 _SYSTEM_SOCKET = Path("/run/coordd/agent.sock")
@@ -189,6 +190,17 @@ class Resolved:
             return ""
         return (
             f"warning: {file} is ignored because {token} is set, but Consul's CLI prefers the file; unset one of them"
+        )
+
+    @property
+    def tls_warning(self) -> str:
+        """Return a warning if TLS is configured, but the agent's address has no scheme, or ""."""
+        key = next((key for key in _TLS_KEYS if getattr(self.settings, key)), None)
+        if key is None or not self.over_http or "://" in self.settings.http:
+            return ""
+        return (
+            f"warning: requests to the agent ignore {key} ({self.source(key)}) and are not encrypted; "
+            f"begin the address in {self.source('http')} with https://"
         )
 
     def read_token(self) -> str:

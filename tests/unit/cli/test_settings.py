@@ -56,6 +56,22 @@ def test_consul_variables_apply_when_nothing_else_is_set(
     assert resolved.settings.http == environ.get("COORD_HTTP", "127.0.0.1:8500")
 
 
+@pytest.mark.parametrize(
+    ("environ", "source"),
+    [
+        ({"COORD_HTTP": "h1:8501", "COORD_HTTP_CA_FILE": "/ca.pem"}, "COORD_HTTP_CA_FILE"),
+        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CLIENT_CERT": "/ann.pem"}, "CONSUL_CLIENT_CERT"),
+        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CACERT": "/ca.pem", "CONSUL_HTTP_SSL": "true"}, ""),
+        ({"COORD_HTTP": "http://h1:8500", "COORD_HTTP_CA_FILE": "/ca.pem"}, ""),
+        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CACERT": "/ca.pem", "COORD_AGENT": "/a"}, ""),
+        ({"COORD_HTTP": "h1:8500"}, ""),
+    ],
+)
+def test_tls_setting_for_an_address_without_a_scheme_warns(environ: dict[str, str], source: str) -> None:
+    warning = resolve({}, environ, NOWHERE, NOWHERE).tls_warning
+    assert warning.startswith("warning: ") and source in warning if source else not warning
+
+
 def test_consul_https_variables() -> None:
     consul = {
         "CONSUL_HTTP_ADDR": "10.0.0.1:8501/sub",
