@@ -240,13 +240,13 @@ class _Run:
                 self._subscriber.perform(action)
 
     def _read_again(self) -> None:
-        """Read the templates and the token file again."""
+        """Read the templates and the credentials again."""
         for target in self._targets:
             try:
                 target.read_again()
             except ConfigError as error:
                 self._call.render.note(f"{error}; the previous template is used until this is fixed")
-        self._call.resolved.reread_token()
+        self._subscriber.reload()
         self._core.reload([target.template.render for target in self._targets])
 
     def _write_all(self, files: "Sequence[File]") -> None:

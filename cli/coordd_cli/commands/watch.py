@@ -150,7 +150,7 @@ class _Watch:
         while True:
             if reload.due:
                 reload.due, retry_at = False, -math.inf
-                self._call.resolved.reread_token()
+                subscriber.reload()
             subscriber.step()
             if query in latest.errors:
                 raise latest.errors[query]

@@ -113,6 +113,8 @@ class _Feed:
     source: AnyQuery
     queries: tuple[AnyQuery, ...]
     is_polled: bool
+    consistency: Consistency = "default"
+    """Of its polls."""
     number: int = 0
     """Of the subscription or the next poll."""
     subscription: Subscription | None = None
@@ -135,8 +137,8 @@ class Latest:
     """The newest result of each query. Call `step` after each event, and at `next_deadline`.
 
     With `lasting`, an unreachable datacenter is not an error, because it may come back.
-    `about_token` names the token in messages. With `is_consistent`, each query is a linearizable read
-    and not a subscription, and a failed read is not repeated.
+    `about_token` names the token in messages. With `is_consistent`, the caller must call
+    `begin_consistent_reads` before it acts on the results.
     """
 
     def __init__(
@@ -155,7 +157,7 @@ class Latest:
         self.is_filtered = False
         """Whether ACLs have filtered any result."""
         self._lasting, self._about_token, self._max_subscriptions = lasting, about_token, max_subscriptions
-        self._is_consistent = is_consistent
+        self._is_consistent, self._reads_consistently = is_consistent, False
         self._planner = Planner()
         self._wanted: frozenset[AnyQuery] = frozenset()
         self._suspended: dict[AnyQuery, Result] = {}
@@ -214,11 +216,20 @@ class Latest:
 
     def reconnected(self, max_subscriptions: int, now: float) -> None:
         """Plan and open all sources again, for a new connection. The results stay."""
-        for feed in self._feeds.values():
-            self._close(feed)
-        self._feeds, self._unanswered, self._max_subscriptions = {}, set(), max_subscriptions
-        self._plan(now)
-        self._check_at = now + CHECK_S  # the ages are unknown until `subscribed`
+        self._max_subscriptions = max_subscriptions
+        self._restart(now)
+
+    def begin_consistent_reads(self, now: float) -> bool:
+        """Drop all results and use linearizable reads from now on, if `is_consistent` still requires
+        that. Return whether the results were dropped.
+
+        A failed linearizable read is final. Until this call, the subscriptions wait for data
+        without a deadline, as a host that boots needs."""
+        if not self._is_consistent or self._reads_consistently:
+            return False
+        self._reads_consistently, self.results, self._suspended = True, {}, {}
+        self._restart(now)
+        return True
 
     def subscribed(self, number: int, subscription: Subscription) -> None:
         if feed := self._by_number.get(number):
@@ -254,9 +265,7 @@ class Latest:
         while self._polls and self._polls[0][0] <= now and len(self._polls_in_flight) < MAX_POLLS_IN_FLIGHT:
             if feed := self._by_number.get(number := heapq.heappop(self._polls)[1]):
                 self._polls_in_flight.add(number)
-                consistency: Consistency = "stale" if datacenter_of(feed.source) else "default"
-                consistency = "consistent" if self._is_consistent else consistency
-                self._actions.append(Read(number, feed.source, consistency))  # type: ignore[arg-type]  # no topology
+                self._actions.append(Read(number, feed.source, feed.consistency))  # type: ignore[arg-type]  # no topology
         actions, self._actions = self._actions, []
         return actions
 
@@ -267,6 +276,13 @@ class Latest:
 
     # --- sources ------------------------------------------------------------------------------------------------------
 
+    def _restart(self, now: float) -> None:
+        for feed in self._feeds.values():
+            self._close(feed)
+        self._feeds, self._unanswered = {}, set()
+        self._plan(now)
+        self._check_at = now + CHECK_S  # the ages are unknown until `subscribed`
+
     def _plan(self, now: float) -> None:
         self._must_plan = False
         plan = self._planner.plan(self._wanted)
@@ -275,9 +291,11 @@ class Latest:
             self._unanswered.discard(feed)
         free = self._max_subscriptions - sum(not feed.is_polled for feed in self._feeds.values())
         for source, queries in plan.items():
-            is_polled = (free <= 0 or self._is_consistent) and not isinstance(source, TopologyQuery)
+            is_polled = (free <= 0 or self._reads_consistently) and not isinstance(source, TopologyQuery)
             if source not in self._feeds:
-                feed = self._feeds[source] = _Feed(source, queries, is_polled)
+                usual: Consistency = "stale" if datacenter_of(source) else "default"
+                consistency: Consistency = "consistent" if self._reads_consistently else usual
+                feed = self._feeds[source] = _Feed(source, queries, is_polled, consistency)
                 self._unanswered.add(feed)
                 self._open(feed, now)
                 free -= not is_polled
@@ -333,8 +351,11 @@ class Latest:
         return error.retryable
 
     def _on_error(self, feed: _Feed, error: CoorddError, now: float) -> None:
-        if self._is_consistent and error.retryable:
-            self._fail(feed, error)
+        if self._reads_consistently and error.retryable:
+            for pending in {feed, *self._unanswered}:  # each would take another timeout
+                self._fail(pending, error)
+        elif feed.consistency == "consistent" and isinstance(error, ConflictError) and not is_batch(feed.source):
+            feed.consistency = "default"  # a list that is read in pages and keeps changing has no snapshot
         elif self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
             self._last_error = error
             feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
@@ -478,7 +499,9 @@ class Latest:
             self._reported.add("stale")
             error = oldest.subscription.error if oldest.subscription else self._last_error
             reason = f" ({error})" if error and not isinstance(error, NoLeaderError) else ""
-            return [Note(("" if self._lasting else "warning: ") + stale_warning(age) + reason)]
+            # JSON output defers a warning until the exit, so the note about a wait has no such prefix.
+            prefix = "warning: " if self.is_complete and not self._lasting else ""
+            return [Note(prefix + stale_warning(age) + reason)]
         if not age and "stale" in self._reported:
             self._reported.remove("stale")
             return [Note(CURRENT_AGAIN)]

@@ -8,8 +8,9 @@ from functools import partial
 from coordd.client import Client, request_types, settings
 from coordd.client.any_client import AnySubscribed
 from coordd.client.background import subscription_log
-from coordd.errors import CoorddError, TransportError
+from coordd.errors import ConfigError, CoorddError, TransportError
 from coordd_cli.call import Call
+from coordd_cli.connect import tls_of
 from coordd_cli.watching.latest import (
     MAX_HTTP_SUBSCRIPTIONS,
     MAX_SUBSCRIPTIONS,
@@ -67,6 +68,19 @@ class Subscriber:
             self._subscriptions.popitem()[1].close()
         self._call.close()
 
+    def reload(self) -> None:
+        """Read the token file and the TLS files again. The results stay."""
+        self._call.resolved.reread_token()
+        if isinstance(self._client, Client) or not self._client.agent.startswith("https:"):
+            return
+        try:
+            tls_of(self._call.settings).context()
+        except ConfigError as error:
+            self._call.render.note(f"warning: {error}; the previous TLS files are used until this is fixed")
+            return
+        self._reconnect()
+        self.latest.token_changed(self.now())  # unlike `reconnected`, this keeps the results usable in an outage
+
     def wait(self, deadline: float) -> None:
         """Wait until a reply has arrived, or until the deadline."""
         with self._arrived:
@@ -78,6 +92,7 @@ class Subscriber:
             replies, self._replies = self._replies, {}
         if self._link.is_provisional and self._link.agent_has_started():
             self._reconnect()
+            self.latest.reconnected(self._max_subscriptions, self.now())
         if (token := self._call.resolved.read_token()) != self._token:
             self._token = token
             self.latest.token_changed(self.now())
@@ -141,7 +156,6 @@ class Subscriber:
         self._link = self._call.provisional_link
         self._client = self._link.client
         self._check_connection_at = self.now() + _CONNECTION_CHECK_S
-        self.latest.reconnected(self._max_subscriptions, self.now())
 
     def _check_connection(self) -> None:
         self._check_connection_at = self.now() + _CONNECTION_CHECK_S

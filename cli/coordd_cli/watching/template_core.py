@@ -209,7 +209,10 @@ class TemplateCore:
             keeps_keys = not is_mixed and not any(map(reads_keys, missing))
             self._pinned = {query: results[query] for query in asked - missing if keeps_keys or not reads_keys(query)}
             return
-        self._pinned, self._render_at = {}, math.inf
+        self._pinned = {}
+        if latest.begin_consistent_reads(now):
+            return
+        self._render_at = math.inf
         if is_mixed and not self._has_warned_of_mixing:
             self._has_warned_of_mixing = True
             self._actions.append(Note(_MIXED))

@@ -1,5 +1,6 @@
 """Tests templates and watches as an ordinary user runs them: over HTTP, with a restricted token."""
 
+import json
 import signal
 import subprocess
 import sys
@@ -13,12 +14,13 @@ import pytest
 
 from coordd.client import Client
 from coordd.messages import command as c
-from coordd.processes.children import clean_environment
+from coordd.processes.children import clean_environment, hold_port
 from coordd.testing import Cluster
+from tests.support.certificates import issue
 from tests.support.state.harness import hashed
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import coordctl
-from tests.unit.cli.support import running
+from tests.unit.cli.support import COORDCTL, running
 
 RULES = '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}, "key_prefix": {"app/": "read"}}'
 HANG = "while kill -0 $PPID 2>&-; do sleep 1; done"
@@ -171,6 +173,57 @@ def test_single_run_in_an_outage_warns_or_fails(site: Site, tmp_path: Path) -> N
             assert (done.returncode, done.stdout, done.stderr.count("may be outdated")) == (0, "old0", 1)
             done = coordctl(*consistent, "--timeout", "1", environment=environment)
             assert (bool(done.returncode), done.stdout) == (True, "")
+        done = coordctl(*consistent, "--timeout", "1", "-o", "json", environment=site.socket)
+        assert json.loads(done.stderr)["exit"] == done.returncode
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("transport", ["http", "socket"])
+def test_consistent_single_run_waits_without_data(site: Site, tmp_path: Path, transport: str) -> None:
+    (source := tmp_path / "in").write_text('{{key("app/x")}}')
+    site.root.write(c.KvPut("app/x", b"1"))
+    site.cluster.servers[0].kill()
+    command = [*COORDCTL, "template", f"{source}:-", "--once", "--consistency", "consistent", "--timeout", "8"]
+    with ExitStack() as stack:
+        stderr = stack.enter_context((tmp_path / "stderr").open("wb"))
+        process = subprocess.Popen(command, env=getattr(site, transport), stdout=subprocess.PIPE, stderr=stderr)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        wait_for(lambda: process.poll() or "may be outdated" in content(tmp_path / "stderr"), "the warning")
+        site.cluster.servers[0].start()
+        assert (process.communicate(timeout=TIMEOUT_S)[0], process.returncode) == (b"1", 0)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["watch", "template"])
+def test_sighup_reloads_tls_files(tmp_path: Path, kind: str) -> None:
+    (source := tmp_path / "in").write_text('{{key("x")}}')
+    arguments = ("watch", "kv", "x") if kind == "watch" else ("template", f"{source}:-")
+    ca, trusted = issue(tmp_path / "ca.pem", None), issue(tmp_path / "trusted.pem", None)
+    certificate = issue(tmp_path / "agent.pem", ca, "localhost")
+    with ExitStack() as stack:
+        cluster, port = stack.enter_context(Cluster(1)), hold_port(stack)
+        tls = {"address": f"127.0.0.1:{port}", "cert_file": certificate, "key_file": certificate.with_suffix(".key")}
+        stack.enter_context(cluster.agent(settings={"http": {"address": f"127.0.0.1:{hold_port(stack)}", "tls": tls}}))
+        client = stack.enter_context(cluster.client(timeout=TIMEOUT_S))
+        client.kv_put("x", b"first")
+        environment = clean_environment(
+            tmp_path,
+            COORD_HTTP=f"https://127.0.0.1:{port}",
+            COORD_HTTP_CA_FILE=str(trusted),
+            COORD_HTTP_SERVER_NAME="localhost",
+        )
+        stderr, process = stack.enter_context(running(environment, tmp_path, *arguments))
+        wait_for(lambda: "can't be reached" in stderr.read_text(), "the refused certificate")
+        trusted.write_bytes(ca.read_bytes())
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: "first" in content(tmp_path / "out"), "the new CA")
+
+        trusted.unlink()
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: "previous TLS files" in stderr.read_text(), "the warning")
+        client.kv_put("x", b"second")
+        wait_for(lambda: "second" in content(tmp_path / "out"), "the next change")
 
 
 @pytest.mark.extended
@@ -248,3 +301,14 @@ def test_lasting_commands_find_an_agent_that_starts_later(site: Site, tmp_path: 
             return [name for name in commands if not content(tmp_path / f"{name}.out")]
 
         wait_for(lambda: not waiting(), "the outputs")
+
+
+def test_warning_about_unused_tls_files_keeps_json_parseable(site: Site, tmp_path: Path) -> None:
+    (source := tmp_path / "in").write_text('{{key("secret")}}')
+    address = site.http["CONSUL_HTTP_ADDR"].removeprefix("http://")
+    environment = site.http | {"CONSUL_HTTP_ADDR": address, "CONSUL_CACERT": "/nonexistent/ca.pem"}
+    done = coordctl("kv", "list", "app/", "-o", "json", environment=environment)
+    assert (json.loads(done.stdout), done.stderr.count("not encrypted")) == ([], 1)
+    for arguments in (("kv", "get", "secret"), ("template", f"{source}:-", "--once")):
+        error = json.loads(coordctl(*arguments, "-o", "json", environment=environment).stderr)
+        assert (error["error"], "not encrypted" in error["warnings"][0]) == ("denied", True)

@@ -54,7 +54,14 @@ class Driver:
         steps = tuple(c.Step(change=c.KvPut(key, str(value).encode())) for key, value in values.items())
         self.server.write_all(c.Transaction(steps), token="root-secret")
 
-    def start(self, *texts: str, consul: bool = True, max_subscriptions: int = 64, **options: object) -> None:
+    def start(
+        self,
+        *texts: str,
+        consul: bool = True,
+        max_subscriptions: int = 64,
+        is_consistent: bool = False,
+        **options: object,
+    ) -> None:
         def load(number: int, text: str):
             (path := self.directory / f"template{number}").write_text(text)
             template = ConsulTemplate(path, lambda _: "dc1") if consul else Template(path)
@@ -65,7 +72,7 @@ class Driver:
 
             return render
 
-        self.latest = Latest(max_subscriptions=max_subscriptions)
+        self.latest = Latest(max_subscriptions=max_subscriptions, is_consistent=is_consistent)
         self.core = TemplateCore([load(*item) for item in enumerate(texts)], self.latest, **options)
         self.settle()
 

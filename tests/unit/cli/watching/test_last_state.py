@@ -40,6 +40,8 @@ class Simulation:
     "fail" or "kill", each after its effect, or "refuse" without an effect.
     """
 
+    agent = "http://simulated"
+
     def __init__(self, kind: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kind, self.directory, self.now = kind, directory, 0.0
         self.state: State = A

@@ -8,7 +8,7 @@ import pytest
 from coordd.access.authorizer import Authorizer
 from coordd.access.rules import parse_rules
 from coordd.client.protocol.visibility import classify
-from coordd.errors import BusyError, DeniedError, NoLeaderError, NoPathError
+from coordd.errors import BusyError, ConflictError, DeniedError, NoLeaderError, NoPathError
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd_cli.watching.remote import RemoteQuery
@@ -236,3 +236,41 @@ def test_partition_does_not_freeze_a_template_that_drops_a_remote_key(driver: Dr
         driver.put({"app/mode": mode})
         driver.advance(1)
     assert driver.outputs == ["both 12", "failover 1", "local 1"]
+
+
+def start_consistent_run(driver: Driver, failure: Exception | None) -> None:
+    """Start a run that has a view of its keys but none of its service. Consistent reads return `failure`."""
+
+    def intercept(query, reply):
+        if failure and any(read.query == query and read.consistency == "consistent" for read in driver.reads):
+            return failure
+        return None if isinstance(query, q.ServiceHealth) and driver.now < 30 else reply
+
+    driver.put({"app/x": "old"})
+    driver.intercept = intercept
+    driver.start('{{range ls "app"}}{{.Value}}{{end}}' + WEB, is_consistent=True, once=True)
+    driver.advance(29)
+    assert not driver.written
+
+
+def test_consistent_run_waits_for_all_data_and_reads_it_again(driver: Driver) -> None:
+    start_consistent_run(driver, None)
+    driver.put({"app/x": "new"})
+    for subscription in driver.subscriptions.values():
+        if isinstance(subscription.query, q.KvList):
+            subscription.last = driver.ask(subscription.query)  # the view lags
+    driver.advance(1)
+    assert (driver.outputs, driver.core.is_done) == (["new"], True)
+
+
+def test_consistent_run_fails_instead_of_writing_old_data(driver: Driver) -> None:
+    start_consistent_run(driver, NoLeaderError())
+    with pytest.raises(NoLeaderError):
+        driver.advance(1)
+    assert not driver.written
+
+
+def test_consistent_run_reads_a_list_without_a_snapshot_from_the_leader(driver: Driver) -> None:
+    start_consistent_run(driver, ConflictError("the keys keep changing"))
+    driver.advance(3)
+    assert driver.outputs == ["old"]
