@@ -32,6 +32,7 @@ from coordd.client.background import subscription_log
 from coordd.client.connections import forks, green
 from coordd.client.connections.links import AllLinks
 from coordd.client.freshness import Freshness
+from coordd.client.protocol.call_errors import abandoned_error
 from coordd.client.protocol.calls import Call
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
@@ -240,7 +241,8 @@ class Client(AnyClient):
         return frozenset(self._core.root.servers.up)
 
     def close(self) -> None:
-        """Close the connections. Pending calls and subscriptions fail with TransportError."""
+        """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
+        write may still take effect."""
         if self._process != os.getpid():  # the connections and threads are the parent's
             self._closing = True
             return
@@ -405,7 +407,7 @@ class Client(AnyClient):
         self._run_inbox(settings.clock())
         self._deliver()  # results that were ready when an iteration failed
         for call in self._core.abandon():
-            _end(call, failure)
+            _end(call, abandoned_error(call.policy, str(failure)))
         for subscription in self._core.abandon_subscriptions():
             if isinstance(subscription.context, Subscribed):
                 self._enqueue((subscription.context, failure))

@@ -337,14 +337,14 @@ def test_subscription_works_after_a_thread_could_not_start(monkeypatch: pytest.M
 def test_close_fails_pending_calls() -> None:
     with fake_server(silent) as server:
         client = Client([server.target], timeout=60)
-        future = client.start(request_types.read(KvGet("k")))
+        read, write = client.start(request_types.read(KvGet("k"))), client.start(request_types.write(KvPut("k", b"")))
         wait_for(lambda: bool(server.seen))
         client.close()
         client.close()
-        with pytest.raises(TransportError, match="closed"):
-            future.result(60)
-        with pytest.raises(TransportError, match="closed"):
-            client.kv_get("k")
+        for call, has_effect in (read.result, False), (write.result, True), (lambda: client.kv_put("k", ""), False):
+            with pytest.raises(TransportError, match="closed") as caught:
+                call()
+            assert (caught.value.may_have_taken_effect, caught.value.retryable) == (has_effect, False)
 
 
 def test_closing_notifies_subscribers() -> None:
