@@ -83,6 +83,10 @@ HttpSubscribed = LongPoll
 """A subscription, as returned by `HttpClient.subscribe`."""
 
 
+def _create_executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(AT_ONCE, "coordd-http", silence_exit_in_child)
+
+
 class HttpClient(AnyClient):
     """A client that asks an agent over HTTP or HTTPS.
 
@@ -121,7 +125,7 @@ class HttpClient(AnyClient):
         self._subscribed: WeakSet[HttpSubscribed] = WeakSet()
         """Subscriptions whose thread is still running."""
         self._query_log = PatchLocal(QueryLog)
-        self._executor = PatchLocal(lambda: ThreadPoolExecutor(AT_ONCE, "coordd-http", silence_exit_in_child))
+        self._executor = PatchLocal(_create_executor)
         self.renewer = Renewer(lambda ask: begin(self.ask, ask), resends=True)  # renewals don't wait for the executor
 
     def after_fork(self) -> None:
@@ -166,7 +170,8 @@ class HttpClient(AnyClient):
             )
         for subscribed in tuple(self._subscribed):
             subscribed.close()
-        self._executor.get().shutdown(wait=False, cancel_futures=True)
+        executor, self._executor = self._executor, PatchLocal(_create_executor)  # a closed client still makes calls
+        executor.get().shutdown(wait=False, cancel_futures=True)
         self._pool.close()
         self._connected = frozenset()
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from coordd.client import AsyncHttpClient, HttpClient, Tls
+from coordd.client import AsyncHttpClient, HttpClient, KvGet, Tls, request_types
 from coordd.errors import TransportError
 from tests.support.waiting import TIMEOUT_S
 
@@ -71,3 +71,10 @@ def test_early_response_to_an_upload_is_reported(kind: Any, monkeypatch: pytest.
         pytest.raises(TransportError, match="413 too large"),
     ):
         asyncio.run(client.kv_put("a", bytes(500_000)))
+
+
+def test_closed_client_still_starts_requests() -> None:
+    with peer(lambda sock: sock.sendall(b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n")) as address:
+        (client := HttpClient(address, timeout=TIMEOUT_S)).close()
+        with closing(client), pytest.raises(TransportError, match="404"):
+            client.start(request_types.read(KvGet("a"))).result()
