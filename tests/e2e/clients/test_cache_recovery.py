@@ -6,7 +6,8 @@ import signal
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from typing import Any
 import pytest
 
 from coordd.client import KvGet
-from coordd.errors import CoorddError, InvalidError, NoPathError, TransportError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NoPathError, TransportError
 from coordd.messages.command import AclPutPolicy
 from tests.e2e.clients.deployment import PREFIX, ROOT_TOKEN, Deployment, deploy
 from tests.e2e.clients.facade import Library
@@ -143,7 +144,7 @@ async def policy_is_emptied(program: Program) -> AsyncIterator[None]:
     await program.start_filled()
     before = program.cache.values
     program.allow("old")
-    await program.until_reported()
+    await program.until_reported(DeniedError)
     yield
     assert program.cache.values == before
     program.allow("old", "")
@@ -171,6 +172,8 @@ HARMLESS: tuple[Disturbance, ...] = (
     token_file_is_filled_late,
 )
 """The disturbances during which a cache must be current."""
+SLOW = (token_is_replaced, token_file_is_filled_late)
+"""The disturbances that wait for the next check of the token's rules."""
 
 
 @pytest.fixture(scope="module")
@@ -180,7 +183,13 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # SystemExit over HTTP
-@pytest.mark.parametrize("disturbance", [*HARMLESS, policy_is_emptied, result_is_too_large])
+@pytest.mark.parametrize(
+    "disturbance",
+    [
+        pytest.param(disturbance, marks=[pytest.mark.extended] if disturbance in SLOW else [])
+        for disturbance in (*HARMLESS, policy_is_emptied, result_is_too_large)
+    ],
+)
 async def test_cache_converges_or_reports(
     deployment: Deployment, disturbance: Disturbance, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -201,6 +210,7 @@ async def test_cache_converges_or_reports(
     assert disturbance is callback_exits or "a subscription has ended" not in caplog.text, "each retry would log it"
 
 
+@pytest.mark.extended
 async def test_cache_recovers_from_a_cut_link_to_its_agent(deployment: Deployment) -> None:
     async with AsyncExitStack() as stack:
         programs = [Program(deployment, variant, stack) for variant in CLIENTS]
@@ -217,10 +227,17 @@ async def test_cache_recovers_from_a_cut_link_to_its_agent(deployment: Deploymen
             await program.until_current()
 
 
+@pytest.mark.extended
 async def test_cache_recovers_from_an_outage_of_its_remote_datacenter(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Only the clients for HTTP can follow a remote datacenter."""
+
+    async def start_cache(library: Any, client: Any) -> Any:
+        with suppress(NoPathError):  # a stall cuts the WAN link
+            return await stack.enter_async_context(library.KvCache(client, ""))
+        return None
+
     async with AsyncExitStack() as stack:
         local, remote = (stack.enter_context(datacenter(name)) for name in ("dc1", "dc2"))
         join(local, remote, tmp_path / "invitation")
@@ -233,7 +250,7 @@ async def test_cache_recovers_from_an_outage_of_its_remote_datacenter(
         for variant in (variant for variant in CLIENTS if variant.is_http):
             library: Any = Library(is_async=variant.is_async, used=set())
             client = await stack.enter_async_context(getattr(library, variant.client)(agent.http, datacenter="dc2"))
-            caches.append(await stack.enter_async_context(library.KvCache(client, "")))
+            caches.append(await eventually(partial(start_cache, library, client), "the WAN link", interval_s=0.1))
         remote.servers[0].kill()
         await eventually(lambda: all(isinstance(cache.error, NoPathError) for cache in caches))
         assert all(cache.values == {"a": "1"} and cache.freshness.age() for cache in caches)
@@ -251,6 +268,7 @@ async def test_cache_reports_that_its_client_was_closed(deployment: Deployment, 
         await program.until_reported(TransportError)
 
 
+@pytest.mark.extended
 def test_subscription_ages_while_its_view_waits_for_another_callback(deployment: Deployment) -> None:
     entered, released = threading.Event(), threading.Event()
     with deployment.cluster.client(token=ROOT_TOKEN) as client:
@@ -261,7 +279,8 @@ def test_subscription_ages_while_its_view_waits_for_another_callback(deployment:
             wait_for(entered.is_set)
             client.kv_put("waiting", "1")
             wait_for(lambda: waiting.freshness.age() and "callback" in str(waiting.error))
-            wait_for(blocking.freshness.is_current)
+            # After a stall, a new server sends this subscription a view too.
+            wait_for(lambda: blocking.freshness.is_current() or (blocking.state and blocking.state.queued_at))
         finally:
             released.set()
         wait_for(lambda: waiting.error is None)
