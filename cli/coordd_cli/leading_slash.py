@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from coordd.client.protocol.routing import NO_SNAPSHOT
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 
 if TYPE_CHECKING:
+    from coordd_cli.call import Call
     from coordd_cli.connect import Link
 
 
@@ -70,14 +72,36 @@ def deletion_hint(link: "Link", name: str, *, recurse: bool) -> str:
     return ""
 
 
-def kept_slash_warning(written: Iterable[str], existing: Iterable[str] = ()) -> str:
-    """Return a warning for the first written key with a leading slash, or "". Directories that are known to have
-    had such keys, those in `existing`, get no warning."""
-    known = set(map(_top_directory, existing))
-    for key in written:
-        if stripped(key) and _top_directory(key) not in known:
-            return f"warning: {key} keeps its leading slash; {key[1:]}, which Consul's clients use, is a different key"
+def put_warning(call: "Call", created: str) -> str:
+    """Return a warning if a new key hides the stripped one from `kv get`, or "". Errors are ignored."""
+    from coordd_cli.updates.losses import OptionalReader
+
+    with suppress(CoorddError):
+        if stripped(created) and OptionalReader(call).read(KvGet(created[1:]), KvPairs).pairs:
+            return _kept_slash(created)
     return ""
+
+
+def txn_warning(call: "Call", keys: Iterable[str]) -> str:
+    """Return a warning if the first key with a slash will begin a directory that so far exists only
+    without the slash, or "". Call this before the write. Errors are ignored."""
+    from coordd_cli.updates.losses import OptionalReader
+
+    if not (key := next(filter(stripped, keys), "")):
+        return ""
+    reader, directory = OptionalReader(call), _top_directory(key)
+
+    def has_keys(prefix: str) -> bool:
+        return bool(reader.read(KvList(prefix, keys_only=True, after=NO_SNAPSHOT), Keys).keys)
+
+    with suppress(CoorddError):
+        if has_keys(directory[1:]) and not has_keys(directory):
+            return _kept_slash(key)
+    return ""
+
+
+def _kept_slash(key: str) -> str:
+    return f"warning: {key} keeps its leading slash; {key[1:]}, which Consul's clients use, is a different key"
 
 
 def _top_directory(key: str) -> str:

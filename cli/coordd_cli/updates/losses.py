@@ -63,19 +63,18 @@ def connection_options(call: Call, *, with_token: bool = True) -> list[str]:
 
 
 @contextmanager
-def of_keys(call: Call, keys: Iterable[str], advice: str) -> Iterator[Iterable[str]]:
-    """Warn after the block, which writes these keys without flags, of the flags that they had. Yield
-    the keys that were found.
+def of_keys(call: Call, keys: Iterable[str], advice: str) -> Iterator[None]:
+    """Warn after the block, which writes these keys without flags, of the flags that they had.
 
     `advice` has {} for the old flags. Unreadable keys are skipped, and more than `MAX_KEYS` are not read.
     """
     reader, distinct, old = OptionalReader(call), dict.fromkeys(keys), dict[str, int]()
     for key in distinct if len(distinct) <= MAX_KEYS else ():
         with suppress(CoorddError):  # a token may be allowed to write a key that it can't read
-            old |= {pair.key: pair.flags for pair in reader.read(KvGet(key), KvPairs).pairs}
-    yield old.keys()
+            old |= {pair.key: pair.flags for pair in reader.read(KvGet(key), KvPairs).pairs if pair.flags}
+    yield
     for key, flags in old.items():
-        warn(call, f"key {key}", [f"its flags {flags}"] if flags else [], advice.format(flags))
+        warn(call, f"key {key}", [f"its flags {flags}"], advice.format(flags))
 
 
 def read_policy(call: Call, name: str) -> PolicyInfo | None:

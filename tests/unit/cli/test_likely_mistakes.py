@@ -101,6 +101,15 @@ def test_new_key_with_a_leading_slash_gets_a_warning(cli: Cli) -> None:
     assert (cli("kv", "get", "app/a"), cli("kv", "get", "/app/a")) == ("1", "3")
 
 
+def test_script_for_etcds_keys_gets_no_warning_about_slashes(cli: Cli) -> None:
+    cli("kv", "put", "other/a", "1")
+    for run in range(2):
+        output = cli("txn", "put /jobs/running 1") + cli("kv", "put", f"/jobs/{run}", "1")
+        output += cli("txn", *(f"put /jobs/{run}/{name} 1" for name in "abcd"))
+        assert "warning" not in output
+        cli("kv", "delete", "--recurse", "/jobs/")
+
+
 def test_both_of_consuls_token_variables_get_a_warning(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     both = {**cli.environment, "CONSUL_HTTP_TOKEN": "secret", "CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
     assert "warning: CONSUL_HTTP_TOKEN_FILE is ignored" in Cli(both, cli.options)("kv", "list")

@@ -99,7 +99,7 @@ def put(
         done = call.link.write(KvPut(key, content, flags or 0, cas=cas, fence=fence), Done)
         _require(done, key, cas)
     if done.version == 1 and requested == key:
-        call.render.note(leading_slash.kept_slash_warning([key]))
+        call.render.note(leading_slash.put_warning(call, key))
     call.render.done(
         f"{key}: version {done.version}, index {done.index}", key=key, index=done.index, version=done.version
     )

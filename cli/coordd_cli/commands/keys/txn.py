@@ -59,9 +59,8 @@ def transact(
         raise UsageError("no steps on standard input; see coordctl txn --help")
     parsed = _steps(lines)
     written = [step.change.key for step in parsed if isinstance(step.change, KvPut)]
-    with losses.of_keys(
-        call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"
-    ) as existing:
+    slash_warning = leading_slash.txn_warning(call, written)
+    with losses.of_keys(call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"):
         result = call.link.client.transact(parsed)
         if isinstance(result, Done):
             if not result.ok:
@@ -70,7 +69,7 @@ def transact(
         if result.errors:
             faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
             raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
-    call.render.note(leading_slash.kept_slash_warning(written, existing))
+    call.render.note(slash_warning)
     _show(call, result)
 
 
