@@ -188,13 +188,15 @@ def _delete(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
 
 
 async def _delete_tree(request: Request, prefix: str, until: int) -> Answer:
-    async def write(step: ClientRequest[Done]) -> Done | LockGrant:
+    async def ask(step: ClientRequest[Any]) -> Done | LockGrant | wire.ReadResult:
+        if isinstance(step.body, wire.Read):
+            return await request.cluster.ask(step.body, wire.ReadResult)
         assert isinstance(step.body, wire.Write)
         done = await request.cluster.write(command_decoder.decode(step.body.command))
         request.cluster.allow(_PART_S)
         return done
 
-    await follow_async(delete_tree(prefix, until), write)
+    await follow_async(delete_tree(prefix, until), ask)
     return Answer(True)
 
 

@@ -195,7 +195,8 @@ class AsyncRequests(ABC):
 
     async def kv_delete_prefix(self, prefix: str) -> None:
         """Delete all keys with this prefix. "" deletes every key. More than 256 keys are deleted in
-        several steps, which other clients can observe. A key that changes after the first step is kept."""
+        several steps, which other clients can observe. A key that changes after the first step is kept.
+        Raises: ConflictError if the keys span Raft groups, or move between them meanwhile."""
         await self.follow(delete_tree(as_str("prefix", prefix)))
 
     async def changes(

@@ -5,19 +5,35 @@ index of the first as `until`, so the deletion spares newer keys, and ends while
 
     KvDeleteTree("a/", in_parts=True)             ->  Done(index=70, ok=False)
     KvDeleteTree("a/", in_parts=True, until=70)   ->  Done(index=75)
+
+Each Raft group has its own log, so `until` means nothing once the keys have moved. The result of a
+write does not name its cluster, so the deletion reads the shard map before and between its steps.
 """
+
+from typing import NamedTuple
 
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
-from coordd.client.protocol.routing import INDEXES
-from coordd.errors import RequestError
+from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT
+from coordd.errors import ConflictError, DeniedError, InvalidError, RequestError
 from coordd.messages import reasons
 from coordd.messages.command import Done, KvDeleteTree
+from coordd.messages.groups import Groups, ListGroups
+from coordd.messages.query import Keys, KvList
+from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
 
 _MAX_OFFSET_INDEX = 1 << 53
 """An index with a Raft group's offset fits in a JavaScript number. A higher `until` is no index."""
 _UNSUPPORTED = (reasons.FEATURE_LEVEL_TOO_LOW, reasons.UNREADABLE_COMMAND)
+
+
+class _Placement(NamedTuple):
+    owner: str = ""
+    """The Raft group that has the prefix, or "" for the root cluster."""
+    map_index: Index = 0
+    """The index of the shard map, or 0 without groups. It also shows that keys have moved away and
+    back, but it can rise without any move."""
 
 
 def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
@@ -26,19 +42,46 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
 
     A cluster below feature level 7 refuses `until`. If the caller gave none, the remaining steps
     then delete newer keys too.
+
+    Raises: ConflictError if keys remain that may have moved between Raft groups during the deletion.
     """
     if until < _MAX_OFFSET_INDEX:
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
+    first = latest = yield from _placement(prefix)
     done = yield from _step(prefix, until)
     bound = min(until or done.index, done.index)
-    while not done.ok:
+    while not done.ok and latest.owner == first.owner:
         try:
             done = yield from _step(prefix, bound)
         except RequestError as error:
             if until or not bound or error.reason not in _UNSUPPORTED:
                 raise
             bound = 0
+        latest = yield from _placement(prefix)
+    if not done.ok or (latest != first and (yield from _may_have_keys(prefix))):
+        raise ConflictError(
+            f"keys remain under {prefix[:64]!r}, and may have moved to another Raft group during the deletion:"
+            " repeat the deletion"
+        )
     return done
+
+
+def _placement(prefix: str) -> Steps[_Placement]:
+    try:
+        result = yield request_types.read(ListGroups())
+    except (InvalidError, ConflictError, DeniedError):  # a version without groups, or an error that the step reports
+        return _Placement()
+    shards = request_types.expect(result.value, Groups)
+    if not shards.groups:
+        return _Placement()
+    (owner, _), *_ = ShardMap((home.prefix, home.cluster) for home in shards.homes).owners(prefix)
+    return _Placement(owner, result.index)
+
+
+def _may_have_keys(prefix: str) -> Steps[bool]:
+    result = yield request_types.read(KvList(prefix, keys_only=True, after=NO_SNAPSHOT))
+    page = request_types.expect(result.value, Keys)
+    return bool(page.keys or page.next or result.filtered)
 
 
 def _step(prefix: str, until: Index) -> Steps[Done]:

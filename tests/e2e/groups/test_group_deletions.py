@@ -1,0 +1,80 @@
+"""A recursive deletion whose prefix moves between two of its steps."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from coordd.client import Client
+from coordd.client._sync.run import follow
+from coordd.client.procedures.deletion import delete_tree
+from coordd.client.request_types import ClientRequest
+from coordd.errors import ConflictError
+from coordd.messages.client import Write
+from tests.support.agents import run_coordctl
+from tests.support.deletions import fill
+from tests.support.group_cluster import GroupCluster
+
+_KEYS = 600
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GroupCluster]:
+    with GroupCluster(tmp_path_factory.mktemp("deletions"), 1) as cluster:
+        cluster.bootstrap()
+        cluster.add_group("g")
+        cluster.wait_for_group("g")
+        with cluster.client() as client:
+            for number in range(300):  # the root's indexes are then higher than the group's
+                client.kv_put("padding", str(number))
+        yield cluster
+
+
+def move(cluster: GroupCluster, prefix: str, *owners: str) -> None:
+    for owner in owners:
+        run_coordctl(cluster, "group", "move", prefix, "--to", owner)
+
+
+def fill_and_delete(client: Client, prefix: str, write_number: int, before_write: Callable[[], object]) -> None:
+    """Fill a prefix and delete it. Call `before_write` just before the step with this number is sent."""
+    for transaction in fill(prefix, _KEYS):
+        client.transact(transaction.steps)
+    writes = 0
+
+    def ask(request: ClientRequest[Any]) -> Any:
+        nonlocal writes
+        if isinstance(request.body, Write) and (writes := writes + 1) == write_number:
+            before_write()
+        return client.ask(request)
+
+    follow(delete_tree(prefix), ask)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "first", "moved", "owners"),
+    [("in/", ["g"], "in/", ["test"]), ("back/", [], "back/", ["g", "test"]), ("part/", [], "part/005", ["g"])],
+    ids=["to a longer log", "there and back", "a part"],
+)
+def test_deletion_fails_if_a_move_leaves_old_keys(
+    cluster: GroupCluster, prefix: str, first: list[str], moved: str, owners: list[str]
+) -> None:
+    move(cluster, prefix, *first)
+    with cluster.client() as client:
+        with pytest.raises(ConflictError):
+            fill_and_delete(client, prefix, 2, lambda: move(cluster, moved, *owners))
+        assert client.kv_keys(prefix)
+
+
+def test_deletion_stops_after_a_move_to_a_shorter_log(cluster: GroupCluster) -> None:
+    with cluster.client() as client:
+        with pytest.raises(ConflictError, match="repeat"):
+            fill_and_delete(client, "out/", 2, lambda: (client.kv_put("out/new", ""), move(cluster, "out/", "g")))
+        assert client.kv_get("out/new") is not None
+        client.kv_delete_prefix("out/")
+        assert client.kv_keys("out/") == ()
+
+
+def test_move_of_another_prefix_does_not_fail_a_complete_deletion(cluster: GroupCluster) -> None:
+    with cluster.client() as client:
+        fill_and_delete(client, "stays/", 2, lambda: move(cluster, "other/", "g"))
+        assert client.kv_keys("stays/") == ()
