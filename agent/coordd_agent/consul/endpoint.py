@@ -148,7 +148,7 @@ class Request(msgspec.Struct, frozen=True):
             body = decode(self.body, shape, strict=strict, aliases=aliases)
         except JsonError as error:
             raise HttpError(400, f"{complaint}: {error}") from error
-        tenancy.check_body(body)
+        tenancy.check_body(body, self.path)
         return body
 
     async def at(self, datacenter: str) -> "Request":

@@ -28,11 +28,7 @@ _NO_SCRIPTS = (
 
 def definition(request: Request, shape: type[T]) -> T:
     """Decode the service or check in the request's body. Raises: HttpError."""
-    payload = request.decoded(shape, aliases=REQUEST_ALIASES)
-    for name, value in (("Namespace", payload.namespace), ("Partition", payload.partition)):
-        if value not in ("", "default"):  # there are no others, and it must not be registered here instead
-            raise HttpError(400, f'Request decode failed: json: unknown field "{name}"')
-    return payload
+    return request.decoded(shape, aliases=REQUEST_ALIASES)
 
 
 async def change_if_allowed(request: Request, require: Callable[..., None], change: Change) -> None:

@@ -5,9 +5,7 @@ which lets other requests run in between.
 """
 
 import logging
-import math
 import re
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
 from typing import Any, TypeAlias
@@ -27,9 +25,9 @@ from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parame
 from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.replies import INDEX
 from coordd_agent.consul.schemas import Key
+from coordd_agent.consul.throttled_warning import ThrottledWarning
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
-from coordd_agent.limits import LOG_INTERVAL_S
 
 log = logging.getLogger(__name__)
 
@@ -70,21 +68,11 @@ def _key(request: Request) -> str:
     return request.arguments["key"] or request.first("key")
 
 
-class _RedirectWarning:
-    """Warns of a redirected recursive deletion, at most once a minute because anyone can send one."""
-
-    next_at = -math.inf
-
-    def record(self) -> None:
-        if (now := time.monotonic()) >= self.next_at:
-            self.next_at = now + LOG_INTERVAL_S
-            log.warning(
-                "redirected a recursive deletion whose path has an empty, '.' or '..' segment, so that"
-                " 'a//' deletes all of 'a/': check the client for an empty variable, or use /v1/kv/?key=PREFIX"
-            )
-
-
-_REDIRECT_WARNING = _RedirectWarning()
+_REDIRECT_WARNING = ThrottledWarning(
+    log,
+    "redirected a recursive deletion whose path has an empty, '.' or '..' segment, so that"
+    " 'a//' deletes all of 'a/': check the client for an empty variable, or use /v1/kv/?key=PREFIX",
+)
 
 
 def _by_path(run: _Run) -> _Run:

@@ -45,6 +45,8 @@ class _Create(msgspec.Struct, rename="pascal"):
     checks: list[str] | None = msgspec.field(default_factory=lambda: [NODE_CHECK])
     """The old name of `node_checks`."""
     service_checks: list[_ServiceCheck] | None = None
+    namespace: str = ""
+    """Only causes a warning (`tenancy.py`)."""
 
 
 async def _create(request: Request) -> Answer[Identity]:

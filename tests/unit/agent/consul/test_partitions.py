@@ -1,5 +1,15 @@
 """coordd has one admin partition and one namespace. A request for another one must not reach their data."""
 
+import math
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from msgspec import inspect
+
+from coordd_agent.consul import tenancy
+from coordd_agent.consul.routes import ENDPOINTS
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
 
@@ -40,6 +50,93 @@ async def test_writes_to_other_partitions_change_nothing(consul: ConsulApi, path
     assert (refused.status, ENTERPRISE in refused.text) == (400, True)
     assert (await consul.get("/v1/kv/k")).status == 404
     assert (await consul.get("/v1/catalog/node/n")).json is None
+
+
+def _bodies(shape: inspect.Type, name: str, value: str) -> Iterator[Any]:
+    """Yield one document for each field called `name` in this type, at any depth."""
+    if isinstance(shape, inspect.StructType | inspect.TypedDictType):
+        for field in shape.fields:
+            if field.encode_name == name:
+                yield {name: value}
+            yield from ({field.encode_name: body} for body in _bodies(field.type, name, value))
+    elif isinstance(shape, inspect.UnionType):
+        for member in shape.types:
+            yield from _bodies(member, name, value)
+    elif isinstance(shape, inspect.CollectionType):
+        yield from ([body] for body in _bodies(shape.item_type, name, value))
+    elif isinstance(shape, inspect.DictType):
+        yield from ({"a": body} for body in _bodies(shape.value_type, name, value))
+    elif isinstance(shape, inspect.Metadata):
+        yield from _bodies(shape.type, name, value)
+
+
+def _requests(name: str, value: str) -> list[tuple[str, str, Any]]:
+    """Return a request for each field called `name` in the body of any endpoint."""
+    return [
+        (endpoint.method, re.sub(r"\{.*?\}", "deadbeef-0000-0000-0000-00000000dead", endpoint.path), body)
+        for endpoint in ENDPOINTS
+        if endpoint.takes is not None
+        for body in _bodies(inspect.type_info(endpoint.takes), name, value)
+    ]
+
+
+@for_each(("method", "path", "body"), _requests("Partition", "team"))
+async def test_every_partition_field_is_refused(acl_api: AclApi, method: str, path: str, body: object) -> None:
+    response = await acl_api.as_root(method, path, body)
+    assert (response.status, ENTERPRISE in response.text) == (400, True)
+
+
+@for_each(
+    ("method", "path", "body"),
+    [
+        *(request for request in _requests("Namespace", "team") if request[1].startswith(("/v1/acl/", "/v1/agent/"))),
+        ("PUT", "/v1/acl/auth-method", {"Namespace": "team"}),
+        ("PUT", "/v1/acl/binding-rule", {"Namespace": "team"}),
+        ("POST", "/v1/acl/login", {"Namespace": "team"}),
+        ("POST", "/v1/query", {"Service": {"Service": "web", "Namespace": "team"}}),
+    ],
+)
+async def test_other_namespace_is_refused(
+    acl_api: AclApi, caplog: pytest.LogCaptureFixture, method: str, path: str, body: object
+) -> None:
+    before = acl_api.state()
+    response = await acl_api.as_root(method, path, body)
+    assert (response.status, '"Namespace"' in response.text) == (400, True)
+    assert acl_api.state() == before
+    assert "namespace" not in caplog.text
+
+
+@for_each(("method", "path", "body"), _requests("Namespace", "default") + _requests("Partition", "default"))
+async def test_default_namespace_and_partition_are_accepted(
+    acl_api: AclApi, caplog: pytest.LogCaptureFixture, method: str, path: str, body: object
+) -> None:
+    response = await acl_api.as_root(method, path, body)
+    assert not re.search("Namespace|Partition", response.text if response.status != 200 else "")
+    assert "namespace" not in caplog.text
+
+
+@for_each(
+    ("method", "path", "body"),
+    [
+        *(each for each in _requests("Namespace", "team") if not each[1].startswith(("/v1/acl/", "/v1/agent/"))),
+        ("PUT", "/v1/session/create", {"Namespace": "team"}),
+        ("PUT", "/v1/txn?ns=team", []),
+    ],
+)
+async def test_ignored_namespace_is_logged_once(
+    consul: ConsulApi, caplog: pytest.LogCaptureFixture, method: str, path: str, body: object
+) -> None:
+    caplog.clear()
+    tenancy._IGNORED.next_at = -math.inf
+    for _ in range(2):
+        assert "Namespace" not in (await consul.ask(method, path, body)).text
+    assert caplog.text.count("ignored the namespace 'team'") == 1
+
+
+async def test_catalog_registers_a_service_of_another_namespace(consul: ConsulApi) -> None:
+    body = {"Node": "n", "Address": "10.0.0.2", "Service": {"Service": "s", "Namespace": "team"}}
+    assert (await consul.put("/v1/catalog/register", body)).json is True
+    assert len((await consul.get("/v1/catalog/service/s")).json) == 1
 
 
 @for_each("slash", ["%252F", "%2F", "/"])
