@@ -26,9 +26,12 @@ def _fields(names: str, **nested: _Fields) -> _Fields:
 _BOOKKEEPING = frozenset(("CreateIndex", "ModifyIndex", "RaftIndex", "CreateTime", "Hash", "Syntax", "Datacenter"))
 """Fields that the cluster sets by itself."""
 _GRANTS = "Policies ServiceIdentities NodeIdentities TemplatedPolicies"
-_POLICY = _fields("ID Name Description Rules Datacenters")
-_ROLE = _fields(f"ID Name Description {_GRANTS}")
-_TOKEN = _fields(f"AccessorID SecretID Description {_GRANTS} Roles Local ExpirationTime ExpirationTTL AuthMethod Type")
+_TENANT = "Namespace Partition"
+_POLICY = _fields(f"ID Name Description Rules Datacenters {_TENANT}")
+_ROLE = _fields(f"ID Name Description {_GRANTS} {_TENANT}")
+_TOKEN = _fields(
+    f"AccessorID SecretID Description {_GRANTS} Roles Local ExpirationTime ExpirationTTL AuthMethod Type {_TENANT}"
+)
 _QUERY = _fields(
     "ID Name Session Token",
     Service=_fields(

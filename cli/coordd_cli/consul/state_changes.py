@@ -74,10 +74,21 @@ def _keys(old: OldState, present: Present) -> _Rows:
         yield key.name, KvPut(key.name, key.value, key.flags), _SAME if known == key else known
 
 
+def _tenant_refusal(document: Document) -> str:
+    """Return the reason to refuse an ACL object of another namespace or partition, or ""."""
+    for field in ("Partition", "Namespace"):
+        if (name := document.get(field)) and name != "default":
+            return f"it belongs to the {field.lower()} {name!r}, and its permissions would apply to the whole cluster"
+    return ""
+
+
 def _policies(old: OldState, present: Present) -> _Rows:
     permissions = OldPermissions(old)
     for policy in old.policies:
         if builtin(policy["ID"]):
+            continue
+        if reason := _tenant_refusal(policy):
+            yield policy["Name"], reason, None
             continue
         try:
             rules = rules_of(policy["Rules"])
@@ -107,6 +118,9 @@ def _policies(old: OldState, present: Present) -> _Rows:
 def _roles(old: OldState, present: Present) -> _Rows:
     permissions = OldPermissions(old)
     for role in old.roles:
+        if reason := _tenant_refusal(role):
+            yield role["Name"], reason, None
+            continue
         command = AclSetRole(role["ID"], role["Name"], role["Description"], permissions.grants(role))
         known = present.roles.get(role["ID"])
         same = known and (known.name, known.description, known.grants) == (
@@ -124,6 +138,9 @@ def _tokens(old: OldState, present: Present) -> _Rows:
         shown = f"{accessor} {token['Description']}".strip()
         if not accessor:
             yield shown, "Consul has not given it an accessor yet: import again", None
+            continue
+        if reason := _tenant_refusal(token):
+            yield shown, reason, None
             continue
         if token.get("AuthMethod"):
             yield shown, f"it was made by a login with {token['AuthMethod']}: log in again", None

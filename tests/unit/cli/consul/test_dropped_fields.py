@@ -10,6 +10,7 @@ from coordd_cli.consul.conversion import MISSING, Converted, Host, convert
 from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import OldState
+from coordd_cli.consul.state_changes import Present, changes
 from tests.unit.cli.small_cluster import coordctl
 
 FIXTURES = Path(__file__).parents[3] / "compat" / "consul_fixtures"
@@ -123,3 +124,13 @@ def test_dropped_fields_of_the_state_are_named() -> None:
 def test_bookkeeping_of_a_real_snapshot_is_not_reported() -> None:
     (snapshot,) = FIXTURES.glob("*.snap")
     assert dropped_fields(from_file(snapshot)) == []
+
+
+@pytest.mark.parametrize("field", ["Namespace", "Partition"])
+@pytest.mark.parametrize("kind", ["policies", "roles", "tokens"])
+def test_permissions_of_another_tenant_are_refused(kind: str, field: str) -> None:
+    common = {"ID": "i", "Name": "n", "Description": "", "Rules": "", "AccessorID": "a", "SecretID": "s"}
+    documents: Any = {kind: [{**common, field: tenant} for tenant in ("team", "default", "")]}
+    outcomes = list(changes(kind, OldState(**documents), Present({}, {}, {}, {}, {}, {})))
+    assert [change.state for change in outcomes] == ["refused", "new", "new"]
+    assert f"{field.lower()} 'team'" in outcomes[0].reason
