@@ -4,7 +4,7 @@ The last five fields of a token or role are ignored in requests: programs send t
 change something.
 """
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, TypedDict
 
 import msgspec
@@ -117,6 +117,10 @@ class GivenToken(AclToken):
     """Sent by clients for versions after Consul 1.21, and not stored."""
     expiration_ttl: Duration = msgspec.field(name="ExpirationTTL", default=0)
     expiration_time: datetime | None = None  # type: ignore[assignment]  # a string in responses, for nanoseconds
+
+    def __post_init__(self) -> None:
+        if self.expiration_time == datetime.min.replace(tzinfo=UTC):  # Go's zero time means that there is none
+            self.expiration_time = None
 
 
 class AclBootstrapToken(AclToken):

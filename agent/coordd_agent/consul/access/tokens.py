@@ -1,6 +1,7 @@
 """/v1/acl/token: the agent generates a new token's secret, and the servers only get its hash and an
 encrypted copy (`coordd/access/sealing.py`)."""
 
+import logging
 import time
 import uuid
 from collections.abc import Iterable, Sequence
@@ -10,6 +11,7 @@ import msgspec
 
 from coordd.access.builtin import AGENT, ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, builtin
 from coordd.access.sealing import hash_of, seal_key, seal_secret
+from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError
 from coordd.messages.acl import AclSetToken, Grants
 from coordd.messages.acl_query import OwnToken
@@ -41,6 +43,8 @@ from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read
 from coordd_agent.consul.errors import NOT_BOOTSTRAPPED
 from coordd_agent.consul.replies import FAILED_READ_HEADERS
 from coordd_agent.httpserver.errors import HttpError
+
+log = logging.getLogger(__name__)
 
 _MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
 _MAX_LONG_LIVED = 100 * 365 * DAY
@@ -207,15 +211,16 @@ async def _create(request: Request) -> Answer[AclToken]:
 async def _is_used(request: Request, value: str) -> bool:
     """Return whether this is an accessor id or a secret. An accessor id, which many may see, must
     never be the secret of another token."""
-    return value == ANONYMOUS_ID or await _spelled(request, value) is not None or await _is_secret(request, value)
+    return value == ANONYMOUS_ID or await _spelled(request, value) is not None or bool(await _owner(request, value))
 
 
-async def _is_secret(request: Request, value: str) -> bool:
+async def _owner(request: Request, secret: str) -> str:
+    """Return the accessor id of the valid token with this secret, or ""."""
     try:
-        await request.cluster.read_as(value, OwnToken())
+        own = expect((await request.cluster.read_as(secret, OwnToken())).value, Tokens)
     except DeniedError:
-        return False
-    return True
+        return ""
+    return own.tokens[0].accessor if own.tokens else ANONYMOUS
 
 
 async def _add(request: Request, secret: str, command: AclSetToken) -> Answer:
@@ -245,7 +250,9 @@ async def _change(request: Request) -> Answer[AclToken]:
     vault = await vault_of(request)
     secret = vault.secret_of(old)
     if payload.secret_id not in ("", HIDDEN, secret):
-        raise HttpError(400, "Changing a tokens SecretID is not permitted")
+        if secret != HIDDEN or await _owner(request, payload.secret_id) != accessor:
+            raise HttpError(400, "Changing a tokens SecretID is not permitted")
+        secret = payload.secret_id
     _refuse_changes(payload, old, request.arguments["accessor"])
     _refuse_datacenters(payload)
     grants, roles = await _permissions(request, payload, old.details.grants if index is not None else None)
@@ -316,7 +323,13 @@ async def _delete(request: Request) -> Answer[bool]:
     if any(token.accessor == accessor for token in own.tokens):
         raise HttpError(400, "Deletion of the request's authorization token is not permitted")
     # A secret in place of the accessor deletes nothing, and the command would put it into the servers' logs.
-    if await _found(request, accessor) is not None or not await _is_secret(request, accessor):
+    if await _found(request, accessor) is None and (owner := await _owner(request, accessor)):
+        log.warning(
+            "token %s is still valid: a request to delete it named its secret; use DELETE /v1/acl/token/%s",
+            owner,
+            owner,
+        )
+    else:
         await request.cluster.write(AclDeleteToken(accessor))
     return Answer(True)
 
@@ -327,7 +340,12 @@ async def _found(request: Request, accessor: str) -> TokenInfo | None:
 
 async def _need(request: Request, accessor: str) -> TokenInfo:
     """Return a token that was just written. Raises: HttpError if it has been deleted since."""
-    result = await _found(request, accessor)
+    try:
+        result = await _found(request, accessor)
+    except DeniedError:  # the caller may have removed its own permissions
+        result = next(iter((await request.cluster.find(OwnToken(), Tokens)).tokens), None)
+        if result is None or result.accessor != accessor:
+            raise
     if result is None:
         raise HttpError(403, NOT_FOUND)
     return result
