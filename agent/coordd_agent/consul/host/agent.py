@@ -177,7 +177,8 @@ async def _nodes(request: Request) -> tuple[dict[str, tuple[NodeInfo, int]], boo
     may answer, so this needs no leader."""
     result = await request.cluster.ask(Read(ListNodes(), "stale"), ReadResult)
     nodes = request_types.expect(result.value, Nodes)
-    checks = request_types.expect((await request.cluster.ask(Read(ListChecks(), "stale"), ReadResult)).value, Checks)
+    of_agents = Read(ListChecks(ids=(NODE_CHECK,)), "stale")
+    checks = request_types.expect((await request.cluster.ask(of_agents, ReadResult)).value, Checks)
     states = {
         check.node: _FAILED if check.check.status == "critical" else _ALIVE
         for check in checks.checks

@@ -614,3 +614,18 @@ async def test_each_local_change_is_pushed_before_the_response(consul: ConsulApi
     for number, (path, body) in enumerate(steps, 1):
         assert (await consul.put(f"/v1/agent/{path}", body or b"")).status == 200
         assert consul.agent.anti_entropy.pushes == number
+
+
+async def test_members_read_only_the_checks_of_agents(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    check = {"CheckID": "disk", "Name": "disk", "Output": "a long output"}
+    assert (await consul.put("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.2", "Check": check})).json
+    ask, replies = consul.requests.ask, []
+
+    async def record(_: object, *arguments: Any) -> object:
+        replies.append(await ask(*arguments))
+        return replies[-1]
+
+    monkeypatch.setattr(type(consul.requests), "ask", record)
+    assert "here" in [member["Name"] for member in (await consul.get("/v1/agent/members")).json]
+    assert replies
+    assert "a long output" not in repr(replies)
