@@ -74,9 +74,14 @@ def waiting(parameters: Parameters) -> tuple[int, float]:
     """Return the index to wait for, and how many seconds to wait at most. Raises: HttpError."""
     wait_s = _duration(parameters, "wait", "Invalid wait time")
     index = _first(parameters, "index")
-    if index and not (index.isascii() and index.isdigit() and int(index[: _DIGITS + 1]) <= _MAX_UINT64):
+    if index and not (index.isascii() and index.isdigit() and parse_digits(index) <= _MAX_UINT64):
         raise HttpError(400, "Invalid index")
-    return min(int(index or 0), _HIGHEST_INDEX), min(wait_s, MAX_WAIT_S) if wait_s else DEFAULT_WAIT_S
+    return min(parse_digits(index), _HIGHEST_INDEX), min(wait_s, MAX_WAIT_S) if wait_s else DEFAULT_WAIT_S
+
+
+def parse_digits(digits: str) -> int:
+    """Parse ASCII digits of any length. A number that exceeds 64 bits is truncated, but still exceeds them."""
+    return int(digits.lstrip("0")[: _DIGITS + 1] or 0)
 
 
 def cache_control(header: str) -> CacheControl:

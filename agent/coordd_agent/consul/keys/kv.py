@@ -23,6 +23,7 @@ from coordd.messages.command import Done, KvDelete, KvPut, LockGrant, command_de
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parameter, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
+from coordd_agent.consul.parameters import parse_digits
 from coordd_agent.consul.replies import INDEX
 from coordd_agent.consul.schemas import Key
 from coordd_agent.consul.throttled_warning import ThrottledWarning
@@ -59,7 +60,7 @@ def number(text: str) -> int:
     """Parse an unsigned 64-bit number. Raises: HttpError."""
     if not (text.isascii() and text.isdigit()):
         raise HttpError(400, f'strconv.ParseUint: parsing "{text}": invalid syntax')
-    if (value := int(text[:32])) > _MAX_UINT64:
+    if (value := parse_digits(text)) > _MAX_UINT64:
         raise HttpError(400, f'strconv.ParseUint: parsing "{text}": value out of range')
     return value
 

@@ -329,3 +329,19 @@ async def test_agent_service_endpoint_validates_only_blocking_parameters(consul:
     assert (await consul.get("/v1/agent/service/web?wait=x")).text == "Invalid wait time"
     assert (await consul.get("/v1/agent/service/web?index=x")).text == "Invalid index"
     assert (await consul.get("/v1/agent/service/web?stale&consistent")).status == 200
+
+
+async def test_leading_zeros_do_not_change_a_number(consul: ConsulApi) -> None:
+    zeros = "0" * 5000
+    assert (await consul.put(f"/v1/kv/padded?cas={zeros}7", b"1")).json is False
+    assert (await consul.put(f"/v1/kv/padded?cas={zeros}&flags={zeros}7", b"1")).json is True
+    assert (await consul.get(f"/v1/kv/padded?index={zeros}1")).json[0]["Flags"] == 7
+    for name in ("index", "flags"):
+        method = "GET" if name == "index" else "PUT"
+        assert (await consul.ask(method, f"/v1/kv/padded?{name}={zeros}{1 << 64}")).status == 400
+
+
+async def test_head_of_the_web_ui_is_answered_as_get(consul: ConsulApi) -> None:
+    for path in ("/", "/ui/"):
+        assert (await consul.ask("HEAD", path)).status == (await consul.get(path)).status
+    assert (await consul.ask("HEAD", "/v1/kv/a")).status == 405
