@@ -171,7 +171,12 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("ui_config.dashboard_url_templates.service", "agent.http.dashboard_url", convert=_same),
     Setting("ui_config ui_dir ui_content_path", note="the web UI is always at /ui"),
     Setting("limits.http_max_conns_per_client", "agent.http.connections_per_address", convert=_connections),
-    Setting("max_query_time", "server.limits.watch_wait_ms", convert=_time("ms", 1_000, 3_600_000)),
+    Setting(
+        "max_query_time",
+        "server.limits.watch_wait_ms",
+        "does not limit blocking queries of the HTTP API, whose `wait` is at most 10 minutes",
+        convert=_time("ms", 1_000, 3_600_000),
+    ),
     Setting(
         "http_config",
         note="let only this host reach the API, or use access control; a proxy in front of it can add headers and refuse paths",
@@ -212,7 +217,8 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting(
         "acl.enable_token_persistence",
-        note="tokens that Consul keeps in its `data_dir` are taken over like those of its files",
+        note="tokens that Consul keeps in its `data_dir` are taken over like those of its files. "
+        "The agent never saves a token that was set over HTTP: a reload or restart drops it",
     ),
     Setting(
         "acl acl_datacenter acl_down_policy acl_agent_master_token acl_replication_token acl_ttl enable_acl_replication",
