@@ -38,7 +38,7 @@ from coordd.messages.acl import (
 )
 from coordd.messages.acl_query import OwnToken
 from coordd.messages.command import AclDeleteToken
-from coordd.messages.key_bytes import spelled
+from coordd.messages.key_bytes import byte_range, spelled
 from coordd.messages.query import (
     ListPolicies,
     ListTokens,
@@ -53,7 +53,7 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import INVALID, NO_USER, PRECONDITION, UNAVAILABLE, WRONG_PASSWORD, EtcdError
-from coordd_agent.etcd.keys import ALL, bytes_of, range_of
+from coordd_agent.etcd.keys import ALL, range_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.passwords import Passwords, policy_of, role_names
 from coordd_agent.etcd.protocol import value_of
@@ -413,9 +413,10 @@ async def _get_role(caller: Caller, request: Message) -> Message:
 
 
 def _permission(key_range: KeyRange) -> Message:
-    end = b"" if key_range.end == f"{key_range.first}\0" else bytes_of(key_range.end) or ALL
+    bounds = byte_range(key_range.first, key_range.end)
+    end = b"" if key_range.end == f"{key_range.first}\0" else bounds.end or ALL
     level = value_of("PermissionType", _LEVELS[key_range.level])
-    return wire.Permission(permType=level, key=bytes_of(key_range.first) or ALL, range_end=end)
+    return wire.Permission(permType=level, key=bounds.first or ALL, range_end=end)
 
 
 async def _list_roles(caller: Caller, request: Message) -> Message:

@@ -178,7 +178,12 @@ async def _move_leader(caller: Caller, request: Message) -> Message:
     )
     if target is None:
         raise EtcdError(PRECONDITION, "etcdserver: bad leader transferee")
-    expect(await caller.ask(TransferRequest(server_name(target.id))), Ok)
+    try:
+        expect(await caller.ask(TransferRequest(server_name(target.id))), Ok)
+    except ConflictError:  # as in etcd, a transfer to the current leader succeeds
+        await caller.cluster.refresh(now=True)
+        if caller.cluster.leader != request.targetID:
+            raise
     return wire.MoveLeaderResponse()
 
 

@@ -209,7 +209,7 @@ async def test_roles_may_have_any_name(etcd: EtcdApi, role: str) -> None:
 
 async def test_binary_key_ranges_can_be_granted(etcd: EtcdApi) -> None:
     await etcd.call("RoleAdd", name="web")
-    wanted = [(b"a\0b", b"b"), (b"\x80", b"\xc0")]
+    wanted = [(b"a\0b", b"b"), (b"c\x7f", b"c\x80"), (b"c\xff", b"d"), (b"\x80", b"\xc0")]
     for key, end in wanted:
         await etcd.call("RoleGrantPermission", name="web", perm={"key": key, "range_end": end})
     shown = (await etcd.call("RoleGet", role="web")).perm

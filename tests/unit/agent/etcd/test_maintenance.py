@@ -37,6 +37,10 @@ async def test_status_reports_bytes_in_use_if_known(etcd: EtcdApi, reported: int
     assert (status.dbSize, status.dbSizeInUse) == (4096, expected)
 
 
+async def test_move_leader_to_the_current_leader_succeeds(etcd: EtcdApi) -> None:
+    await etcd.call("MoveLeader", targetID=(await etcd.call("Status")).leader)
+
+
 def snapshot_responses(etcd: EtcdApi) -> AsyncGenerator[Any]:
     async def request() -> AsyncIterator[Any]:
         yield None
