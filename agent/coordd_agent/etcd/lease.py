@@ -17,7 +17,7 @@ from coordd.errors import BusyError, ConflictError, NotFoundError
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.keyspace import MAX_LEASE_TTL_S, GetHistory, HistoryInfo, ReadRange
-from coordd.messages.query import ListSessions, Sessions
+from coordd.messages.query import ListSessions, SessionInfo, Sessions
 from coordd_agent.cluster_client import unwrap
 from coordd_agent.etcd.caller import KEEP_ALIVE, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
@@ -65,12 +65,22 @@ async def grant(caller: Caller, ttl_s: int, lease: int = 0) -> int:
 
 
 async def revoke(caller: Caller, lease: int) -> None:
-    """Revoke a lease, which deletes its keys. Raises: EtcdError if the lease does not exist."""
+    """Revoke a lease, which deletes its keys. Raises: EtcdError if the lease does not exist; DeniedError."""
     session = session_of(lease)
-    if not session or not (await caller.read(ListSessions(id=session), Sessions)).sessions:
+    if not session or await _find_session(caller, session) is None:
         raise LEASE_NOT_FOUND()
     await caller.write(DestroySession(session))
     caller.cluster.observe_revision((await caller.read(GetHistory(), HistoryInfo)).revision)
+
+
+async def _find_session(caller: Caller, session: str) -> SessionInfo | None:
+    """Return a lease's session, or None if it does not exist. Raises: DeniedError if it exists and the
+    caller may not read it."""
+    result = await caller.find(ListSessions(id=session))
+    sessions = expect(result.value, Sessions).sessions
+    if not sessions and result.filtered:
+        await _remaining_ttl(caller, session)  # unlike the list, this request is denied for a hidden lease
+    return sessions[0] if sessions else None
 
 
 async def _remaining_ttl(caller: Caller, session: str) -> int | None:
@@ -143,16 +153,15 @@ async def _ttl_s(caller: Caller, submitted: _Submitted) -> int:
 
 async def _time_to_live(caller: Caller, request: Message) -> Message:
     session = session_of(request.ID)
-    sessions = (await caller.read(ListSessions(id=session), Sessions)).sessions
-    remaining_s = await _remaining_ttl(caller, session) if sessions else None
-    if remaining_s is None:
+    info = await _find_session(caller, session)
+    if info is None or (remaining_s := await _remaining_ttl(caller, session)) is None:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []
     if request.keys:
         cursor, first, _ = await open_range(caller, ReadRange("", "", keys_only=True, lease=session))
         keys = [bytes_of(pair.key) for pair in (await collect(cursor, first)).pairs]
     return wire.LeaseTimeToLiveResponse(
-        header=await caller.header(), ID=request.ID, TTL=remaining_s, grantedTTL=sessions[0].ttl_ms // 1000, keys=keys
+        header=await caller.header(), ID=request.ID, TTL=remaining_s, grantedTTL=info.ttl_ms // 1000, keys=keys
     )
 
 

@@ -131,7 +131,7 @@ class RenewSession(Wire, frozen=True, tag="sr"):
     Servers from before feature level 2 ignore them."""
     only_look: bool = False
     """Return what is left of the first session's TTL without renewing it. Servers from before
-    feature level 5 renew it."""
+    feature level 5 renew it. A live etcd lease that the token may not read is denied."""
     batch: tuple[Renewal, ...] = ()
     """Renew these sessions instead, each part with its own token. Reply: Renewed with `results`.
     An older server ignores them, and replies `not-found` if `session` is ""."""

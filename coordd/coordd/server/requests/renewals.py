@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 
-from coordd.access.authorizer import Authorizer
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.errors import DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
 from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import DestroySession
+from coordd.messages.keyspace import is_lease
 from coordd.messages.query import ListSessions, SessionInfo, Sessions
 from coordd.messages.renewal_replies import not_renewable, reply_of
 from coordd.messages.renewals import DENIED, GONE, MAX_SESSIONS, Renewal, RenewalResult
@@ -77,7 +78,10 @@ class Renewals:
         if len(body.others) >= MAX_SESSIONS:
             raise InvalidError(f"at most {MAX_SESSIONS - 1} additional sessions can be renewed per request")
         if body.only_look:
-            if not self._describe(body.session, self._authority.of(token)[1]):
+            authorizer = self._authority.of(token)[1]
+            if not self._describe(body.session, authorizer):
+                if is_lease(body.session) and self._describe(body.session, ALLOW_ALL):
+                    authorizer.require("session", "", "read")  # etcd's clients take "not found" for an expiry
                 raise NotFoundError(f"session {body.session} does not exist")
             return self._confirm(waiter, partial(self._time_left, body.session), now)
         sessions = body.session, *body.others
