@@ -17,12 +17,14 @@ from coordd.messages.client import Read, ReadResult, ReplyBody, Write
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.query import ListCoordinates, Query
+from coordd.messages.summary import is_applied
 from coordd.types import Index
 from coordd_agent.access.budget import LoopBudget
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster_client import send_with_downgrade
 from coordd_agent.consul.cache import CachedReads, Fetch
 from coordd_agent.consul.parameters import DEFAULT_READ, ReadOptions
+from coordd_agent.httpserver.request import APPLIED
 from coordd_agent.requests.datacenters import Datacenter
 from coordd_agent.requests.dispatch import AnyBody, Requests, time_left
 
@@ -205,7 +207,10 @@ class Caller:
     async def send(self, command: Command) -> ReplyBody:
         """Send a command, and return its answer as it is. Raises: CoorddError."""
         self.audit(command)
-        return await self.send_encoded(request_types.write_body(command))
+        reply = await self.send_encoded(request_types.write_body(command))
+        if self.audited is not None and APPLIED not in self.audited and is_applied(command, reply):
+            self.audited.insert(0, APPLIED)
+        return reply
 
     async def send_encoded(self, body: Write | Elsewhere) -> ReplyBody:
         """Send a write under a sequence number of the agent, so that it survives a leader change.

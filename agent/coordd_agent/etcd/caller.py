@@ -53,6 +53,7 @@ from coordd.messages.keyspace import (
 )
 from coordd.messages.query import Query
 from coordd.messages.reasons import error_of
+from coordd.messages.summary import is_applied
 from coordd.quotas import AcceptedTokens, Held, Quota
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
@@ -67,7 +68,7 @@ from coordd_agent.etcd.errors import NO_USER, RECONNECT_METHODS, TOO_MANY_REQUES
 from coordd_agent.etcd.event_buffers import EventBuffers
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
-from coordd_agent.httpserver.audit import CANCELLED, Audit, Record
+from coordd_agent.httpserver.audit import CANCELLED, Audit, Record, after_write
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import LoggedQuota
@@ -273,6 +274,7 @@ class Caller:
     __slots__ = (
         "_address",
         "_deadline",
+        "_has_written",
         "_held",
         "_method",
         "_succeeded",
@@ -304,6 +306,8 @@ class Caller:
         self._held: Held | None = None
         self.stream_request: wire.Message | None = None
         """The only request of a streaming call, for the audit line of its failure."""
+        self._has_written = False
+        """Whether a write was applied. Only tracked with an audit log."""
         self._succeeded: bool | None = None
         """Whether the comparisons of the last transaction held."""
 
@@ -374,14 +378,17 @@ class Caller:
         fields = audited.audit_fields(self._method, self._address, request, error)
         if self._succeeded is not None and self._method == "etcdserverpb.KV/Txn":
             fields["succeeded"] = self._succeeded
-        return Record(
+        record = Record(
             self.token,
-            fields,
+            after_write(fields) if self._has_written else fields,
             () if request is None else audited.targets(request),
             self._method not in audited.READ_ONLY_METHODS,
             lambda: 0 if request is None else request.ByteSize(),
             error.reason if error else "",
         )
+        if request is None or (audit := self.cluster.audit) is None or not audit.is_wanted(record):
+            return record
+        return record.without(audit.secrets_in(audited.targets(request), self.token))
 
     def reset_deadline(self) -> None:
         """Reset the deadline for the next step of a blocking request."""
@@ -487,6 +494,8 @@ class Caller:
         reply = await self.cluster.requests.write(
             request_types.write_body(command), self.token, time_left(self._deadline)
         )
+        if self.cluster.audit is not None:
+            self._has_written |= is_applied(command, reply)
         return self.check_written(reply)
 
     def check_written(self, reply: ReplyBody) -> Written:

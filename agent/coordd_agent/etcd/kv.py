@@ -113,11 +113,14 @@ async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> Asy
     if _has_revision_filter(request):
         raise EtcdError(UNIMPLEMENTED, "RangeStream does not support revision filters")
     try:
-        async for response in messages(await _first_chunk(caller, request)):
+        first = await _first_chunk(caller, request)
+        await caller.audit(request)  # the client may leave after any chunk
+        responses = messages(first)
+        del first  # only one chunk at a time counts against the memory quota
+        async for response in responses:
             yield wire.RangeStreamResponse(range_response=response)
     finally:
         caller.release_memory()
-    await caller.audit(request)
 
 
 async def _first_chunk(caller: Caller, request: Message) -> Chunk:

@@ -236,6 +236,7 @@ async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIte
     request = caller.stream_request = await anext(requests)
     sent_revision, prefix = 0, key_of(request.name + b"/")
     leader, revision = await caller.retry(partial(oldest_claim, caller, request.name))
+    await caller.audit(request)
     while True:
         if leader is not None and leader.modify_index != sent_revision:
             sent_revision = leader.modify_index

@@ -8,7 +8,7 @@ of JSON. Reads are logged too if the settings say so, and so are requests over e
 
 The servers have logs of their own, but only the agent knows from which host a request came, and
 what the agent itself has denied. `outcome` is done, denied, refused or unknown, and `reason` says
-why. No line contains a value, and secrets in a URL are shortened (`redaction.py`). A change that is
+why. No line contains a value, and misplaced secrets are shortened (`redaction.py`). A change that is
 cancelled, because its client has left or the agent stops, has status 499 and an unknown outcome.
 
 A request of `coordd.client` (`native_protocol.py`) always gets status 200, whatever its outcome. So its
@@ -18,7 +18,7 @@ servers' logs: `"asked": "KvPut", "about": "key='app/a' …"`. A subscription's 
 
 import asyncio
 import gzip
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -27,22 +27,23 @@ from urllib.parse import unquote, unquote_to_bytes
 from coordd.access.audit_line import UNKNOWN_TOKEN, may_have_effect, request_line
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import ANONYMOUS
+from coordd.access.redaction import generated_words, known_secrets, redacted_line, unconfirmed_ids
 from coordd.errors import CoorddError, TransportError
 from coordd.messages import reasons
-from coordd.messages.client import Body, Error, Read, ReplyBody
+from coordd.messages.client import Body, Error, ReplyBody, Subscribe
 from coordd.messages.codec import decode_reply
 from coordd.messages.key_bytes import text_of
 from coordd.messages.local import LocalBody
-from coordd.messages.summary import changes, described_request, outcome
+from coordd.messages.summary import changes, described_request, is_read, outcome, payload_of
 from coordd.messages.targets import Target, targets
 from coordd.messages.value_count import decoded_size
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.query import parse_query
-from coordd_agent.httpserver.redaction import acl_ids, generated_words, misplaced_tokens, redacted
+from coordd_agent.httpserver.redaction import acl_ids, misplaced_tokens
 from coordd_agent.httpserver.reply import REASON, Reply, await_reply
-from coordd_agent.httpserver.request import Incoming
+from coordd_agent.httpserver.request import APPLIED, Incoming
 from coordd_agent.metrics.api_requests import CLIENT_CLOSED
 
 CANCELLED = {"outcome": "unknown", "reason": "the request was cancelled before its outcome was known"}
@@ -68,6 +69,11 @@ class Record(NamedTuple):
     """Returns about how many bytes of the request `targets` keeps in memory."""
     error_reason: str = ""
 
+    def without(self, secrets: Collection[str]) -> "Record":
+        """Return the record with these secrets shortened."""
+        fields, named = redacted_line(self.fields, self.targets, secrets)
+        return self._replace(fields=fields, targets=named)
+
 
 @dataclass
 class Audit:
@@ -92,7 +98,7 @@ class Audit:
     def record_nowait(self, record: Record) -> None:
         """Log a request now, or in the background if its token must be looked up. Successful reads are
         skipped unless `reads` is set."""
-        if not self._is_wanted(record):
+        if not self.is_wanted(record):
             return
         if record.error_reason == reasons.UNKNOWN_TOKEN:  # a flood of invalid tokens must not reach the servers
             self._write(record, UNKNOWN_TOKEN)
@@ -108,9 +114,48 @@ class Audit:
 
     def record_local(self, token: str, body: Body | LocalBody, reply: ReplyBody | None) -> None:
         """Log a request on the agent's socket. `reply` is None if it was cancelled."""
-        is_read = self.reads and type(body) is Read
-        if changes(body) or (reply is not None and (is_read or outcome(reply)["outcome"] == "denied")):
-            self.record_nowait(_native_record(token, {"source": "", "request": "socket"}, body, reply))
+        is_denied = reply is not None and outcome(reply)["outcome"] == "denied"
+        if is_denied or changes(body) or (self.reads and reply is not None and is_read(body)):
+            self.record_nowait(self.native_record(token, {"source": "", "request": "socket"}, body, reply))
+
+    def subscription_sender(
+        self, token: str, body: Subscribe, send: Callable[[ReplyBody], bool]
+    ) -> Callable[[ReplyBody], bool]:
+        """Wrap `send` to log the first result of a subscription on the socket, and the error that ends it."""
+        logged: set[bool] = set()
+
+        def log_and_send(reply: ReplyBody) -> bool:
+            if (is_error := type(reply) is Error) not in logged:
+                logged.add(is_error)
+                self.record_local(token, body, reply)
+            return send(reply)
+
+        return log_and_send
+
+    def native_record(
+        self, token: str, fields: dict[str, Any], body: Body | LocalBody, reply: ReplyBody | None
+    ) -> Record:
+        """Describe a request of `coordd.client`."""
+        request_type, about = described_request(body)
+        result = CANCELLED if reply is None else outcome(reply, body)
+        fields = fields | {"asked": request_type, "about": about} | result
+        error_reason = reasons.reason_of(reply) if isinstance(reply, Error) else ""
+        record = Record(token, fields, targets(body), changes(body), lambda: decoded_size(body), error_reason)
+        if not self.is_wanted(record):
+            return record
+        secrets = self.secrets_in(body, token) + self.secrets_in(result.get("reason"), token)
+        return record.without(secrets + unconfirmed_ids(body, reply))
+
+    def secrets_in(self, message: object, token: str) -> list[str]:
+        """Return the known secrets in a request that was sent with `token`, or in an iterator of its parts."""
+        return known_secrets(message, lambda word: self.is_secret(word, token))
+
+    def is_secret(self, word: str, token: str) -> bool:
+        """Return whether a word is a cached token, or the request's own `token`."""
+        if (authorizer := self.cached_authorizer(word)) is None:
+            return word == token and token not in ("", ANONYMOUS)
+        # Without access control any token is accepted, so a client could hide a key by sending it as its token.
+        return authorizer.accessor not in ("", ANONYMOUS)
 
     def flush(self) -> None:
         """Write the records that still wait for a lookup, at exit."""
@@ -123,7 +168,7 @@ class Audit:
             self._pending_bytes -= size
             self._write(record, lookup.result() if lookup.done() and not lookup.cancelled() else UNKNOWN_TOKEN)
 
-    def _is_wanted(self, record: Record) -> bool:
+    def is_wanted(self, record: Record) -> bool:
         return self.reads or record.changes or record.fields["outcome"] == "denied"
 
     def _write(self, record: Record, accessor: str) -> None:
@@ -172,48 +217,32 @@ class Audited:
         if path == NATIVE_PATH and incoming.audited and status in (200, CLIENT_CLOSED):
             with suppress(TransportError):
                 answer = None if reply is None else decode_reply(_content(reply)).body
-                return _native_record(token, fields, incoming.audited[0], answer)
+                return self.audit.native_record(token, fields, incoming.audited[0], answer)
         outcome_fields = CANCELLED if reply is None else _outcome_fields(incoming.method, reply)
-        fields |= outcome_fields
-        named: Iterable[Target] = _targets(incoming)
-        if secrets := self._secrets(incoming, path, token, outcome_fields):
-            fields |= redacted({name: fields[name] for name in ("request", "reason") if name in fields}, secrets)
-            named = (redacted(target, secrets) for target in named)
-        return Record(
+        record = Record(
             token,
-            fields,
-            named,
+            fields | (after_write(outcome_fields) if APPLIED in (incoming.audited or ()) else outcome_fields),
+            _targets(incoming),
             incoming.method not in _READ_METHODS,
             lambda: incoming.head_memory + len(incoming.body) + sum(map(decoded_size, incoming.audited or ())),
             "" if reply is None else reply.error_reason,
         )
+        if not self.audit.is_wanted(record):
+            return record
+        return record.without(self._secrets(incoming, path, token, outcome_fields))
 
-    def _secrets(self, incoming: Incoming, path: str, token: str, outcome_fields: dict[str, Any]) -> list[str]:
-        """Return the secrets in a request's URL and error, longest first."""
+    def _secrets(self, incoming: Incoming, path: str, token: str, outcome_fields: dict[str, Any]) -> set[str]:
+        """Return the secrets in a request's URL, messages and error."""
         text = f"{path} {unquote(incoming.query.decode('latin-1'))} {outcome_fields.get('reason', '')}"
-        secrets = set(filter(self._is_token, generated_words(text)))
-        # Without access control any token is accepted, so a client could hide a key by sending it as its token.
-        is_quoted = token not in ("", ANONYMOUS) and token in text
-        if is_quoted and (self.audit.cached_authorizer(token) is None or self._is_token(token)):
-            secrets.add(token)
+        words = (*generated_words(text), token)
+        secrets = {word for word in words if word in text and self.audit.is_secret(word, token)}
+        secrets.update(self.audit.secrets_in(map(payload_of, incoming.audited or ()), token))
         has_failed = outcome_fields["outcome"] != "done"
         if has_failed:
             secrets.update(misplaced_tokens(path))
         if not incoming.audited and (has_failed or incoming.method != "GET"):  # nothing has confirmed the ids
             secrets.update(acl_ids(path, text))
-        return sorted(secrets, key=len, reverse=True)
-
-    def _is_token(self, word: str) -> bool:
-        authorizer = self.audit.cached_authorizer(word)
-        return authorizer is not None and authorizer.accessor not in ("", ANONYMOUS)
-
-
-def _native_record(token: str, fields: dict[str, Any], body: Body | LocalBody, reply: ReplyBody | None) -> Record:
-    """Describe a request of `coordd.client`."""
-    request_type, about = described_request(body)
-    fields = fields | {"asked": request_type, "about": about} | (CANCELLED if reply is None else outcome(reply))
-    error_reason = reasons.reason_of(reply) if isinstance(reply, Error) else ""
-    return Record(token, fields, targets(body), changes(body), lambda: decoded_size(body), error_reason)
+        return secrets
 
 
 def _targets(incoming: Incoming) -> Iterator[Target]:
@@ -233,6 +262,8 @@ def _targets(incoming: Incoming) -> Iterator[Target]:
         yield {"op": on_prefix, "prefix": key} if is_prefix else {"op": on_key, "key": key}
     elif names := {name: parameters[name] for name in ("key", "prefix", "lock", "name") if name in parameters}:
         yield {"op": incoming.method} | names
+    elif "recurse" in parameters:
+        yield {"op": incoming.method, "key": ""}
 
 
 def _outcome_fields(method: str, reply: Reply) -> dict[str, Any]:
@@ -250,6 +281,11 @@ def _outcome_fields(method: str, reply: Reply) -> dict[str, Any]:
 def failed(status: int, reason: str, *, denied: bool = False) -> dict[str, Any]:
     kind = "denied" if denied or status == 403 else "refused" if status < 500 else "unknown"
     return {"outcome": kind, **({"reason": reason} if reason else {})}
+
+
+def after_write(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a request of which a write was applied. If it failed later, it is partly applied."""
+    return fields if may_have_effect(fields) else fields | {"outcome": "unknown"}
 
 
 def _content(reply: Reply) -> bytes:

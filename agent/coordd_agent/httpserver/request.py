@@ -6,11 +6,15 @@ from typing import Any
 
 import msgspec
 
+from coordd.messages.command import Done
 from coordd.quotas import Caller
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.metrics.api_requests import RouteStats
+
+APPLIED = Done(0)
+"""In `Incoming.audited`: a write of the request was applied."""
 
 
 class Incoming(msgspec.Struct):

@@ -6,6 +6,7 @@ send.
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from coordd.errors import CoorddError, InvalidError, TransportError
@@ -27,7 +28,7 @@ from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.transport.clients import ClientSocket, Context, close_context, open_context
-from coordd_agent.cluster.relay import Relay, error_reply, forwarding_timeout
+from coordd_agent.cluster.relay import Relay, Send, error_reply, forwarding_timeout
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.future import StartTask
 from coordd_agent.httpserver.audit import Audit
@@ -148,7 +149,9 @@ class LocalSocket:
             case InfoRequest():
                 self._send(connection, request.id, self._info())
             case Subscribe() as body:
-                send = lambda reply: self._send(connection, request.id, reply)  # noqa: E731
+                send: Send = partial(self._send, connection, request.id)
+                if self._audit is not None:
+                    send = self._audit.subscription_sender(request.token, body, send)
                 self._relay.subscribe(connection, body, request.token, send, request.id)
             case Keepalive(client=0) as body:
                 self._send(connection, request.id, self._relay.keepalive(connection, body))

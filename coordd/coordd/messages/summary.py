@@ -7,14 +7,17 @@ import msgspec
 
 from coordd.messages import client as wire
 from coordd.messages import local
-from coordd.messages.acl import AclSetToken, AclStart
+from coordd.messages.acl import AclRemoveMethod, AclSetToken, AclStart
 from coordd.messages.acl_query import Login
+from coordd.messages.archive import ClearRestore, FinishRestore
 from coordd.messages.codec import unwrap_forwarded
-from coordd.messages.command import Done, ExpireClients, Failure, RegisterClient, command_decoder
-from coordd.messages.datacenter import Elsewhere, JoinDatacenter
+from coordd.messages.command import Command, Done, ExpireClients, Failure, KvDeleteTree, RegisterClient, command_decoder
+from coordd.messages.datacenter import DatacentersRequest, Elsewhere, JoinDatacenter
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import BelongTo
+from coordd.messages.key_versions import PurgeVersions
 from coordd.messages.keyspace import KvOutcome, TxnResult, parts
+from coordd.messages.mirror import ForgetAside, UnfollowKeys
 from coordd.messages.query import Transacted
 
 _LONGEST = 60
@@ -53,6 +56,21 @@ _CHANGES = (
     local.Leave,
     *MEMBER_CHANGES,
 )
+_HOUSEKEEPING = (
+    wire.Credit,
+    wire.Unsubscribe,
+    wire.Keepalive,
+    wire.RenewSession,
+    wire.AgentBeat,
+    wire.ServersRequest,
+    DatacentersRequest,
+)
+"""Requests that are neither changes nor reads. They are logged only if they are denied."""
+_CHUNKED = (KvDeleteTree, PurgeVersions, UnfollowKeys, ForgetAside, ClearRestore)
+"""Commands without a condition, whose `Done.ok` says whether another chunk is needed."""
+_SPLIT_BY_LEADER = (KvDeleteTree, FinishRestore, AclRemoveMethod)
+"""Commands that may take several log entries, so that one of `_INTERRUPTIONS` leaves them partly applied."""
+_INTERRUPTIONS = ("timed-out", "busy", "no-leader")
 
 
 def changes(body: wire.Body | local.LocalBody) -> bool:
@@ -61,6 +79,24 @@ def changes(body: wire.Body | local.LocalBody) -> bool:
         inner = unwrap_forwarded(body)
         return inner is None or changes(inner)
     return isinstance(body, _CHANGES)
+
+
+def is_read(body: wire.Body | local.LocalBody) -> bool:
+    """Return whether `audit.reads` covers the request. It covers a new kind of request by default."""
+    return not changes(body) and not isinstance(payload_of(body), _HOUSEKEEPING)
+
+
+def payload_of(request: object) -> object:
+    """Return the command or query of a request, even of a forwarded one. Any other object is returned
+    as it is, and None stands for an unreadable one."""
+    if isinstance(request, Elsewhere):
+        return payload_of(unwrap_forwarded(request))
+    if isinstance(request, wire.Write):
+        try:
+            return command_decoder.decode(request.command)
+        except UNREADABLE:
+            return None
+    return request.query if isinstance(request, wire.Read | wire.Subscribe) else request
 
 
 def described_request(body: wire.Body | local.LocalBody) -> tuple[str, str]:
@@ -82,10 +118,13 @@ def described_request(body: wire.Body | local.LocalBody) -> tuple[str, str]:
     return type(body).__name__, described(body)
 
 
-def outcome(reply: wire.ReplyBody) -> dict[str, Any]:
+def outcome(reply: wire.ReplyBody, request: object = None) -> dict[str, Any]:
     """Return a request's outcome, reason and index for the audit log. `outcome` is "done",
-    "denied", "refused" (a condition failed, or the request was invalid) or "unknown"."""
+    "denied", "refused" (a condition failed, or the request was invalid) or "unknown". Without `request`,
+    every `Done(ok=False)` counts as a failed condition."""
     match reply:
+        case wire.Error(code=code, text=text) if _may_be_applied(request, code):
+            return {"outcome": "unknown", "reason": text}
         case wire.Error(code=code, text=text):
             kind = {"denied": "denied", "outcome-unknown": "unknown"}.get(code, "refused")
             return {"outcome": kind, "reason": text}
@@ -95,13 +134,24 @@ def outcome(reply: wire.ReplyBody) -> dict[str, Any]:
             wire.Written(result=Transacted(errors=(first, *_))) | wire.ReadResult(value=Transacted(errors=(first, *_)))
         ):
             return {"outcome": "denied" if first.code == "denied" else "refused", "reason": first.text}
-        case wire.Written(result=Done(index=index, ok=False)):
+        case wire.Written(result=Done(index=index, ok=False)) if not isinstance(payload_of(request), _CHUNKED):
             return {"outcome": "refused", "index": index}
         case wire.Written(result=KvOutcome(index=index, result=TxnResult(succeeded=succeeded))):
             return {"outcome": "done", "index": index, "succeeded": succeeded}
         case wire.Written(result=result):
             return {"outcome": "done", "index": result.index}
     return {"outcome": "done"}
+
+
+def is_applied(command: Command, reply: wire.ReplyBody) -> bool:
+    return outcome(reply, command)["outcome"] == "done"
+
+
+def _may_be_applied(request: Any, code: str) -> bool:
+    if code not in _INTERRUPTIONS:
+        return code == "internal" and changes(request)
+    command = payload_of(request)
+    return isinstance(command, _SPLIT_BY_LEADER) and not (isinstance(command, KvDeleteTree) and command.in_parts)
 
 
 def is_secret(kind: type[msgspec.Struct], field: str) -> bool:

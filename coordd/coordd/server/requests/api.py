@@ -18,6 +18,7 @@ from typing import Any, get_args
 import msgspec
 
 from coordd.access.audit_line import UNKNOWN_TOKEN
+from coordd.access.builtin import ANONYMOUS
 from coordd.backoff import time_to_work
 from coordd.errors import (
     BusyError,
@@ -308,8 +309,11 @@ class Api:
     def _with_audit(self, waiter: Waiter, request: wire.Request, source: str) -> Waiter:
         if self._audit is None:
             return waiter
-        logger = self._audit.reply_logger(request, self._accessor(request.token), source, _via(waiter))
+        logger = self._audit.reply_logger(request, self._accessor(request.token), source, _via(waiter), self._is_token)
         return waiter._replace(audit=logger, source=source)
+
+    def _is_token(self, word: str) -> bool:
+        return self._accessor(word) not in ("", ANONYMOUS, UNKNOWN_TOKEN)
 
     def _accessor(self, token: str) -> str:
         try:
@@ -496,7 +500,10 @@ class Api:
         """Log a denied part of a batch as a request of its own."""
         if self._audit is not None:
             request = wire.Request(wire.PROTOCOL_VERSION, waiter.request, token, 0, wire.RenewSession(session))
-            self._audit.reply_logger(request, self._accessor(token), waiter.source, _via(waiter))(error_body(error))
+            logger = self._audit.reply_logger(
+                request, self._accessor(token), waiter.source, _via(waiter), self._is_token
+            )
+            logger(error_body(error))
 
     def _agent_heartbeat(
         self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float

@@ -6,7 +6,8 @@ read.
 
 `messages/summary.py` lists the outcomes. A request that only the leader can handle is logged there
 alone. `source` is the host that has asked the server: for the HTTP API that of the agent, whose own
-audit log says more. `via` names the follower that forwarded a request, if one did. No line contains a secret or a value.
+audit log says more. `via` names the follower that forwarded a request, if one did. No line contains a
+secret or a value. A subscription is logged with its first result.
 """
 
 from collections.abc import Callable
@@ -16,17 +17,18 @@ from itertools import count
 import msgspec
 
 from coordd.access.audit_line import may_have_effect, request_line
+from coordd.access.redaction import known_secrets, redacted_line, unconfirmed_ids
 from coordd.errors import OutcomeUnknownError, TransportError
 from coordd.messages import client as wire
-from coordd.messages.archive import LogPiece, StateChunk
 from coordd.messages.codec import decode_reply, encode_reply
 from coordd.messages.datacenter import Elsewhere
-from coordd.messages.summary import changes, described_request, outcome
+from coordd.messages.summary import changes, described_request, is_read, outcome
 from coordd.messages.targets import targets
 from coordd.messages.value_count import has_too_many_values
 from coordd.processes.audit_file import AuditSettings, open_audit
 
-_READS = (wire.ReadResult, wire.Info, wire.LogTail, StateChunk, LogPiece)
+_MAX_ERROR_BYTES = 256 * 1024
+"""A larger response to a remote read is a result, and is not decoded."""
 _STOPPED = wire.Error(OutcomeUnknownError.code, "the server stopped before the outcome was known")
 _UNREADABLE = wire.Error(OutcomeUnknownError.code, "the remote response is unreadable or too large")
 
@@ -53,21 +55,39 @@ class Audit:
         """The loggers of the changes that have no reply yet. Whoever drops a waiter must call its `audit`."""
 
     def reply_logger(
-        self, request: wire.Request, accessor: str, source: str, via: str = ""
+        self,
+        request: wire.Request,
+        accessor: str,
+        source: str,
+        via: str = "",
+        is_token: Callable[[str], bool] = lambda word: False,
     ) -> Callable[[wire.ReplyBody], None]:
-        """Return a callback that logs each reply to this request."""
-        number, is_change = next(self._numbers), changes(request.body)
-        is_local = type(request.body) is not Elsewhere
+        """Return a callback for the replies to this request. `is_token` recognizes secrets."""
+        asked, number, is_change = request.body, next(self._numbers), changes(request.body)
+        is_local = type(asked) is not Elsewhere
+        wants_result = self._reads and is_read(asked)
+        # A change may delete the token that it names, or be logged after the state is closed.
+        secrets_of_change = known_secrets(asked, is_token) if is_change else []
 
         def answered(body: wire.ReplyBody) -> None:
+            nonlocal wants_result
             self._pending.pop(number, None)
-            result = outcome(_decoded(body) if is_change else body)
-            if result["outcome"] == "denied" or self._is_wanted(is_change, body):
-                kind, about = described_request(request.body)
+            reply = _decoded(body, is_change)
+            result = outcome(reply, asked)
+            if isinstance(reply, wire.Error):
+                is_wanted = is_change and not _is_redirect(body)
+            else:
+                is_wanted, wants_result = is_change or wants_result, False
+            if is_wanted or result["outcome"] == "denied":
+                secrets = [*secrets_of_change] if is_change else known_secrets(asked, is_token)
+                secrets += known_secrets(result.get("reason"), is_token)
+                secrets += [] if is_local else unconfirmed_ids(asked, reply)
+                kind, about = described_request(asked)
                 who = {"accessor": accessor, "source": source} | ({"via": via} if via else {})
                 fields = who | {"request": kind, "about": about} | result
                 write = self._write_change if is_change and may_have_effect(result) else self._write
-                write(request_line(fields, targets(request.body), is_authorized=is_local))
+                fields, named = redacted_line(fields, targets(asked), secrets)
+                write(request_line(fields, named, is_authorized=is_local))
 
         if is_change:
             self._pending[number] = answered
@@ -78,18 +98,20 @@ class Audit:
         for answered in list(self._pending.values()):
             answered(_STOPPED)
 
-    def _is_wanted(self, is_change: bool, body: wire.ReplyBody) -> bool:
-        if isinstance(body, wire.Error) and body.code in ("not-leader", "no-leader"):
-            return False  # the client retries on another server
-        return is_change or (self._reads and isinstance(body, _READS))
+
+def _is_redirect(body: wire.ReplyBody) -> bool:
+    """Return whether the client retries on another server, which logs the request."""
+    return isinstance(body, wire.Error) and body.code in ("not-leader", "no-leader")
 
 
-def _decoded(body: wire.ReplyBody | msgspec.Raw) -> wire.ReplyBody:
+def _decoded(body: wire.ReplyBody | msgspec.Raw, is_change: bool) -> wire.ReplyBody:
     """Decode the reply of a remote datacenter or Raft group, which the gateway passes on encoded."""
     if not isinstance(body, msgspec.Raw):
         return body
+    if not is_change and len(body) > _MAX_ERROR_BYTES:
+        return wire.Ok()
     frame = encode_reply(wire.Reply(0, body))  # type: ignore[arg-type]
     with suppress(TransportError):
         if not has_too_many_values(frame):
             return decode_reply(frame).body
-    return _UNREADABLE
+    return _UNREADABLE if is_change else wire.Ok()
