@@ -84,8 +84,8 @@ def redacted_line(
     if not secrets:
         return fields, targets
     ordered = sorted(set(secrets), key=len, reverse=True)
-    texts = {name: fields[name] for name in ("request", "about", "reason") if name in fields}
-    return fields | redacted(texts, ordered), (redacted(target, ordered) for target in targets)
+    chosen: dict[str, Any] = {name: fields[name] for name in ("request", "about", "reason") if name in fields}
+    return fields | redacted(chosen, ordered), (redacted(target, ordered) for target in targets)
 
 
 def _without(text: str, secret: str) -> str:

@@ -144,7 +144,7 @@ def outcome(reply: wire.ReplyBody, request: object = None) -> dict[str, Any]:
 
 
 def is_applied(command: Command, reply: wire.ReplyBody) -> bool:
-    return outcome(reply, command)["outcome"] == "done"
+    return bool(outcome(reply, command)["outcome"] == "done")
 
 
 def _may_be_applied(request: Any, code: str) -> bool:

@@ -82,7 +82,7 @@ async def test_request_that_is_denied_after_a_write_is_unknown(
 ) -> None:
     await site.fill()
     await site.host.etcd("etcdserverpb.KV/Put", "user", key=b"app/first")
-    send, written = Requests.write, []
+    send, written = Requests.write, list[Any]()
 
     async def deny_second(*arguments: Any, **options: Any) -> Any:
         if written:
@@ -131,7 +131,7 @@ async def test_every_consul_read_names_its_key(site: Site) -> None:
     for url in urls:
         assert (await site.host.http("GET", url, token="user")).status == 200
     await site.host.http("PUT", "/v1/txn", [{"KV": {"Verb": "get", "Key": "app/a"}}], token="user")
-    named = [next(iter(record.get("targets", ())), {}) for record in of_user(await site.records())]
+    named: list[Any] = [next(iter(record.get("targets", ())), {}) for record in of_user(await site.records())]
     assert [target.get("key", target.get("prefix")) for target in named] == [*["app/a"] * 17, "", "", "app/a"]
 
 
