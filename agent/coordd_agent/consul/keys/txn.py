@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 from coordd import limits
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.client import request_types
 from coordd.client.protocol.routing import cluster_of
 from coordd.errors import CoorddError
@@ -44,12 +45,19 @@ async def _txn(request: Request) -> Answer[TxnResponse]:
         return await _read(request, operations, () if problems else steps, problems)
     if problems:
         return Answer(_failed(problems), 409)
+    authorizer = await _authorizer(request, steps)  # first, because nothing may fail after the write
     if any(step.change is not None for step in steps):
         done = await _write(request, steps)
     else:
         done = request_types.expect((await request.cluster.read(ReadTransaction(steps))).value, Transacted)
     await request.cluster.budget.acquire(size := result_size(done), request.token)
-    return Answer(*_document(request, operations, done), headers=_reason(done), size=size)
+    return Answer(*_document(request, operations, done, authorizer), headers=_reason(done), size=size)
+
+
+async def _authorizer(request: Request, steps: tuple[Step, ...]) -> Authorizer:
+    """Return the permissions that distinguish a hidden key from a missing one. Only `get-or-empty` needs them."""
+    is_needed = any(step.look is not None and step.look.optional for step in steps)
+    return await request.cluster.authorizer() if is_needed else ALLOW_ALL
 
 
 async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
@@ -108,7 +116,8 @@ async def _read(
     response = request_types.expect(await request.cluster.request(body), ReadResult)
     result = Transacted(0) if faults or not isinstance(response.value, Transacted) else response.value
     await request.cluster.budget.acquire_for(result, size := result_size(result), request.token)
-    document, status = (_failed(faults), 409) if faults else _document(request, operations, result)
+    authorizer = await _authorizer(request, steps) if response.filtered else ALLOW_ALL
+    document, status = (_failed(faults), 409) if faults else _document(request, operations, result, authorizer)
     document |= {
         "Index": 0,
         "LastContact": response.age_ms,
@@ -130,7 +139,9 @@ def _reason(result: Transacted) -> dict[str, str]:
     return {REASON: text[:_MAX_REASON]} if text else {}
 
 
-def _document(request: Request, operations: list[Operation], result: Transacted) -> tuple[TxnResponse, int]:
+def _document(
+    request: Request, operations: list[Operation], result: Transacted, authorizer: Authorizer
+) -> tuple[TxnResponse, int]:
     steps = [(number, step, text) for number, op in enumerate(operations) for step, text in op.steps]
     if result.errors:
         errors: dict[int, str] = {}
@@ -150,8 +161,9 @@ def _document(request: Request, operations: list[Operation], result: Transacted)
     ]
     there = {step for step, _ in shown}
     for number, (_, step, _) in enumerate(steps):
-        if step.look is not None and step.look.optional and number not in there:
-            absent = KvPair(step.look.name, value=b"", flags=0, create_index=0, modify_index=0, lock_index=0, version=0)
+        look = step.look
+        if look is not None and look.optional and number not in there and authorizer.allows("key", look.name, "read"):
+            absent = KvPair(look.name, value=b"", flags=0, create_index=0, modify_index=0, lock_index=0, version=0)
             shown.append((number, {"KV": kv.pair(absent)}))
     return {"Results": [document for _, document in sorted(shown, key=lambda pair: pair[0])], "Errors": None}, 200
 
