@@ -242,6 +242,8 @@ async def _force_leave(request: Request) -> Answer[bytes]:
     known = (await _nodes(request))[0].get(name)
     servers = [server for server in await _servers(request) if server_name(server.id).lower() == name.lower()]
     if known is None and not servers:
+        if not may_see_node(authorizer := await request.cluster.authorizer(), name):  # the node may be hidden
+            _NODE_WRITE.require(authorizer, request)
         raise HttpError(500, f"agent: No node found with name '{name}'")
     has_failed = known is not None and known[1] == _FAILED
     if servers:  # first, because the node's check may be all that shows the failure
