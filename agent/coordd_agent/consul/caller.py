@@ -47,6 +47,7 @@ class Caller:
         "_wait_until",
         "audited",
         "cache",
+        "has_filtered_read",
         "inputs",
         "is_idle_poll",
         "judged",
@@ -75,6 +76,8 @@ class Caller:
         """If set, the response must not be refused for lack of memory."""
         self.is_idle_poll = False
         """Whether the request has waited on the agent's own view, and has found no change."""
+        self.has_filtered_read = False
+        """Whether the token's permissions may have hidden a part of a result of `read`."""
         self.inputs: dict[Query, Index] = {}
         """The queries that this request has read so far, with the index of each result."""
         self.options: ReadOptions = DEFAULT_READ
@@ -119,6 +122,7 @@ class Caller:
             cached = await self.requests.cached(query, self.token, time_left(self._deadline))
             result = await self.cache.validate(query, cached, fetch, time_left(self._deadline))
         self.inputs[query] = result.index
+        self.has_filtered_read |= result.filtered
         return result
 
     async def read_across(self, query: AnyQuery, token: str, fetch: Fetch, timeout_s: float) -> ReadResult:

@@ -18,6 +18,7 @@ from coordd.types import server_name
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request, Stream
 from coordd_agent.consul.host.access import READ, while_allowed
 from coordd_agent.consul.host.schemas import Counter, Gauge, Metrics
+from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has_tags, instances_of, node_meta
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.metrics import labelled
@@ -163,16 +164,13 @@ async def _targets(request: Request) -> Answer:
     """Return instances for `http_sd_configs`, with the labels that `consul_sd_configs` gives them."""
     names = await _named_services(request) if "service" in request.parameters else await _all_services(request)
     wanted = node_meta(request)
-    return Answer(
-        [
-            _target(entry, request.agent.datacenter)
-            for entries in (await instances_of(request.cluster, names)).values()
-            for entry in entries
-            if entry.service.service.port
-            and has_meta(entry.node.meta, wanted)
-            and has_tags(entry.service.service, request)
-        ]
-    )
+    targets = [
+        _target(entry, request.agent.datacenter)
+        for entries in (await instances_of(request.cluster, names)).values()
+        for entry in entries
+        if entry.service.service.port and has_meta(entry.node.meta, wanted) and has_tags(entry.service.service, request)
+    ]
+    return Answer(targets, headers=acl_filter_headers(request.cluster.has_filtered_read, request.token))
 
 
 async def _named_services(request: Request) -> list[str]:

@@ -24,7 +24,7 @@ from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parameter, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.parameters import parse_digits
-from coordd_agent.consul.replies import INDEX
+from coordd_agent.consul.replies import INDEX, acl_filter_headers
 from coordd_agent.consul.schemas import Key
 from coordd_agent.consul.throttled_warning import ThrottledWarning
 from coordd_agent.httpserver.errors import HttpError
@@ -213,6 +213,10 @@ _MAX_PAGES = 25
 """How many pages a `containing` search scans. A page has a few thousand keys."""
 
 
+def _headers(request: Request, result: wire.ReadResult) -> dict[str, str]:
+    return {INDEX: str(max(1, result.index))} | acl_filter_headers(result.filtered, request.token)
+
+
 async def _names(request: Request) -> Answer:
     """Return the first key and directory names under a prefix, without descending into directories.
 
@@ -241,7 +245,7 @@ async def _names(request: Request) -> Answer:
         page = (await request.cluster.read(msgspec.structs.replace(query, after=after))).value
     keys = list(names)  # names with invalid UTF-8 are left unchanged, because the web UI requests keys by these names
     shown = {"Keys": keys[:limit], "More": len(keys) > limit} | ({"Unsearched": unsearched} if text else {})
-    return Answer(shown, headers={INDEX: str(max(1, result.index))}, size=sum(map(len, keys[:limit])))
+    return Answer(shown, headers=_headers(request, result), size=sum(map(len, keys[:limit])))
 
 
 async def _count(request: Request) -> Answer:
@@ -257,7 +261,7 @@ async def _count(request: Request) -> Answer:
         pages += 1
         page = (await request.cluster.read(msgspec.structs.replace(query, after=page.next))).value
     more = isinstance(page, Keys) and bool(page.next)
-    return Answer({"Count": count, "More": more}, headers={INDEX: str(max(1, result.index))})
+    return Answer({"Count": count, "More": more}, headers=_headers(request, result))
 
 
 ENDPOINTS = (

@@ -27,7 +27,7 @@ from coordd.services.server_instances import SERVERS
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
 from coordd_agent.consul.parameters import read_options
-from coordd_agent.consul.replies import query_meta_headers
+from coordd_agent.consul.replies import acl_filter_headers, query_meta_headers
 from coordd_agent.consul.services.selection import instances_of
 from coordd_agent.consul.services.server_service import entries_if_unhealthy, status_queries
 
@@ -67,9 +67,8 @@ async def _troubles(request: Request) -> Answer:
             for _, service in sorted(services.items())
         ],
     }
-    return Answer(
-        shown, headers=query_meta_headers(changed, read_options(request.parameters).consistency, request.token)
-    )
+    headers = query_meta_headers(changed, read_options(request.parameters).consistency, request.token)
+    return Answer(shown, headers=headers | acl_filter_headers(request.cluster.has_filtered_read, request.token))
 
 
 async def _troubles_from_legacy_server(request: Request) -> Troubles:
