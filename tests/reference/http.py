@@ -2,7 +2,8 @@
 
 Most endpoints leave authorization to the servers, so no table has their permissions. They are found by
 experiment: starting with write access to everything, each permission is lowered as far as it can be
-while the response stays the same.
+while the response stays the same. `_WITHOUT_EXPERIMENT` has those that one request can't show.
+`tests/unit/access/test_least_privilege.py` verifies the page.
 """
 
 import asyncio
@@ -30,19 +31,34 @@ These are the endpoints of an agent's HTTP API. Paths that Consul has work as Co
 
 With [access control](../access.md), a token needs the listed permissions on the service, node or key that the request
 concerns. For a check, that is its service, or its node if it has none. *Filtered by* means that any
-token gets a response, with only the entries that it may read."""
+token gets a response, with only the entries that it may read. Counts and summaries cover only those
+entries. Sorting by `near`, or by a prepared query's `Near`, needs the caller's `node:read` on that node and
+on the sorted ones, even if the query has its own token."""
 _WITHOUT_EXPERIMENT = {
     "PUT /v1/acl/bootstrap": "none; works once",
     "POST /v1/acl/login": "a credential that the auth method accepts",
     "POST /v1/acl/logout": "a token from a login",
     "GET /v1/acl/token/self": "any token",
     "GET /v1/health/ingress/{service}": "none; always empty",
-    "GET /v1/catalog/gateway-services/{gateway}": "none; always empty",
+    "GET /v1/catalog/gateway-services/{gateway}": "`service:read`; always empty",
+    "GET /v1/agent/checks": "filtered by `node:read`, `service:read`",
+    "PUT /v1/agent/check/register": "`node:write`; for a check of a service, `service:write` instead",
+    "PUT /v1/agent/force-leave/{node}": "`node:write`, `operator:write`",
+    "GET /v1/catalog/services": "filtered by `service:read`; with `filter` or `node-meta`, also by `node:read`",
+    "GET /v1/coordd/keys/versions": "`key:read`; with `recurse`, the versions and `Enabled` are filtered by it",
+    "GET /v1/coordd/timeline": (
+        "filtered by `node:read`, `service:read`; with `lock`, by `key:read` and `lock:read` instead;"
+        " with `key`, it requires `key:read` on the whole prefix"
+    ),
     "POST /v1/coordd/request": "those of the request in the body",
     "PUT /v1/catalog/deregister": "`node:write`; for a service or its check, `service:write` is enough",
     "GET /v1/coordd/locks": "filtered by `key:read`, `lock:read`, `session:read`",
     "GET /v1/coordd/troubles": "filtered by `node:read`, `service:read`",
-    "PUT /v1/txn": "those of each operation",
+    "PUT /v1/txn": (
+        "for each operation, `key:write`, `node:write` or `service:write` if it writes;"
+        " for its result, `key:read`, or `node:read` and for a service or its check also `service:read`."
+        " A result that the token may not read is omitted"
+    ),
 }
 
 

@@ -316,7 +316,7 @@ async def _http_row(endpoint: Endpoint, agents: Reused[ConsulApi]) -> list[str]:
 
 async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
     async with Reused(served_with_others, ConsulApi.state) as agents:
-        remote = remote_api.RemoteRequests(agents, request, _same)
+        remote = remote_api.RemoteRequests(agents, request, same)
         for endpoint in endpoints:
             if (endpoint.method, endpoint.path) not in NOT_TRIED:
                 yield f"`{endpoint.method} {endpoint.path}`", await remote.row(endpoint)
@@ -328,10 +328,10 @@ def verdict(endpoint: Endpoint, answer: Response, full: Response) -> str:
     if answer.status in (403, 404) or b"Permission denied" in answer.body:
         return "no"
     assert answer.status == full.status, f"{endpoint.method} {endpoint.path}: {answer}"
-    return "yes" if endpoint.method != "GET" or _same(answer, full) else "some"
+    return "yes" if endpoint.method != "GET" or same(answer, full) else "some"
 
 
-def _same(first: Response, second: Response) -> bool:
+def same(first: Response, second: Response) -> bool:
     """Compare two responses, except for secrets, timestamps and volatile metrics."""
     if all(response.headers.get("content-type") == "application/x-gzip" for response in (first, second)):
         return _snapshot_chunks(first) == _snapshot_chunks(second)
@@ -547,7 +547,7 @@ async def _http_claims(agents: Reused[ConsulApi]) -> AsyncIterator[tuple[str, li
 def _http_verdict(response: Response, full: Response) -> str:
     if response.headers.get("content-type") == "application/octet-stream":
         return "no" if isinstance(decode_reply(response.body).body, Error) else "yes"
-    return "no" if response.status >= 400 else "yes" if _same(response, full) else "some"
+    return "no" if response.status >= 400 else "yes" if same(response, full) else "some"
 
 
 # --- the page -----------------------------------------------------------------------------------------------------------
