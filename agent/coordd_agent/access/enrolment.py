@@ -2,9 +2,9 @@
 and permits nothing else.
 
 The agent generates its secret and saves it before sending the request, which makes enrolment
-idempotent: after a lost response or a restore of the cluster, it retries with the same secret and
-still gets only one token. `services/identity.py` decides each step, including those of a rename;
-this module reads the facts from the cluster, and acts.
+idempotent: after a lost response, it retries with the same secret and still gets only one token.
+Once the cluster has accepted a secret, the agent never enrols it again. `services/identity.py`
+decides each step, including those of a rename; this module reads the facts from the cluster, and acts.
 """
 
 import asyncio
@@ -116,6 +116,8 @@ class Enrolment:
                 if identity.saved != self._saved:
                     await asyncio.to_thread(self._persistence.save_identity, self._saved, identity.saved)
                 self._saved = identity.saved
+                if self._saved.token == observed.accepted_secret:
+                    continue
                 if (identity.name, self._saved.node_id) != (self._name, node_id):
                     log.info("restarting as node %s, with the id %s", identity.name, self._saved.node_id)
                     return True
@@ -171,7 +173,7 @@ class Enrolment:
             was_refused=bool(self.problem),
         )
         if (rules := await self._resolve(saved.token)) is None:
-            return observed
+            return replace(observed, accepted_secret=await self._accepted_secret())
         if not rules.accessor:
             return replace(observed, status="acl-disabled")
         former = await (
@@ -181,6 +183,12 @@ class Enrolment:
         )
         is_foreign = not _may_write(rules, saved.name) and await self._is_for_other_node()
         return replace(observed, status="other-node" if is_foreign else "valid", former=former)
+
+    async def _accepted_secret(self) -> str:
+        for secret in self._saved.other_secrets:
+            if (rules := await self._resolve(secret)) and rules.accessor:
+                return secret
+        return ""
 
     async def _is_for_other_node(self) -> bool:
         """Return whether the token names only other nodes. Enrolling would undo any other restriction of it."""
@@ -226,7 +234,8 @@ class Enrolment:
     async def _enrol(self) -> None:
         self._is_enrolling = True
         saved, join = self._saved, await asyncio.to_thread(self._join_token)
-        secret, proofs = saved.rename.secret if saved.rename else saved.token, (*self._runs, *self._host_proofs)
+        secret = saved.rename.secret if saved.rename else saved.pending_secret
+        proofs = (*self._runs, *self._host_proofs)
         command = AclEnrol(_accessor_of(secret), hash_of(secret), saved.name, self._datacenter, proofs=proofs)
         await send_with_downgrade(lambda attempt: self._write(attempt, join), command)
         log.info("the cluster has given this agent a token")

@@ -9,10 +9,15 @@ cluster's facts until no action is left. The first matching row applies:
 | | it may be this host's, and is alive | wait |
 | may write the name | the id is that of a node that it may not write | a new id |
 | | | no change: the servers rename the node if needed |
-| is missing, or is unknown under the same name | | enrol with that secret, or a first one |
+| is missing | | enrol with a first secret |
+| is unknown under the same name | the cluster accepts the pending secret, or a former one | that secret |
+| | | enrol with the pending secret, or a new one |
 | is another node's, or is unknown | the new secret is enrolled | that secret, and a new id |
 | | enrolment was refused; the former node is this host's, and dead | keep the former name; enrol |
 | | | enrol with a new secret |
+
+Only a pending secret, which the cluster was never seen to accept, is enrolled. Any other may have
+leaked and been deleted. Former secrets are kept, because a restore can make one valid again.
 
 A clone holds its original's token, so a changed name proves nothing. The former node is this
 host's only if it has the saved id and one of the host's marks, and dies soon after the rename.
@@ -29,6 +34,7 @@ from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT
 
 Action: TypeAlias = Literal["none", "enrol", "wait", "deregister"]
+MAX_KEPT_SECRETS = 8
 
 
 class Rename(msgspec.Struct, frozen=True):
@@ -75,6 +81,17 @@ class Saved:
     """The Raft addresses of `servers`. By default, a join port is on the same interface."""
     join_ports: frozenset[int] = frozenset()
     """The join ports that `servers` have reported."""
+    pending_secret: str = field(default="", repr=False)
+    """The secret that is being enrolled. Only a first one is `token` before the cluster accepts it."""
+    kept_secrets: tuple[str, ...] = field(default=(), repr=False)
+    """The secrets that this node has used, newest first. They are never enrolled again."""
+
+    @property
+    def other_secrets(self) -> tuple[str, ...]:
+        """Return the secrets that may be valid if `token` is not. Removing the token's file asks for a new one."""
+        if self.token in ("", self.pending_secret):
+            return ()
+        return tuple(secret for secret in (self.pending_secret, *self.kept_secrets) if secret not in ("", self.token))
 
 
 @dataclass(frozen=True)
@@ -110,6 +127,8 @@ class Observed:
     is_new_secret_valid: bool = False
     was_refused: bool = False
     """Whether an attempt to enrol was refused, or had no join token."""
+    accepted_secret: str = field(default="", repr=False)
+    """The first of `Saved.other_secrets` that the cluster accepts."""
 
 
 @dataclass(frozen=True)
@@ -159,22 +178,34 @@ def _next_step(saved: Saved, fresh: Fresh, observed: Observed, own: FormerNode |
     if rename and rename.secret == saved.token:
         if own and observed.status == "valid":
             return saved, "deregister" if own.is_dead else "wait"
-        return replace(saved, rename=None), "none" if observed.status == "valid" else "enrol"
+        saved = replace(saved, rename=None)
+        return (saved, "none") if observed.status == "valid" else _replace_secret(saved, fresh, observed)
     if observed.status == "valid":
         node_id = fresh.node_id if former and not former.is_writable else saved.node_id
-        return replace(saved, node_id=node_id, rename=None), "none"
+        return replace(saved, node_id=node_id, rename=None, pending_secret=""), "none"
     is_renamed = observed.status == "other-node" or (observed.status == "unknown" and (rename or observed.is_renamed))
     if not saved.token or not is_renamed:
-        return replace(saved, token=saved.token or fresh.secret, rename=None), "enrol"
+        return _replace_secret(replace(saved, rename=None), fresh, observed)
     rename = rename or Rename(saved.name, fresh.secret, fresh.node_id, saved.token, saved.node_id)
     if observed.is_new_secret_valid:
         rename = msgspec.structs.replace(rename, kept_name="")
+        saved = replace(saved, pending_secret="", kept_secrets=())  # they are the former node's
         return replace(saved, node_id=rename.node_id, token=rename.secret, rename=rename), "wait"
     if own and own.is_dead and observed.was_refused:
         rename = msgspec.structs.replace(rename, kept_name=own.name)
     elif former and former.has_survived and not rename.kept_name:
         rename = msgspec.structs.replace(rename, former_id="")
     return replace(saved, rename=rename), "enrol"
+
+
+def _replace_secret(saved: Saved, fresh: Fresh, observed: Observed) -> tuple[Saved, Action]:
+    """Return the next step for an agent without a valid token, whose name is unchanged."""
+    if not saved.token:
+        return replace(saved, token=fresh.secret, pending_secret=fresh.secret), "enrol"
+    if secret := observed.accepted_secret:
+        kept = tuple(dict.fromkeys((secret, saved.token, *saved.kept_secrets)))[:MAX_KEPT_SECRETS]
+        return replace(saved, token=secret, pending_secret="", kept_secrets=kept), "wait"
+    return replace(saved, pending_secret=saved.pending_secret or fresh.secret), "enrol"
 
 
 def _known_servers(configured: Configured, saved: Saved) -> KnownServers:

@@ -47,6 +47,7 @@ _RESERVE_BYTES = 64 * 1024
 _NAME_FILE = "node-name"
 _ID_FILE = "node-id"
 _TOKEN_FILE = "token"  # noqa: S105  the name of a file
+_SECRETS_FILE = "secrets.json"
 _RENAME_FILE = "rename.json"
 _REGISTRATIONS_FILE = "services.json"
 _SERVERS_FILE = "servers.json"
@@ -70,6 +71,15 @@ class KnownCluster(msgspec.Struct, frozen=True):
     acl_enabled: bool
     keys: tuple[str, ...]
     """The public keys that the agent's settings had."""
+
+
+class _Secrets(msgspec.Struct, frozen=True):
+    """The secrets besides the one in the token's file. Releases up to 0.6 ignore them."""
+
+    pending: str = ""
+    kept: tuple[str, ...] = ()
+    runs: tuple[str, ...] = ()
+    """The last run at the time of writing. It leaves the file of runs once a later run has claimed the node."""
 
 
 def has_run_before(directory: Path) -> bool:
@@ -122,13 +132,19 @@ class Persistence:
             seeds = self._read_json(_CONFIGURED_FILE, dict[str, str])
         except StorageError:
             seeds = None
+        token = kept_token(self.directory) if with_token else ""
+        stored = (self._read_json(_SECRETS_FILE, _Secrets) if with_token else None) or _Secrets()
+        # An earlier release may have enrolled the secret in the token's file, and left it marked as pending.
+        may_be_enrolled = stored.pending == token and not set(stored.runs) <= set(self._runs())
         return Saved(
             name=_read_line(self.directory / _NAME_FILE),
             node_id=_read_line(self.directory / _ID_FILE),
-            token=kept_token(self.directory) if with_token else "",
+            token=token,
             rename=self._read_json(_RENAME_FILE, Rename),
             servers=self._read_json(_SERVERS_FILE, dict[str, str]) or {},
             seeds=seeds,
+            pending_secret="" if may_be_enrolled else stored.pending,
+            kept_secrets=stored.kept,
         )
 
     def node_id(self) -> str:
@@ -139,21 +155,26 @@ class Persistence:
         return node_id
 
     def save_identity(self, old: Saved, new: Saved) -> None:
-        """Write the files that differ. The token is last, because it completes a rename. This blocks.
-        Raises: StorageError."""
+        """Write the files that differ. The token is last, because it completes a rename or a change of
+        the secret. This blocks. Raises: StorageError."""
         if new.rename != old.rename:
             self._write(_RENAME_FILE, msgspec.json.encode(new.rename) if new.rename else b"")
         if new.node_id != old.node_id:
             self._write(_ID_FILE, f"{new.node_id}\n".encode())
         if new.name != old.name:
             self._write_or_defer(_NAME_FILE, f"{new.name}\n".encode())
+        if (new.pending_secret, new.kept_secrets) != (old.pending_secret, old.kept_secrets):
+            stored = _Secrets(new.pending_secret, new.kept_secrets, self._runs()[-1:])
+            self._write(_SECRETS_FILE, msgspec.json.encode(stored))
         if new.token != old.token:
             self._write(_TOKEN_FILE, f"{new.token}\n".encode())
 
     def new_run(self) -> AgentRun:
         """Return a new run for this process (`AgentRun`), with the ids of earlier ones."""
-        before = (read_small(self.directory / _RUNS_FILE) or b"").decode(errors="replace").split()
-        return AgentRun(uuid.uuid4().hex[:16], tuple(before[-MAX_RUNS:]))
+        return AgentRun(uuid.uuid4().hex[:16], self._runs()[-MAX_RUNS:])
+
+    def _runs(self) -> tuple[str, ...]:
+        return tuple((read_small(self.directory / _RUNS_FILE) or b"").decode(errors="replace").split())
 
     def begin_run(self, run: AgentRun) -> None:
         """Save the run. Call this before sending it to the catalog. A failed write is retried."""

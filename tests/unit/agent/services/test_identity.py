@@ -78,6 +78,22 @@ def test_saved_name_only_replaces_a_placeholder(node: str, hostname: str, saved:
     assert decide(Configured(node=node, hostname=hostname), Saved(name=saved), FRESH).name == name
 
 
+@pytest.mark.parametrize(
+    ("saved", "pending"),
+    [
+        (SAVED, "secret2"),
+        (replace(SAVED, pending_secret="secret"), "secret"),
+        (replace(SAVED, pending_secret="unanswered"), "unanswered"),
+        (replace(SAVED, token="", pending_secret="unanswered", kept_secrets=("removed",)), "secret2"),
+    ],
+)
+@pytest.mark.parametrize("observed", [Observed(status="unknown"), Observed(status="acl-disabled")])
+def test_only_an_unanswered_enrolment_keeps_its_secret(saved: Saved, observed: Observed, pending: str) -> None:
+    identity = decide(HOST, saved, FRESH, observed)
+    assert (identity.action, identity.saved.pending_secret) == ("enrol", pending)
+    assert identity.saved.token == (saved.token or pending)
+
+
 LEARNED = {"10.0.0.1:1": "key of s1"}
 SAME, MOVED = KnownServers(LEARNED, {}, True), KnownServers({}, {}, False)
 SEEDS = {
