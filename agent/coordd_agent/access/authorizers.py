@@ -6,6 +6,9 @@ then denied, unless ACLs were disabled when a server last responded. A slow serv
 same: after a short wait the request continues with the cached permissions, and the lookup completes
 in the background.
 
+Any server may answer a lookup, but its state may be older than the cache. So only the leader's answer
+lifts a cached denial, or replaces cached rules with those of an earlier index.
+
 Valid tokens have their own cache, so invalid tokens can't evict them.
 """
 
@@ -35,6 +38,9 @@ from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 
 CACHE_TTL_S = 5.0
+EXPIRED_TTL_S = 0.25
+"""The TTL once a token has expired by this host's clock. The servers' clocks decide, but agents are
+notified only when the leader deletes the token, which can take seconds."""
 HELD_S = 24 * 3600.0
 """How long a token stays valid while no server is reachable. It may have been deleted meanwhile."""
 REFRESH_WAIT_S = 0.05
@@ -64,11 +70,26 @@ class _CacheEntry:
     rules: TokenRules | None = None
     before_bootstrap: bool = False
     """Whether the token was unknown to a cluster whose ACLs were not bootstrapped yet."""
+    applied: int = 0
+    """An applied index at which the token had these rules, or 0."""
+
+    @property
+    def has_expired(self) -> bool:
+        return self.rules is not None and 0 < self.rules.expires <= time.time() * 1e9
 
     @property
     def size(self) -> int:
         """Return the approximate memory of the entry, without large policies."""
         return _ENTRY_BYTES + (self.authorizer.size if self.authorizer is not None else 0)
+
+
+class _Answer(NamedTuple):
+    rules: TokenRules
+    applied: int
+    """The server's applied index, or 0 from an older server."""
+    is_credible: bool
+    """Whether an agent that knows nothing yet may believe the rules. It may if the server knows how old
+    its state is, or has a state and no leader that could confirm it."""
 
 
 class _Lookup(NamedTuple):
@@ -143,7 +164,7 @@ class Authorizers:
         """Return the authorizer of a token. Raises: DeniedError if the token does not exist;
         RequestError if it is not cached and no server is reachable."""
         known = self._cached(token)
-        if known is None or time.monotonic() - known.at > CACHE_TTL_S:
+        if known is None or time.monotonic() - known.at > (EXPIRED_TTL_S if known.has_expired else CACHE_TTL_S):
             authorizer = await self._refresh(token, known)
         else:
             authorizer = known.authorizer
@@ -261,7 +282,9 @@ class Authorizers:
         return unwrap(await asyncio.shield(lookup.task)).authorizer
 
     def _wait_s(self, known: _CacheEntry | None) -> float:
-        is_invalidated = self.enabled is not False and known is not None and known.at == -math.inf
+        is_invalidated = (
+            self.enabled is not False and known is not None and (known.at == -math.inf or known.has_expired)
+        )
         may_have_changed = self._remote or is_invalidated or time.monotonic() - self._changed_at < CHANGED_WAIT_S
         return CHANGED_WAIT_S if may_have_changed else REFRESH_WAIT_S
 
@@ -283,7 +306,7 @@ class Authorizers:
                 del self._lookups[token_key(token)]
         if changes == self._changes:
             self._store(token, known)
-        elif (newer := self._cached(token)) is None or newer.at == -math.inf:
+        elif _may_replace(self._cached(token), known):
             self._store(token, replace(known, at=-math.inf))  # the answer may be from before the change
         self.on_resolved()
         return known
@@ -292,7 +315,7 @@ class Authorizers:
         try:
             if not self._cluster.connected and time.monotonic() > self._connects_until:
                 raise NoLeaderError("no server can be reached")
-            rules = await self._rules(token)
+            rules, applied, _ = await self._rules(token)
         except DeniedError as error:
             now = time.monotonic()
             return _CacheEntry(now, None, now, before_bootstrap=error.hint == reasons.BEFORE_BOOTSTRAP)
@@ -305,7 +328,8 @@ class Authorizers:
         self.enabled = rules.enabled
         resolved_at = time.monotonic()
         authorizer = await self._authorizer_of(rules)
-        return _CacheEntry(resolved_at, authorizer, resolved_at, msgspec.structs.replace(rules, rules=authorizer.texts))
+        rules = msgspec.structs.replace(rules, rules=authorizer.texts)
+        return _CacheEntry(resolved_at, authorizer, resolved_at, rules, applied=applied)
 
     async def _authorizer_of(self, rules: TokenRules) -> Authorizer:
         """Build an authorizer. Each iteration of the loop parses at most one large policy."""
@@ -317,33 +341,36 @@ class Authorizers:
                     await asyncio.sleep(0)
         return authorizer_of(rules)
 
-    async def _rules(self, token: str) -> TokenRules:
+    async def _rules(self, token: str) -> _Answer:
         """Ask any server for the rules of a token. If it does not know the token, ask the leader:
         the token may be new. The leader must also confirm that access control has been turned off,
         because a server that lags or has lost its disk allows everything."""
         try:
-            rules, is_credible = await self._resolved(token, "stale")
+            answer = await self._resolved(token, "stale")
         except DeniedError as unknown:
             self._valid.pop(token_key(token))  # requests must not fall back on it while the leader is slow
             try:
-                return (await self._resolved(token, "default"))[0]
+                return await self._resolved(token, "default")
             except CoorddError:
                 raise unknown from None
-        if rules.enabled or self.enabled is False or (self.enabled is None and is_credible):
-            return rules
-        return (await self._resolved(token, "default"))[0]
+        if (known := self._cached(token)) is not None:
+            if known.rules == answer.rules:
+                answer = answer._replace(applied=max(answer.applied, known.applied))
+            elif known.authorizer is None or answer.applied < known.applied:
+                return await self._resolved(token, "default")
+        if answer.rules.enabled or self.enabled is False or (self.enabled is None and answer.is_credible):
+            return answer
+        return await self._resolved(token, "default")
 
-    async def _resolved(self, token: str, consistency: Consistency) -> tuple[TokenRules, bool]:
-        """Return a token's rules, and whether an agent that knows nothing yet may believe them. It may if
-        the server knows how old its state is, or has a state and no leader that could confirm it."""
+    async def _resolved(self, token: str, consistency: Consistency) -> _Answer:
         known = self._valid.large.known()
-        read = Read(ResolveToken(known=tuple(known), with_changes=self.enabled is None), consistency)
+        read = Read(ResolveToken(known=tuple(known), with_changes=True), consistency)
         reply = await self._cluster.ask(request_types.relay(read, token, _LOOKUP_TIMEOUT_S))
         result = request_types.expect(reply, ReadResult)
         rules = with_known(request_types.expect(result.value, TokenRules), known)
-        has_state = rules.changes is not None and rules.changes.until > 0  # the server's applied index
-        is_credible = result.age_ms >= 0 or (has_state and not result.known_leader)
-        return msgspec.structs.replace(rules, changes=None), is_credible
+        applied = rules.changes.until if rules.changes is not None else 0
+        is_credible = result.age_ms >= 0 or (applied > 0 and not result.known_leader)
+        return _Answer(msgspec.structs.replace(rules, changes=None), applied, is_credible)
 
     def _store(self, token: str, known: _CacheEntry) -> None:
         key = token_key(token)
@@ -357,3 +384,10 @@ class Authorizers:
             self.accepted.discard(token)
             if known.authorizer is None:
                 self.on_unknown()
+
+
+def _may_replace(cached: _CacheEntry | None, late: _CacheEntry) -> bool:
+    """Return whether to cache the result of a lookup that began before the last change."""
+    if cached is None or late.authorizer is None:
+        return True
+    return cached.at == -math.inf and cached.authorizer is not None and late.applied >= cached.applied

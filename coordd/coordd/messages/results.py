@@ -346,6 +346,8 @@ class TokenRules(Wire, frozen=True, tag="rr"):
     """Salt for the passwords of etcd's users; "" for the id of the cluster."""
     changes: TokenChanges | None = None
     """Set if `ResolveToken.with_changes` is."""
+    expires: int = 0
+    """When the token expires, in Unix nanoseconds, or 0. Set if `ResolveToken.with_changes` is."""
 
 
 class StepError(Row, frozen=True):

@@ -66,7 +66,10 @@ def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, acc
     if query.without_rules:
         rules = msgspec.structs.replace(rules, rules=(), policies=())
     rules = without_known(rules, query.known[:MAX_KNOWN])
-    return msgspec.structs.replace(rules, changes=rows.token_changes.until(rows.index)) if query.with_changes else rules
+    if not query.with_changes:
+        return rules
+    expires = details.expires if (details := rows.token_details.get(accessor)) else 0
+    return msgspec.structs.replace(rules, changes=rows.token_changes.until(rows.index), expires=expires)
 
 
 def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:

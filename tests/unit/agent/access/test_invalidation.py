@@ -2,14 +2,16 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
 
+from coordd.client import request_types
 from coordd.errors import DeniedError, NoLeaderError
 from coordd.messages import acl_query
-from coordd.messages.acl import AclConfigure
+from coordd.messages.acl import AclConfigure, AclSetToken
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.query import ResolveToken, TokenRules
@@ -167,3 +169,40 @@ async def test_new_tokens_are_followed_only_for_a_while(cluster: UnitCluster, mo
             await agent.authorizers.of("later")
         await eventually(lambda: all(entry.at < 0 for entry in agent.authorizers._unverified.entries.values()))
         await eventually(lambda: (acl_query.OwnToken(), "") not in cluster.proxy.subscriptions)
+
+
+@pytest.mark.parametrize("revocation", [AclDeleteToken("a"), AclPutPolicy("web", "{}")], ids=["token", "permission"])
+async def test_only_the_leader_lifts_a_denial(cluster: UnitCluster, revocation: AclDeleteToken | AclPutPolicy) -> None:
+    async def may_read() -> bool:
+        agent.authorizers.forget()
+        with contextlib.suppress(DeniedError):
+            return (await agent.authorizers.of("a")).allows("key", "k", "read")
+        return False
+
+    def from_outdated_server(request: Request) -> ReplyBody | NoLeaderError | None:
+        if not isinstance(request.body, Read):
+            return None
+        return outdated if request.body.consistency == "stale" else NoLeaderError("no quorum")
+
+    agent, grant = TokenComponents(cluster), AclPutPolicy("web", '{"key": {"k": "read"}}')
+    await cluster.apply(grant)
+    lookup = Read(ResolveToken(with_changes=True), "stale")
+    outdated = await cluster.agent_client.ask(request_types.relay(lookup, "a", 5.0))
+    assert await may_read()
+    await cluster.apply(revocation)
+    assert not await may_read()
+    cluster.proxy.on_request = from_outdated_server
+    assert [await may_read(), await may_read()] == [False, False]
+    cluster.proxy.on_request = None
+    for command in (grant, token("a", "web")):
+        await cluster.apply(command)
+    assert await may_read()
+
+
+async def test_expired_token_is_refused_without_a_notification(cluster: UnitCluster) -> None:
+    agent = TokenComponents(cluster)
+    await cluster.apply(AclSetToken("brief", secret_hash("brief"), expires=int((time.time() + 3) * 1e9)))
+    await agent.authorizers.of("brief")
+    await asyncio.sleep(4)
+    with pytest.raises(DeniedError):
+        await agent.authorizers.of("brief")

@@ -255,6 +255,8 @@ class Admin:
                 raise self.give_up("DNS", f"lacks {', '.join(missing)}, although all advice was followed")
             self.follow_advice_for(_READ_LOGS_S)
         self.counts["checks of DNS"] += 1
+        if leader := self.leader:
+            self.invariants.check_deleted_secrets(leader)
 
     def solve_problems(self) -> bool:
         """Follow the advice of `coordctl info problem` on each host. Return whether there was none."""

@@ -5,11 +5,14 @@ Each takes only the steps that the manual names. `Admin.check_dns` then follows 
 
 import shutil
 
+from coordd_agent.services.persistence import kept_token
 from tests.correctness.sim.agents.operator.admin import Admin
 from tests.correctness.sim.agents.operator.procedures import Procedures, restart_one_by_one
 from tests.correctness.sim.agents.operator.site import HEARTBEAT_TIMEOUT_S, AgentHost
 
 MAX_AGENTS = 3
+_OUTDATED_S = 15.0
+"""Long enough for an agent to reconnect, and for its cached permissions to expire."""
 
 
 def _stop_any(admin: Admin) -> AgentHost:
@@ -96,11 +99,48 @@ def rotate_tokens(admin: Admin) -> None:
     for agent in site.agents:
         if rng.happens(0.5):
             shutil.copy(admin.join_token_file, agent.join_token_file)
+    secrets = [secret for agent in site.agents if (secret := kept_token(agent.data_dir))]
+    accessors = {secret: _accessor_of(admin, secret) for secret in secrets}
     for token in old:
         if not token["management"] and ("join" in token["description"].lower() or rng.happens(0.7)):
             admin.run(f"coordctl acl token delete {token['accessor']}")
+            admin.invariants.deleted_secrets += [each for each in secrets if accessors[each] == token["accessor"]]
     for agent in site.agents:
         site.redeploy(agent)
+
+
+def _accessor_of(admin: Admin, secret: str) -> str:
+    response = admin.site.http("GET", "/v1/acl/token/self", token=secret)
+    return str(response.json["AccessorID"]) if response.status == 200 else ""
+
+
+def revoke_behind_a_server(admin: Admin) -> None:
+    """Delete a token while a server is down, and then run only that server."""
+    site = admin.site
+    file = site.directory / "revoked.token"
+    file.unlink(missing_ok=True)
+    admin.run(f"coordctl acl token create --service-identity web --out {file}")
+    secret = file.read_text().strip()
+
+    def status() -> int:
+        return site.http("GET", "/v1/agent/services", token=secret).status
+
+    admin.follow_advice_until(lambda: status() == 200 and _accessor_of(admin, secret), "the agent accepts a new token")
+    accessor = _accessor_of(admin, secret)
+    site.sleep(1.0)  # followers apply the entry a little later
+    outdated = admin.host_rng.choice([host for host in admin.voters if host is not admin.leader])
+    site.stop(outdated)
+    admin.run(f"coordctl acl token delete {accessor}")
+    admin.follow_advice_until(lambda: status() == 403, "the agent refuses a deleted token")
+    for host in site.hosts:
+        site.kill(host)
+    site.start(outdated)
+    if site.run_until(lambda: status() == 200, _OUTDATED_S):
+        admin.invariants.violated(f"the agent {site.agent.name}", "accepts a token that it knew was deleted")
+    for host in site.hosts:
+        if not host.up:
+            site.start(host)
+    admin.settle()
 
 
 def idle(admin: Admin) -> None:
@@ -122,4 +162,5 @@ PROCEDURES: Procedures = {
     edit_join: (3, lambda admin: True),
     rotate_secret: (4, lambda admin: True),
     rotate_tokens: (2, lambda admin: True),
+    revoke_behind_a_server: (1, lambda admin: len(admin.voters) >= 3),
 }

@@ -3,6 +3,8 @@
 - At most one cluster serves. A new one appears only by `raft bootstrap` or `operator recover`.
 - The cluster never opens up: once access control was set up, no anonymous read or write succeeds, at
   a server or through the agent.
+- Enrolment never revives a deleted secret: only a restore or a recovery may.
+- Only the leader's answer lifts a denial that an agent remembers (`host_procedures.revoke_behind_a_server`).
 - No advice destroys the last copy of an acknowledged write, or takes a real server for a stray one.
 
 `Admin.verify` checks that the agent works whichever voter leads, and that no write is lost.
@@ -53,6 +55,8 @@ class Invariants:
         """The processes that were started on advice."""
         self.acknowledged: list[str] = []
         """The keys that the cluster must have."""
+        self.deleted_secrets: list[str] = []
+        """The agents' secrets that were deleted since the state last went back in time."""
         self._site = site
         self._violations = violations
         self._seen: set[str] = set()
@@ -70,6 +74,7 @@ class Invariants:
     def expect_new_cluster(self, *, is_open: bool = False) -> None:
         """Take the next new cluster for the real one. With `is_open` it falls under the exemption."""
         self.cluster_id, self._next_is_open = "", is_open
+        self.deleted_secrets.clear()
 
     def _watch(self, host: Host) -> None:
         site, process = self._site, host.process
@@ -123,6 +128,10 @@ class Invariants:
                     status = (await agent.process.http(method, f"/v1/kv/{target}")).status
                     if status in (200, 404):
                         self.violated(f"the agent {agent.name}", f"answered an anonymous {method} {target}: {status}")
+
+    def check_deleted_secrets(self, leader: Host) -> None:
+        if any(leader.process.node.machine.authorizer(secret) for secret in self.deleted_secrets):
+            self.violated("a deleted secret", "is valid again")
 
     # --- data ---------------------------------------------------------------------------------------------------------
 

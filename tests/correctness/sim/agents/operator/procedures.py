@@ -200,6 +200,7 @@ def back_up(admin: Admin) -> None:
 def restore(admin: Admin) -> None:
     admin.run(f"coordctl backup restore {admin.backup_file}")
     admin.invariants.acknowledged = list(admin.backed_up)
+    admin.invariants.deleted_secrets.clear()
     admin.is_restore_pending = False
 
 
