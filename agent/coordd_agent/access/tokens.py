@@ -173,7 +173,15 @@ class Tokens:
         empty_files = {use for use, token in tokens.items() if not token}
         if self._settings.token_file is None and self._settings.join_token_file is not None:
             tokens["agent"] = kept_token(self._settings.data_dir)
+        self._warn_if_replaced(tokens.get("default", ""))
         self._set, self._users, self._empty_files = tokens, users, empty_files
+
+    def _warn_if_replaced(self, default: str) -> None:
+        if default and self.default not in ("", default):
+            log.warning(
+                "the default token has changed: delete the old one now (`coordctl acl token delete`); "
+                "until then, requests without a token can't renew the sessions and locks that it created"
+            )
 
     def renewal(self) -> str:
         """Return instructions for the operator in case the agent's token is no longer valid."""
@@ -184,6 +192,8 @@ class Tokens:
 
     def set(self, use: Use, token: str) -> None:
         """Use another token, until the files are read again."""
+        if use == "default":
+            self._warn_if_replaced(token)
         self._set[use] = token
         self._empty_files = set() if use == "default" else self._empty_files - {use}
 

@@ -311,3 +311,17 @@ def test_one_token_cannot_exhaust_the_quota_of_local_services_and_checks(monkeyp
     with pytest.raises(BusyError, match="for management"):
         add(db, "db", "db-3")
     add(ALLOW_ALL, "db", "db-3")
+
+
+def test_new_default_token_logs_that_the_old_one_must_be_deleted(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (file := tmp_path / "default").touch(0o600)
+    file.write_text("old")
+    tokens = Tokens(AgentSettings(servers=SERVERS, http=HttpSettings(token_file=file)))
+    tokens.read()
+    assert not caplog.messages
+    file.write_text("new")
+    tokens.read()
+    tokens.set("default", "newer")
+    assert ["delete the old one now" in message for message in caplog.messages] == [True, True]
