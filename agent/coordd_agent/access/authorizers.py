@@ -199,6 +199,11 @@ class Authorizers:
         finally:
             self._asking -= 1
 
+    def is_denied(self, token: str) -> bool:
+        """Return whether the token is cached as invalid."""
+        known = self._unverified.entries.get(token_key(token))
+        return known is not None and known.authorizer is None
+
     def accept(self, token: str) -> None:
         """Record that a server has served a request with this token."""
         if self.enabled is not False:  # without access control, servers accept any token

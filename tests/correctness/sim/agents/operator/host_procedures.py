@@ -122,8 +122,8 @@ def revoke_behind_a_server(admin: Admin) -> None:
     admin.run(f"coordctl acl token create --service-identity web --out {file}")
     secret = file.read_text().strip()
 
-    def status() -> int:
-        return site.http("GET", "/v1/agent/services", token=secret).status
+    def status(target: str = "/v1/agent/services") -> int:
+        return site.http("GET", target, token=secret).status
 
     admin.follow_advice_until(lambda: status() == 200 and _accessor_of(admin, secret), "the agent accepts a new token")
     accessor = _accessor_of(admin, secret)
@@ -135,7 +135,8 @@ def revoke_behind_a_server(admin: Admin) -> None:
     for host in site.hosts:
         site.kill(host)
     site.start(outdated)
-    if site.run_until(lambda: status() == 200, _OUTDATED_S):
+    reads = ("/v1/health/service/web?stale", "/v1/health/service/web?cached")
+    if site.run_until(lambda: status() == 200, _OUTDATED_S) or 200 in map(status, reads):
         admin.invariants.violated(f"the agent {site.agent.name}", "accepts a token that it knew was deleted")
     for host in site.hosts:
         if not host.up:
