@@ -77,12 +77,28 @@ def update_token(call: Call, accessor: str, change: TokenChange, *, yes: bool) -
     for _attempt in range(_MAX_ATTEMPTS):
         old = _read(call, accessor)
         new = change.applied_to(old)
+        warning = "" if new.management else lockout_warning(call, old)
         done = _write(call, old, replace(new, cas=old.modify_index) if change.keeps_policies else new)
         if done.ok:
             call.render.done(f"token {accessor} is changed", accessor=accessor, index=done.index)
             _report(call, old, new, is_own=is_own)
+            call.render.note(warning)
             return
     raise ConflictError(f"token {accessor} is being modified concurrently, so it was left unchanged; try again")
+
+
+def lockout_warning(call: Call, token: TokenInfo) -> str:
+    """Return a warning if this is the only management token that never expires, or "". Call this
+    before the write, which may revoke the caller's own token. Errors are ignored."""
+    if token.management and not token.details.expires:
+        with suppress(CoorddError):
+            tokens = OptionalReader(call).read(ListTokens(), Tokens).tokens
+            if all(other.details.expires for other in tokens if other.management and other.accessor != token.accessor):
+                return (
+                    "warning: all remaining management tokens will expire; "
+                    "use one of them to run: coordctl acl token create --management"
+                )
+    return ""
 
 
 def _read(call: Call, accessor: str) -> TokenInfo:

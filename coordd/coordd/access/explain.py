@@ -54,7 +54,7 @@ def explain(explained: ExplainedTokens, accessor: str, resource: str, access: Ac
     """Return whether the token with this accessor has the access, and why. `explained` is the
     result of `ExplainTokens(accessor)`. Raises: NotFoundError, InvalidError."""
     unset = ExplainedToken(accessor, "", management=False, sources=())
-    if not explained.tokens and accessor != "anonymous":
+    if not accessor or (not explained.tokens and accessor != "anonymous"):  # for "", the query returns all tokens
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
     return reason_of(explained, next(_expanded(explained), unset), *split_resource(resource), access)
 

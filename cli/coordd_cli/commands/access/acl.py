@@ -3,7 +3,6 @@
 A new token's secret is generated in this process. The cluster receives only its SHA-256.
 """
 
-import json
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -150,8 +149,15 @@ def why(
     from coordd.access.explain import explain, split_resource
 
     split_resource(resource)  # report an invalid resource before sending a request
-    reason = explain(call.link.read(ExplainTokens(accessor, compact=True), ExplainedTokens), accessor, resource, verb)
+    explained = call.link.read(ExplainTokens(accessor, compact=True), ExplainedTokens)
+    reason = explain(explained, accessor, resource, verb)
     call.render.record({"allowed": reason.allowed, "why": reason.why})
+    stripped = resource.replace("key:/", "key:", 1) if resource.startswith("key:/") else ""
+    if stripped and (other := explain(explained, accessor, stripped, verb)).allowed != reason.allowed:
+        call.render.note(
+            f"warning: {stripped} is {'allowed' if other.allowed else 'denied'}: {other.why}",
+            "`coordctl kv put` and Consul's clients drop a leading slash, so that may be the key that you mean",
+        )
     if not reason.allowed:
         raise typer.Exit(ExitCode.DENIED)
 
@@ -313,10 +319,15 @@ def delete_token(
     ],
 ) -> None:
     """Delete a token. Exit code 3 if it does not exist, so that a typo can't look like a revocation."""
-    if not any(info.accessor == accessor for info in call.link.read(ListTokens(accessor), Tokens).tokens):
+    from coordd_cli.updates.tokens import lockout_warning
+
+    tokens = [info for info in call.link.read(ListTokens(accessor), Tokens).tokens if info.accessor == accessor]
+    if not tokens:
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
+    warning = lockout_warning(call, tokens[0])
     done = call.link.write(AclDeleteToken(accessor), Done)
     call.render.done(f"token {accessor} is deleted", accessor=accessor, index=done.index)
+    call.render.note(warning)
 
 
 @policy.command("put")
@@ -330,6 +341,7 @@ def put_policy(
     """Create or replace a policy, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'."""
     from coordd.access.rules import parse_rules
     from coordd_cli.updates.losses import of_policy, read_policy
+    from coordd_cli.updates.policies import rule_warnings, warn_of_implied_acl_read, warn_of_similar_name
 
     text = read_document(rules)
     try:
@@ -337,11 +349,32 @@ def put_policy(
     except InvalidError as error:
         hint = "" if text.lstrip().startswith("{") else _file_hint(rules) or " (`policy write` takes Consul's HCL)"
         raise InvalidError(error.text + hint) from error
-    _note_wildcards(call, text)
+    for warning in rule_warnings(text, text):
+        call.render.note(warning)
     old = read_policy(call, name)
-    done = call.link.write(AclPutPolicy(name, text, description or ""), Done)
+    created = None if old else _create_policy(call, name, text, description or "")
+    done = created or call.link.write(AclPutPolicy(name, text, description or ""), Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
     of_policy(call, old, description, keeps_datacenters=True)
+    if old is None:
+        warn_of_similar_name(call, name)
+    if created is None and (stored := old or read_policy(call, name)):
+        warn_of_implied_acl_read(call, stored, text)
+
+
+def _create_policy(call: Call, name: str, rules: str, description: str) -> Done | None:
+    """Create a policy that grants only what it says, which `AclPutPolicy` can't do. Return None if the
+    policy exists, or the cluster's feature level is too low."""
+    import uuid
+
+    try:
+        return call.link.write(AclSetPolicy(str(uuid.uuid4()), name, rules, description=description), Done)
+    except ConflictError:
+        return None
+    except BusyError as error:
+        if "needs feature level" not in error.text:  # the level is about to rise; this error has no `reason`
+            raise
+        return None
 
 
 @policy.command("write")
@@ -362,6 +395,7 @@ def write_policy(
     from coordd.access.explain import losses
     from coordd.access.policy_text import fitted
     from coordd_cli.updates.losses import of_policy
+    from coordd_cli.updates.policies import rule_warnings, warn_of_similar_name
 
     text = read_document(rules)
     try:
@@ -370,7 +404,8 @@ def write_policy(
         raise InvalidError(error.text + _file_hint(rules)) from error
     if ignored:
         call.render.note(f"unknown rule types are ignored, as in Consul: {', '.join(ignored)}")
-    _note_wildcards(call, native)
+    for warning in rule_warnings(text, native):
+        call.render.note(warning)
     if dry_run:
         explained = call.link.read(ExplainTokens(compact=True, policy=name), ExplainedTokens)
         rows = [loss._asdict() for loss in losses(explained, name, native)]
@@ -381,6 +416,8 @@ def write_policy(
     done = call.link.write(fitted(AclSetPolicy(policy_id, name, native, text, description or "")), Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
     of_policy(call, old, description, keeps_datacenters=False)
+    if old is None:
+        warn_of_similar_name(call, name)
 
 
 def _stored_policy(call: Call, name: str) -> PolicyInfo | None:
@@ -396,17 +433,6 @@ def _file_hint(rules: str) -> str:
     return about_file(rules) or (
         f" (@FILE reads the rules from a file, but there is no file {rules})" if is_path else ""
     )
-
-
-def _note_wildcards(call: Call, rules: str) -> None:
-    """Note the first name of each resource type that ends with *. `rules` is valid native JSON."""
-    for resource, levels in json.loads(rules.strip() or "{}").items():
-        names = levels if isinstance(levels, dict) and resource != "key_range" else ()
-        if name := next((name for name in names if name.endswith("*")), ""):
-            prefix_rule = f'{resource.removesuffix("_prefix")}_prefix "{name.rstrip("*")}"'
-            call.render.note(
-                f'warning: the * in {resource} "{name}" is not a wildcard; to match a prefix, write {prefix_rule}'
-            )
 
 
 @policy.command("list")
@@ -427,6 +453,7 @@ def read_policy(
 ) -> None:
     """Print a policy's rules as they were written, for `acl policy write`. Exit code 3 if it does not exist."""
     from coordd.access.builtin import BUILTIN, as_stored
+    from coordd_cli.updates.policies import warn_of_implied_acl_read
 
     listed = (*call.link.read(ListPolicies(matching=(name,), brief=True), Policies).policies, *map(as_stored, BUILTIN))
     names = [info.name for info in listed if name and name in (info.name, info.id)]
@@ -437,6 +464,7 @@ def read_policy(
         call.render.record(_policy_document(policies[0]))
     else:
         print_bytes((policies[0].text or policies[0].rules).removesuffix("\n").encode() + b"\n")
+    warn_of_implied_acl_read(call, policies[0], policies[0].rules)
 
 
 def _policies(call: Call, name: str) -> list[PolicyInfo]:
@@ -460,7 +488,7 @@ def delete_policy(call: Call, name: PolicyName) -> None:
     """Delete a policy that no token or role uses. Exit code 3 if it does not exist."""
     from coordd.access.builtin import builtin
 
-    if not call.link.read(ListPolicies(name), Policies).policies:
+    if not name or not call.link.read(ListPolicies(name), Policies).policies:
         if builtin(name) is not None:
             raise InvalidError(f"policy {name} is built in, and can't be deleted")
         raise NotFoundError(f"there is no policy {name!r}")

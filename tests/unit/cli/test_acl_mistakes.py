@@ -1,0 +1,84 @@
+"""`coordctl acl` grants only what a policy says, and warns of input that protects less than it seems to."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from coordd.access.sealing import hash_of
+from coordd.messages import levels
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import Cli
+
+pytestmark = pytest.mark.processes
+
+OPERATOR = '{"operator": "read"}'
+
+
+@pytest.fixture
+def root(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> Cli:
+    server.seed(AclBootstrap("root", hash_of("secret")))
+    (tmp_path / "token").write_text("secret")
+    return Cli(environment, [*server.option, "--token-file", str(tmp_path / "token")])
+
+
+@pytest.mark.parametrize("earlier", [[], ["{}"]])
+def test_put_grants_only_what_a_new_policy_says(server: SmallCluster, root: Cli, earlier: list[str]) -> None:
+    for rules in (*earlier, OPERATOR):
+        assert "warning" not in root("acl", "policy", "put", "p", rules)
+    server.seed(AclPutToken("t", hash_of("t"), ("p",)))
+    root("acl", "why", "t", "operator", "read")
+    root("acl", "why", "t", "acl", "read", status=4)
+    assert root("acl", "policy", "read", "p") == OPERATOR + "\n"
+
+
+def test_put_keeps_the_meaning_of_a_stored_policy(server: SmallCluster, root: Cli) -> None:
+    server.seed(AclPutPolicy("p", OPERATOR))
+    server.seed(AclPutToken("t", hash_of("t"), ("p",)))
+    assert "also grants acl:read" in root("acl", "policy", "read", "p")
+    assert "also grants acl:read" in root("acl", "policy", "put", "p", OPERATOR)
+    root("acl", "why", "t", "acl", "read")
+    root("acl", "policy", "write", "p", OPERATOR)
+    root("acl", "why", "t", "acl", "read", status=4)
+    assert "warning" not in root("acl", "policy", "read", "p")
+
+
+@pytest.mark.parametrize("level", range(levels.FIRST, levels.SUPPORTED + 1))
+def test_put_works_at_every_feature_level(server: SmallCluster, cli: Cli, level: int) -> None:
+    server.feature_level = level
+    for rules in ("{}", OPERATOR):
+        output = cli("acl", "policy", "put", "p", rules)
+        assert cli.stdout("acl", "policy", "read", "p") == rules + "\n"
+    assert ("also grants acl:read" in output) == (level == levels.FIRST)
+
+
+@pytest.mark.parametrize("verb", ["put", "write"])
+def test_restriction_with_a_leading_slash_gets_a_warning(server: SmallCluster, root: Cli, verb: str) -> None:
+    rules = {"": "write", "/prod/": "deny", "/registry/": "write"}
+    assert 'not to "prod/"' in root("acl", "policy", verb, "p", json.dumps({"key_prefix": rules}))
+    server.seed(AclPutToken("t", hash_of("t"), ("p",)))
+    assert "warning: key:prod/pw is allowed" in root("acl", "why", "t", "key:/prod/pw", "read", status=4)
+    assert "warning" not in root("acl", "policy", verb, "p", json.dumps({"key_prefix": rules | {"prod/": "deny"}}))
+    assert "warning" not in root("acl", "why", "t", "key:/prod/pw", "read", status=4)
+
+
+@pytest.mark.parametrize("verb", ["put", "write"])
+def test_doubtful_policy_gets_a_warning(cli: Cli, verb: str) -> None:
+    cli("acl", "policy", verb, "nosec", '{"key": {"a": "deny"}}')
+    assert "policy nosec is a different policy" in cli("acl", "policy", verb, "NoSec", "{}")
+    assert "warning: the rules are empty" in cli("acl", "policy", "write", "nosec", "")
+
+
+def test_empty_name_matches_nothing(root: Cli) -> None:
+    root("acl", "policy", "write", "p", "{}")
+    root("acl", "why", "", "operator", "read", status=3)
+    root("acl", "policy", "delete", "", status=3)
+
+
+@pytest.mark.parametrize("verb", ["delete", "update"])
+def test_loss_of_the_last_permanent_management_token_gets_a_warning(server: SmallCluster, root: Cli, verb: str) -> None:
+    root("acl", "token", "create", "--management", "--expires-after", "1h")
+    server.seed(AclPutToken("second", hash_of("second"), management=True))
+    assert "will expire" not in root("acl", "token", verb, "second")
+    assert "warning: all remaining management tokens will expire" in root("acl", "token", verb, "root")
