@@ -29,7 +29,7 @@ from coordd.messages.client import Body, Consistency, Info, ReadResult, ServerIn
 from coordd.messages.command import Command
 from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
-from coordd.messages.query import Catalog, Keys, KvList, Query, Registered, RegisteredService
+from coordd.messages.query import Catalog, Keys, KvList, Query, Registered, RegisteredService, ResolveToken, TokenRules
 from coordd.processes.file_access import exists
 from coordd.resolver.hosts import look_up
 from coordd_cli.released_advice import safe_errors, with_safe_advice
@@ -97,6 +97,16 @@ class Link:
             page = self._value_of(self.client.ask(request), Keys)
             yield page.keys
             cursor = page.next
+
+    def require_readable(self, name: str, *resources: str) -> None:
+        """Raise DeniedError if results were filtered, and the token may read this name as none of the
+        resource types. An empty result then does not prove that the name is absent."""
+        from coordd.access.authorizer import authorizer_of
+
+        if self.filtered:
+            authorizer = authorizer_of(self.read(ResolveToken(), TokenRules))
+            if not any(authorizer.allows(resource, name, "read") for resource in resources):
+                raise DeniedError(f"permission denied: the token lacks {resources[0]}:read on {name!r}")
 
     def _value_of(self, result: ReadResult, kind: type[T]) -> T:
         self.filtered = self.filtered or result.filtered
@@ -189,6 +199,7 @@ class Link:
                 for server in (servers if probe else ())
             }
             answers = {server: _answer(pending[server.public_key]) for server in servers}
+            self.filtered |= any(info is not None and not info.figures for info in answers.values())
             for server, reply in probes.items():
                 if answers[server] is None and reply.exception() is None:
                     answers[server] = Info({})

@@ -6,9 +6,9 @@ from typing import Annotated, TypeAlias
 
 import typer
 
-from coordd.errors import ConflictError, CoorddError
+from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages.command import Done, Fence, KvPut, Step
-from coordd.messages.query import Transacted
+from coordd.messages.query import KvGet, KvPairs, Transacted
 from coordd_cli import leading_slash
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
@@ -71,6 +71,20 @@ def transact(
             raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
     call.render.note(slash_warning)
     _show(call, result)
+    call.link.filtered |= _has_hidden_key(call, parsed, result)
+
+
+def _has_hidden_key(call: Call, steps: Sequence[Step], result: Transacted) -> bool:
+    """Return whether a `get` returned nothing because the token may not read its key. The result
+    omits such a key like an absent one. Other errors are ignored."""
+    reader, answered = losses.OptionalReader(call), dict(result.keys)
+    try:
+        for number, step in enumerate(steps):
+            if step.look is not None and number not in answered:
+                reader.read(KvGet(step.look.name), KvPairs)
+    except CoorddError as error:
+        return isinstance(error, DeniedError)
+    return False
 
 
 def _show(call: Call, result: Transacted) -> None:

@@ -253,6 +253,7 @@ def info(call: Call, name: LockName) -> None:
     if lock is None or not lock.holder:
         _refuse_semaphore(call, name)
     if lock is None:
+        call.link.require_readable(name, "lock", "key")
         raise NotFoundError(f"lock {name!r} has no holder, waiter or recent holder")
     sessions = {session.id: session for session in call.link.read(ListSessions(), Sessions).sessions}
     document = lock_document(lock, sessions.get(lock.holder)) | {"past": [past_document(entry) for entry in lock.past]}

@@ -34,6 +34,7 @@ def list_nodes(
     """List the hosts of the catalog, with addresses and status."""
     matching = [node for node in call.link.read(ListNodes(), Nodes).nodes if name in ("", node.node)]
     if name and not matching:
+        call.link.require_readable(name, "node")
         raise NotFoundError(f"there is no node {name}")
     checks = call.link.read(ListChecks(node=name), Checks)
     statuses = _node_statuses(checks)
@@ -64,6 +65,7 @@ def deregister(
     # The token goes first, or a running agent could register the node again in between.
     deleted = node_tokens.delete_enrolled(call, name) if delete_token else []
     if not exists and not deleted:
+        call.link.require_readable(name, "node")
         raise NotFoundError("; ".join([f"there is no node {name}", *node_tokens.remaining(call, name)]))
     outcome = f"its token {', '.join(deleted)} is deleted" if deleted else "no token was deleted"
     try:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from coordd.errors import ConflictError, TimedOutError
 from coordd.messages import levels
-from coordd.messages.client import ServerInfo, Servers, ServersRequest, UpgradeRequest
+from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest, UpgradeRequest
 from coordd.types import server_name
 from coordd_cli.call import Call, command
 from coordd_cli.parsing.command_groups import noun
@@ -30,7 +30,11 @@ class Status(NamedTuple):
 
 
 def _statuses(call: Call, servers: Sequence[ServerInfo]) -> list[Status]:
-    answers = call.link.ask_servers(servers)
+    """Raises: the error of a running server if no server shows its status to this token."""
+    answers = call.link.ask_servers(servers, probe=True)
+    if answers and not any(info.figures for info in answers.values()):
+        running = next(server for server in servers if server.public_key in answers)
+        answers[running.public_key] = call.link.ask_server(running, InfoRequest(), Info)
     statuses = []
     for server in servers:
         values = answers[server.public_key].figures if server.public_key in answers else {}
