@@ -106,7 +106,7 @@ class Link:
         if self.filtered:
             authorizer = authorizer_of(self.read(ResolveToken(), TokenRules))
             if not any(authorizer.allows(resource, name, "read") for resource in resources):
-                raise DeniedError(f"permission denied: the token lacks {resources[0]}:read on {name!r}")
+                raise DeniedError(f"the token lacks {resources[0]}:read on {name!r}, so results are filtered by ACLs")
 
     def _value_of(self, result: ReadResult, kind: type[T]) -> T:
         self.filtered = self.filtered or result.filtered

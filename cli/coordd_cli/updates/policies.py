@@ -1,6 +1,7 @@
 """Warnings for policies that grant more than they seem to."""
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -10,6 +11,9 @@ from coordd.messages.query import ListPolicies, Policies, PolicyInfo
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call
 from coordd_cli.updates.losses import OptionalReader
+
+_DERIVED_ID = re.compile(r"\w{8}-\w{4}-5\w{3}-\w{4}-\w{12}")
+"""A policy of feature level 1 has a UUID of version 5, derived from its name. Later policies get random ones."""
 
 
 def rule_warnings(text: str, native: str) -> Iterator[str]:
@@ -39,12 +43,9 @@ def warn_of_similar_name(call: Call, name: str) -> None:
 
 def warn_of_implied_acl_read(call: Call, policy: PolicyInfo, rules: str) -> None:
     """Warn if the policy has the form of feature level 1, in which an `operator` rule includes acl:read."""
-    if policy.text or with_acl_read(rules) == rules:
-        return
-    from coordd.state.access.lookups import derived_policy_id
-
-    # A policy keeps this id when `policy write` converts it, and a later `policy put` erases the text.
-    if policy.id in ("", derived_policy_id(policy.name)):
+    # A policy keeps its id when `policy write` converts it, and a later `policy put` erases the text.
+    has_old_id = not policy.id or _DERIVED_ID.fullmatch(policy.id)
+    if has_old_id and not policy.text and with_acl_read(rules) != rules:
         write = shell_command("coordctl acl policy write {}", policy.name)
         call.render.note(
             f"warning: policy {policy.name} was created in the form of feature level 1, so its operator rule "

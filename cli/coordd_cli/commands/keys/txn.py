@@ -68,7 +68,8 @@ def transact(
             raise CoorddError("the transaction took effect, but its results were lost")
         if result.errors:
             faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
-            raise ConflictError(f"nothing was changed: {'; '.join(faults)}")
+            is_denied = any(error.code == DeniedError.code for error in result.errors)
+            raise (DeniedError if is_denied else ConflictError)(f"nothing was changed: {'; '.join(faults)}")
     call.render.note(slash_warning)
     _show(call, result)
     call.link.filtered |= _has_hidden_key(call, parsed, result)
