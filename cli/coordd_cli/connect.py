@@ -154,12 +154,14 @@ class Link:
         return self.request(cast(Body, body), kind, timeout)
 
     def local_read(self, body: LocalBody, kind: type[T]) -> T:
-        return request_types.expect(self.local(body, ReadResult).value, kind)
+        return self._value_of(self.local(body, ReadResult), kind)
 
     def local_services(self) -> list[RegisteredService]:
         """Return the agent's services. Agents of version 0.1 don't report their definition
         files."""
-        result = self.local(ListLocalServices(with_owners=True), ReadResult).value
+        reply = self.local(ListLocalServices(with_owners=True), ReadResult)
+        self.filtered |= reply.filtered
+        result = reply.value
         if isinstance(result, Registered):
             return list(result.services)
         entries = result.entries if isinstance(result, Catalog) else ()

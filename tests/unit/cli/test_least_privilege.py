@@ -12,6 +12,7 @@ import pytest
 
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
+from coordd.messages.client import ReadResult
 from coordd.messages.command import (
     AclBootstrap,
     CheckDefinition,
@@ -21,7 +22,9 @@ from coordd.messages.command import (
     ServiceDefinition,
 )
 from coordd.messages.event import FireEvent
+from coordd.messages.local import ListLocalChecks, ListLocalServices
 from coordd.messages.lock import LockAcquire
+from coordd.messages.query import Catalog, Checks
 from tests.unit.cli import in_process
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import Cli
@@ -203,3 +206,10 @@ def test_restricted_token_gets_the_true_answer_or_a_denial(
         is_filtered = status in (case.status, NOT_FOUND) and "filtered by ACLs" in notes
         assert status == DENIED or is_filtered, (permissions, shown, notes)
         assert not _FALSE.search(shown + notes), permissions
+
+
+@pytest.mark.parametrize("arguments", ["maint", "checks list --local", "services list --local"])
+def test_filtered_reply_of_an_agent_is_noted(agent: SmallCluster, agent_cli: Cli, arguments: str) -> None:
+    agent.replies[ListLocalChecks] = ReadResult(1, Checks(()), filtered=True)
+    agent.replies[ListLocalServices] = ReadResult(1, Catalog(()), filtered=True)
+    assert "filtered by ACLs" in agent_cli(*arguments.split())

@@ -48,6 +48,8 @@ from coordd_cli.parsing.token_options import (
 from coordd_cli.parsing.values import about_file, duration_in, read_document
 from coordd_cli.render import as_object
 
+_RETRY_S = 0.2
+
 app = noun()
 token = noun("List, create, update and delete tokens.")
 policy = noun("List, read, write and delete policies, which define a token's permissions.")
@@ -365,16 +367,19 @@ def put_policy(
 def _create_policy(call: Call, name: str, rules: str, description: str) -> Done | None:
     """Create a policy that grants only what it says, which `AclPutPolicy` can't do. Return None if the
     policy exists, or the cluster's feature level is too low."""
+    import time
     import uuid
 
-    try:
-        return call.link.write(AclSetPolicy(str(uuid.uuid4()), name, rules, description=description), Done)
-    except ConflictError:
-        return None
-    except BusyError as error:
-        if "needs feature level" not in error.text:  # the level is about to rise; this error has no `reason`
-            raise
-        return None
+    deadline = time.monotonic() + call.settings.timeout_s
+    while True:
+        try:
+            return call.link.write(AclSetPolicy(str(uuid.uuid4()), name, rules, description=description), Done)
+        except ConflictError:
+            return None
+        except BusyError:  # a new cluster is about to raise its level
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(_RETRY_S)
 
 
 @policy.command("write")

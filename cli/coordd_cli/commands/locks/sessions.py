@@ -37,6 +37,8 @@ def destroy(
     existed = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
     done = call.link.write(DestroySession(id), Done)
     message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
+    if not existed and call.link.filtered:
+        message = f"session {id} has ended, if it existed"
     call.render.done(message, id=id, index=done.index, ended=existed)
     if existed or call.link.filtered:
         call.render.note(
