@@ -2,6 +2,7 @@
 
 import uuid
 from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 
@@ -45,8 +46,8 @@ class _Create(msgspec.Struct, rename="pascal"):
     checks: list[str] | None = msgspec.field(default_factory=lambda: [NODE_CHECK])
     """The old name of `node_checks`."""
     service_checks: list[_ServiceCheck] | None = None
-    namespace: str = ""
-    """Only causes a warning (`tenancy.py`)."""
+    namespace: Any = ""
+    """Only causes a warning (`tenancy.py`), so a value of any type is accepted."""
 
 
 async def _create(request: Request) -> Answer[Identity]:

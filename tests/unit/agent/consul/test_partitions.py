@@ -133,6 +133,13 @@ async def test_ignored_namespace_is_logged_once(
     assert caplog.text.count("ignored the namespace 'team'") == 1
 
 
+@for_each("namespace", [None, 5, False, {}, ["team"]])
+async def test_session_ignores_a_namespace_of_any_type(consul: ConsulApi, namespace: object) -> None:
+    assert (await consul.put("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.2"})).json is True
+    body = {"Node": "n", "NodeChecks": [], "Namespace": namespace}
+    assert (await consul.put("/v1/session/create", body)).status == 200
+
+
 async def test_catalog_registers_a_service_of_another_namespace(consul: ConsulApi) -> None:
     body = {"Node": "n", "Address": "10.0.0.2", "Service": {"Service": "s", "Namespace": "team"}}
     assert (await consul.put("/v1/catalog/register", body)).json is True
