@@ -32,13 +32,12 @@ from coordd.errors import CoorddError, TransportError
 from coordd.messages import reasons
 from coordd.messages.client import Body, Error, ReplyBody, Subscribe
 from coordd.messages.codec import decode_reply
-from coordd.messages.key_bytes import text_of
 from coordd.messages.local import LocalBody
 from coordd.messages.summary import changes, described_request, is_read, outcome, payload_of
 from coordd.messages.targets import Target, targets
 from coordd.messages.value_count import decoded_size
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.httpserver.paths import NATIVE_PATH
+from coordd_agent.httpserver.paths import KEEP_BYTES, NATIVE_PATH
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.redaction import acl_ids, misplaced_tokens
@@ -253,9 +252,10 @@ def _targets(incoming: Incoming) -> Iterator[Target]:
         parameters = {}
     if datacenter := parameters.get("datacenter") or parameters.get("dc"):
         yield {"op": "Elsewhere", "datacenter": datacenter}
+    path = unquote_to_bytes(incoming.path).decode(errors=KEEP_BYTES)
     if incoming.audited:
         yield from targets(*incoming.audited)
-    elif (path := text_of(unquote_to_bytes(incoming.path))).startswith(_KV_PATH) and incoming.method in _KV_OPERATIONS:
+    elif path.startswith(_KV_PATH) and incoming.method in _KV_OPERATIONS:
         on_key, on_prefix = _KV_OPERATIONS[incoming.method]
         key = path.removeprefix(_KV_PATH) or parameters.get("key", "")
         is_prefix = on_prefix and ("recurse" in parameters or "keys" in parameters)

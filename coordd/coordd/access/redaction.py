@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from coordd.messages.acl_query import AclQuery, Login
-from coordd.messages.client import Body, ReplyBody
+from coordd.messages.client import Body, ReplyBody, Write
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalBody
@@ -28,11 +28,14 @@ _MAX_SHOWN = 8
 _MIN_FRAGMENT = 16
 """Summaries and errors truncate names, so this many first characters of a long secret match too."""
 _LONG_WORD = re.compile(r"[\w-]{32,}", re.ASCII)
+_LONG_RUN = re.compile(rb"[\w-]{32}")
 _GENERATED_LENGTHS = (32, 43, 64)
 """The lengths of the secrets that coordd generates, apart from UUIDs."""
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _MAX_VALUES, _MAX_TEXT, _MAX_LOOKUPS = 1024, 16 * 1024, 32
 """Limits of the search in one request: values, characters, and words that are looked up as tokens."""
+_MAX_SCANNED_BYTES = 1024
+"""Up to this size, scanning an encoded command is faster than visiting its fields."""
 
 
 def generated_words(text: str) -> list[str]:
@@ -43,6 +46,8 @@ def generated_words(text: str) -> list[str]:
 def known_secrets(message: object, is_token: Callable[[str], bool]) -> list[str]:
     """Return the tokens in a request, in a text, or in an iterator of messages or targets."""
     payload = payload_of(message)
+    if type(message) is Write and _lacks_long_words(message) and not _is_acl(payload):
+        return []
     strings = list(_strings((message, payload) if type(message) is Elsewhere else payload))
     words = dict.fromkeys(_words(strings) + (strings if _is_acl(payload) else []))
     return list(filter(is_token, islice(words, _MAX_LOOKUPS)))
@@ -62,8 +67,9 @@ def unconfirmed_ids(request: Body | LocalBody, reply: ReplyBody | None) -> list[
     return [word for word in ids if word.encode() not in result]
 
 
-def redacted(fields: dict[str, Any], secrets: Collection[str]) -> dict[str, Any]:
-    """Return the fields with each secret shortened, in strings and in tuples of strings."""
+def redacted(fields: dict[str, Any], secrets: Collection[str], *, fragments: bool = True) -> dict[str, Any]:
+    """Return the fields with each secret shortened, in strings and in tuples of strings. With
+    `fragments`, a word that only begins like a secret is shortened too."""
 
     def redact(value: object) -> object:
         if isinstance(value, tuple):
@@ -71,7 +77,7 @@ def redacted(fields: dict[str, Any], secrets: Collection[str]) -> dict[str, Any]
         if isinstance(value, str):
             for secret in secrets:
                 if len(secret) >= _MIN_LENGTH:
-                    value = _without(value, secret)
+                    value = _without(value, secret, fragments)
         return value
 
     return {name: redact(value) for name, value in fields.items()}
@@ -85,19 +91,23 @@ def redacted_line(
         return fields, targets
     ordered = sorted(set(secrets), key=len, reverse=True)
     chosen: dict[str, Any] = {name: fields[name] for name in ("request", "about", "reason") if name in fields}
-    return fields | redacted(chosen, ordered), (redacted(target, ordered) for target in targets)
+    return fields | redacted(chosen, ordered), (redacted(target, ordered, fragments=False) for target in targets)
 
 
-def _without(text: str, secret: str) -> str:
+def _without(text: str, secret: str, fragments: bool) -> str:
     shown = secret[: min(_MAX_SHOWN, len(secret) // 4)] + "…"
     text = text.replace(secret, shown).replace(secret.lower(), shown)
-    if len(secret) >= 2 * _MIN_FRAGMENT and (fragment := secret[:_MIN_FRAGMENT]) in text:
+    if fragments and len(secret) >= 2 * _MIN_FRAGMENT and (fragment := secret[:_MIN_FRAGMENT]) in text:
         return re.sub(re.escape(fragment) + r"[\w-]*…?", lambda _: shown, text)
     return text
 
 
 def _is_acl(payload: object) -> bool:
     return type(payload).__name__.startswith("Acl") or isinstance(payload, AclQuery | ListTokens | ListPolicies | Login)
+
+
+def _lacks_long_words(write: Write) -> bool:
+    return len(write.command) <= _MAX_SCANNED_BYTES and not _LONG_RUN.search(write.command)
 
 
 def _words(strings: Iterable[str]) -> list[str]:

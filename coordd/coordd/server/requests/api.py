@@ -309,7 +309,9 @@ class Api:
     def _with_audit(self, waiter: Waiter, request: wire.Request, source: str) -> Waiter:
         if self._audit is None:
             return waiter
-        logger = self._audit.reply_logger(request, self._accessor(request.token), source, _via(waiter), self._is_token)
+        logger = self._audit.reply_logger(
+            request, self._accessor(request.token), source, _via(waiter), self._is_token, self._accessor
+        )
         return waiter._replace(audit=logger, source=source)
 
     def _is_token(self, word: str) -> bool:

@@ -16,7 +16,7 @@ from itertools import count
 
 import msgspec
 
-from coordd.access.audit_line import may_have_effect, request_line
+from coordd.access.audit_line import UNKNOWN_TOKEN, may_have_effect, request_line
 from coordd.access.redaction import known_secrets, redacted_line, unconfirmed_ids
 from coordd.errors import OutcomeUnknownError, TransportError
 from coordd.messages import client as wire
@@ -26,6 +26,7 @@ from coordd.messages.summary import changes, described_request, is_read, outcome
 from coordd.messages.targets import targets
 from coordd.messages.value_count import has_too_many_values
 from coordd.processes.audit_file import AuditSettings, open_audit
+from coordd.server.rpc.replies import PARTLY_APPLIED
 
 _MAX_ERROR_BYTES = 256 * 1024
 """A larger response to a remote read is a result, and is not decoded."""
@@ -61,29 +62,38 @@ class Audit:
         source: str,
         via: str = "",
         is_token: Callable[[str], bool] = lambda word: False,
+        find_accessor: Callable[[str], str] = lambda token: UNKNOWN_TOKEN,
     ) -> Callable[[wire.ReplyBody], None]:
-        """Return a callback for the replies to this request. `is_token` recognizes secrets."""
+        """Return a callback for the replies to this request. `is_token` recognizes secrets.
+        `find_accessor` looks up an unknown token again, because a lagging server waits for new tokens."""
         asked, number, is_change = request.body, next(self._numbers), changes(request.body)
         is_local = type(asked) is not Elsewhere
-        wants_result = self._reads and is_read(asked)
+        wants_result, is_partly_applied = self._reads and is_read(asked), False
         # A change may delete the token that it names, or be logged after the state is closed.
         secrets_of_change = known_secrets(asked, is_token) if is_change else []
 
         def answered(body: wire.ReplyBody) -> None:
-            nonlocal wants_result
+            nonlocal wants_result, is_partly_applied
+            if body is PARTLY_APPLIED:
+                is_partly_applied = True
+                return
             self._pending.pop(number, None)
             reply = _decoded(body, is_change)
             result = outcome(reply, asked)
+            if is_partly_applied and not may_have_effect(result):
+                result["outcome"] = "unknown"
             if isinstance(reply, wire.Error):
-                is_wanted = is_change and not _is_redirect(body)
+                is_wanted = is_partly_applied or (is_change and not _is_redirect(body))
             else:
                 is_wanted, wants_result = is_change or wants_result, False
             if is_wanted or result["outcome"] == "denied":
                 secrets = [*secrets_of_change] if is_change else known_secrets(asked, is_token)
-                secrets += known_secrets(result.get("reason"), is_token)
+                secrets += known_secrets(result["reason"], is_token) if "reason" in result else []
                 secrets += [] if is_local else unconfirmed_ids(asked, reply)
                 kind, about = described_request(asked)
-                who = {"accessor": accessor, "source": source} | ({"via": via} if via else {})
+                is_resolved = accessor != UNKNOWN_TOKEN or body is _STOPPED
+                who = {"accessor": accessor if is_resolved else find_accessor(request.token), "source": source}
+                who |= {"via": via} if via else {}
                 fields = who | {"request": kind, "about": about} | result
                 write = self._write_change if is_change and may_have_effect(result) else self._write
                 fields, named = redacted_line(fields, targets(asked), secrets)

@@ -20,12 +20,13 @@ from typing import TypeAlias
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, NotLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import BatchResults, Error, ReplyBody, Written
+from coordd.messages.command import Failure
 from coordd.messages.keyspace import Deleted, KvOutcome, PutDone, TxnResult
 from coordd.messages.query import Transacted
 from coordd.messages.write_batch import MAX_WRITES
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
 from coordd.server.deps import AppliedBatch
-from coordd.server.rpc.replies import Replies, Waiter, error_body
+from coordd.server.rpc.replies import PARTLY_APPLIED, Replies, Waiter, error_body
 from coordd.state.commands import Result
 from coordd.state.keys import transactions
 from coordd.storage.latency import Latency
@@ -105,6 +106,8 @@ class Proposals:
         if isinstance(body, Error):
             self._replies.send_to(waiter, body)
             return
+        if waiter.audit is not None and isinstance(body, Written) and not isinstance(body.result, Failure):
+            waiter.audit(PARTLY_APPLIED)
         try:
             self.add(entry, waiter, before, marked=marked, after=after)
         except BusyError as error:

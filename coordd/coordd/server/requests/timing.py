@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from coordd.messages.client import Body, Read, ReplyBody, Write
-from coordd.server.rpc.replies import Waiter
+from coordd.server.rpc.replies import PARTLY_APPLIED, Waiter
 from coordd.storage.latency import Latency
 
 SAMPLE_EVERY = 31
@@ -39,7 +39,8 @@ class RequestTimer:
         audit = waiter.audit
 
         def replied(reply: ReplyBody) -> None:
-            self.durations.add(self._clock() - received_at)
+            if reply is not PARTLY_APPLIED:
+                self.durations.add(self._clock() - received_at)
             if audit is not None:
                 audit(reply)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Generic, NamedTuple, Protocol, Self, TypeVar
 
 from coordd.access.authorizer import Authorizer
-from coordd.errors import RequestError
+from coordd.errors import OutcomeUnknownError, RequestError
 from coordd.messages.client import Error, ReplyBody
 from coordd.messages.reasons import reply_of
 from coordd.types import ServerId
@@ -14,6 +14,8 @@ T = TypeVar("T")
 _MAX_ROUTING_ID = 255
 _MAX_TEXT = 4096
 """Maximum length of an error message in characters, since it may quote a long request."""
+PARTLY_APPLIED = Error(OutcomeUnknownError.code, "the write is partly applied")
+"""Tells `Waiter.audit` that one of the write's several log entries was applied. It is never sent."""
 
 
 class ForwardedConnection(bytes):

@@ -179,3 +179,10 @@ async def test_secret_in_use_is_not_logged_as_a_key(site: Site) -> None:
     records = await site.records()
     assert sum("a/" + secret[:8] in json.dumps(record) for record in records) == 8
     assert secret not in json.dumps(records)
+
+
+async def test_read_and_write_of_a_binary_key_name_the_same_key(site: Site) -> None:
+    for method in ("PUT", "GET"):
+        for url in ("/v1/kv/app/%ff", "/v1/kv/?key=app/%ff"):
+            assert (await site.host.http(method, url, token="user")).status == 200
+    assert len({record["targets"][0]["key"] for record in of_user(await site.records())}) == 1

@@ -49,6 +49,7 @@ from coordd.messages.renewals import Renewal
 from coordd.messages.server_health import GetServerStatuses, SetServerStatus
 from coordd.messages.timeline import NoteLeader, NoteLeaderMove
 from coordd.messages.value_count import MAX_VALUES
+from coordd.server.requests.audit import Audit
 from coordd.server.requests.writes import RESET_FILE
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.state.access import permissions
@@ -310,12 +311,15 @@ def new_token() -> bytes:
     ids=["consistent", "stale", "subscription"],
 )
 def test_lagging_server_does_not_deny_an_acknowledged_token(lagging: RequestHarness, body: Body) -> None:
+    lines: list[bytes] = []
+    lagging.clients.api._audit = Audit(lines.append, reads=True)
     number = lagging.enqueue(body, token=NEW)
     catch_up(lagging, new_token())
     (reply,) = lagging.replies.to(number)
     assert isinstance(reply, ReadResult | View), reply
     assert isinstance(reply.value, q.KvPairs)
     assert reply.value.pairs[0].value == b"1"
+    assert [json.loads(line)["accessor"] for line in lines] == ["new"]
 
 
 @pytest.mark.parametrize("credit", [8, 0])

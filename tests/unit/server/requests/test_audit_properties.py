@@ -16,10 +16,11 @@ from coordd.messages import key_versions, mirror
 from coordd.messages import query as q
 from coordd.messages.archive import ClearRestore, FollowLog, SaveRequest
 from coordd.messages.codec import wrap_for_forwarding
+from coordd.raft.output import Refusal
 from coordd.server.requests.audit import Audit
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, code, upgrade
-from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
+from tests.unit.server.acl_setup import NOBODY, ROOT, USER, hashed, secured
 from tests.unit.server.requests.costs import body_of
 from tests.unit.server.requests.examples import BODIES, COMMANDS
 from tests.unit.state.example_queries import QUERIES
@@ -147,3 +148,37 @@ def test_accessor_is_logged_in_full(server: Any, lines: list[bytes]) -> None:
     for token in (NOBODY, ROOT):
         server.request(write(c.AclDeleteToken(accessor)), token=token)
     assert [json.loads(line)["targets"][0]["accessor"] for line in lines] == [accessor] * 3
+
+
+@pytest.mark.parametrize("interruption", ["rejection", "election"])
+def test_deletion_that_stops_between_its_entries_is_unknown(
+    server: Any, lines: list[bytes], monkeypatch: pytest.MonkeyPatch, interruption: str
+) -> None:
+    server.write_all(*(c.KvPut(f"mine/{n}", b"") for n in range(30)), token=USER)
+    rows = server.node.machine._rows
+    rows.limits = replace(rows.limits, portion=5, rows_for_one_command=5)
+    monkeypatch.setattr("coordd.state.leader_queries._MAX_PARTS", 2)
+    keys = server.node.machine.row_counts["kv"]
+    lines.clear()
+    number = server.enqueue(write(c.KvDeleteTree("mine/")), token=USER)
+    if interruption == "election":
+        proposals = server.clients.writes._proposals
+        applied = proposals.applied
+
+        def depose_after(*arguments: Any) -> None:
+            applied(*arguments)
+            proposals.proposed(Refusal.NOT_LEADER, "")
+
+        monkeypatch.setattr(proposals, "applied", depose_after)
+    server.run()
+    assert server.node.machine.row_counts["kv"] < keys
+    assert server.codes(number) == ["not-leader" if interruption == "election" else "Written"]
+    assert outcomes(lines) == ["unknown"]
+
+
+def test_secret_does_not_hide_a_key_that_begins_like_it(server: Any, lines: list[bytes]) -> None:
+    secret, key = "production-database".ljust(32, "x"), "mine/production-database-password"
+    server.write_all(c.AclPutToken("owner", hashed(secret), ("some",)), token=ROOT)
+    steps = (c.Step(change=c.KvDelete(name)) for name in (key, f"mine/{secret}"))
+    server.write_all(c.Transaction(tuple(steps)), token=secret)
+    assert [target["key"] for target in json.loads(lines[-1])["targets"]] == [key, "mine/producti…"]
