@@ -204,10 +204,18 @@ class Authorizers:
         known = self._unverified.entries.get(token_key(token))
         return known is not None and known.authorizer is None
 
+    async def check_denial(self, token: str) -> None:
+        """Enforce a cached denial before a request that an outdated server may answer. Raises: as `of`."""
+        if self.is_denied(token):
+            await self.of(token)
+
     def accept(self, token: str) -> None:
-        """Record that a server has served a request with this token."""
+        """Record that a server has served a request with this token. If the token is cached as invalid,
+        look it up now, because no leader could lift the denial during a later outage."""
         if self.enabled is not False:  # without access control, servers accept any token
             self.accepted.add(token)
+        if self.is_denied(token) and token_key(token) not in self._lookups and len(self._tasks) < MAX_LOOKUPS:
+            self._start_lookup(token)
 
     def rules_of(self, token: str) -> TokenRules | None:
         """Return the token's cached rules, or None."""

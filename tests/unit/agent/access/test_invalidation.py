@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
@@ -12,15 +12,17 @@ from coordd.client import request_types
 from coordd.errors import DeniedError, NoLeaderError
 from coordd.messages import acl_query
 from coordd.messages.acl import AclConfigure, AclSetToken
-from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
+from coordd.messages.client import Read, ReadResult, ReplyBody, Request, SeenView, Subscribe, View
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
-from coordd.messages.query import ResolveToken, TokenRules
+from coordd.messages.query import KvList, ResolveToken, TokenRules
 from coordd.messages.results import TokenChanges
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access import invalidation
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.tokens import OwnToken
+from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.requests.dispatch import Requests
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 
@@ -197,6 +199,46 @@ async def test_only_the_leader_lifts_a_denial(cluster: UnitCluster, revocation: 
     for command in (grant, token("a", "web")):
         await cluster.apply(command)
     assert await may_read()
+
+
+def lose_quorum(request: Request) -> NoLeaderError | None:
+    needs_leader = isinstance(request.body, Read) and request.body.consistency != "stale"
+    return NoLeaderError("no quorum") if needs_leader else None
+
+
+async def deny_then_create(cluster: UnitCluster) -> tuple[Requests, Subscriptions]:
+    """Leave the agent with a cached denial of the token `later`, which the server knows."""
+    authorizers = TokenComponents(cluster).authorizers
+    with pytest.raises(DeniedError):
+        await authorizers.of("later")
+    await cluster.apply(token("later"))
+    authorizers.forget_unknown()
+    subscriptions = Subscriptions(cluster.agent_client, cluster.spawn, authorizers)
+    return Requests(cluster.agent_client, subscriptions, authorizers, None, cluster.spawn), subscriptions
+
+
+@pytest.mark.parametrize("path", ["ask", "cached", "subscribe", "poll", "wait_at_server"])
+async def test_denied_token_reads_nothing_without_a_leader(cluster: UnitCluster, path: str) -> None:
+    requests, subscriptions = await deny_then_create(cluster)
+    cluster.proxy.on_request = lose_quorum
+    query = KvList("")
+    reads: dict[str, Callable[[], Awaitable[object]]] = {
+        "ask": lambda: requests.ask(Read(query, "stale"), "later", 5.0),
+        "cached": lambda: requests.cached(query, "later", 5.0),
+        "subscribe": lambda: anext(subscriptions.subscribe(query, token="later")),
+        "poll": lambda: requests.ask(Read(query, seen=SeenView()), "later", 5.0),
+        "wait_at_server": lambda: requests.wait_at_server(Read(query, "stale"), "later", 5.0),
+    }
+    with pytest.raises(DeniedError):
+        await reads[path]()
+
+
+async def test_token_that_the_leader_has_served_is_not_denied_in_an_outage(cluster: UnitCluster) -> None:
+    requests, _ = await deny_then_create(cluster)
+    await requests.ask(Read(KvList("")), "later", 5.0)
+    await asyncio.sleep(SETTLE_S)
+    cluster.proxy.on_request = lose_quorum
+    assert isinstance(await requests.ask(Read(KvList(""), "stale"), "later", 5.0), ReadResult)
 
 
 async def test_expired_token_is_refused_without_a_notification(cluster: UnitCluster) -> None:
