@@ -100,13 +100,18 @@ class Link:
 
     def require_readable(self, name: str, *resources: str) -> None:
         """Raise DeniedError if results were filtered, and the token may read this name as none of the
-        resource types. An empty result then does not prove that the name is absent."""
+        resource types. An empty result then does not prove that the name is absent. Do nothing if the
+        token's rules can't be read."""
         from coordd.access.authorizer import authorizer_of
 
-        if self.filtered:
+        if not self.filtered:
+            return
+        try:
             authorizer = authorizer_of(self.read(ResolveToken(), TokenRules))
-            if not any(authorizer.allows(resource, name, "read") for resource in resources):
-                raise DeniedError(f"the token lacks {resources[0]}:read on {name!r}, so results are filtered by ACLs")
+        except CoorddError:
+            return
+        if not any(authorizer.allows(resource, name, "read") for resource in resources):
+            raise DeniedError(f"the token lacks {resources[0]}:read on {name!r}, so results are filtered by ACLs")
 
     def _value_of(self, result: ReadResult, kind: type[T]) -> T:
         self.filtered = self.filtered or result.filtered

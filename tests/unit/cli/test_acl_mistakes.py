@@ -7,6 +7,8 @@ import pytest
 
 from coordd.access.sealing import hash_of
 from coordd.messages import levels
+from coordd.messages.acl import AclSetPolicy
+from coordd.messages.client import Error
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -82,3 +84,8 @@ def test_loss_of_the_last_permanent_management_token_gets_a_warning(server: Smal
     server.seed(AclPutToken("second", hash_of("second"), management=True))
     assert "will expire" not in root("acl", "token", verb, "second")
     assert "warning: all remaining management tokens will expire" in root("acl", "token", verb, "root")
+
+
+def test_put_succeeds_and_warns_if_the_level_does_not_rise_in_time(server: SmallCluster, root: Cli) -> None:
+    server.errors[AclSetPolicy] = Error("busy", "the feature level is about to be raised: try again")
+    assert "also grants acl:read" in root("acl", "policy", "put", "p", OPERATOR, "--timeout", "2s")

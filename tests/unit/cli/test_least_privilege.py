@@ -7,10 +7,12 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
 from coordd.access.sealing import hash_of
+from coordd.errors import NoLeaderError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
 from coordd.messages.client import ReadResult
 from coordd.messages.command import (
@@ -25,6 +27,7 @@ from coordd.messages.event import FireEvent
 from coordd.messages.local import ListLocalChecks, ListLocalServices
 from coordd.messages.lock import LockAcquire
 from coordd.messages.query import Catalog, Checks
+from coordd_cli.connect import Link
 from tests.unit.cli import in_process
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import Cli
@@ -213,3 +216,21 @@ def test_filtered_reply_of_an_agent_is_noted(agent: SmallCluster, agent_cli: Cli
     agent.replies[ListLocalChecks] = ReadResult(1, Checks(()), filtered=True)
     agent.replies[ListLocalServices] = ReadResult(1, Catalog(()), filtered=True)
     assert "filtered by ACLs" in agent_cli(*arguments.split())
+
+
+def test_destroying_an_absent_session_prints_the_same_for_every_token(
+    cluster: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    add_token(cluster, permissions := frozenset({"session:write"}))
+    (tmp_path / "token").write_text(secret_of(permissions))
+    done = Cli(environment, [*cluster.option, "--token-file", str(tmp_path / "token")]).run(
+        "session", "destroy", "none"
+    )
+    assert (done.returncode, done.stdout) == (0, "nothing to destroy: there is no session none\n")
+    assert "hidden from this token" in done.stderr
+
+
+def test_failed_read_of_the_rules_does_not_replace_not_found() -> None:
+    link = Mock(filtered=True)
+    link.read.side_effect = NoLeaderError("no leader")
+    Link.require_readable(link, "n2", "node")

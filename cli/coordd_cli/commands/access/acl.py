@@ -366,7 +366,7 @@ def put_policy(
 
 def _create_policy(call: Call, name: str, rules: str, description: str) -> Done | None:
     """Create a policy that grants only what it says, which `AclPutPolicy` can't do. Return None if the
-    policy exists, or the cluster's feature level is too low."""
+    policy exists, or the cluster's feature level is too low and does not rise before the timeout."""
     import time
     import uuid
 
@@ -378,7 +378,7 @@ def _create_policy(call: Call, name: str, rules: str, description: str) -> Done 
             return None
         except BusyError:  # a new cluster is about to raise its level
             if time.monotonic() >= deadline:
-                raise
+                return None
         time.sleep(_RETRY_S)
 
 

@@ -37,9 +37,9 @@ def destroy(
     existed = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
     done = call.link.write(DestroySession(id), Done)
     message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
-    if not existed and call.link.filtered:
-        message = f"session {id} has ended, if it existed"
     call.render.done(message, id=id, index=done.index, ended=existed)
+    if not existed and call.link.filtered:
+        call.render.note(f"warning: if session {id} was hidden from this token, it has ended now")
     if existed or call.link.filtered:
         call.render.note(
             "warning: if the session held a lock, the next holder may start before the old one has stopped",
