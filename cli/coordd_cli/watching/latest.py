@@ -491,11 +491,21 @@ class Latest:
         is_held = feed.newest is not None and feed.newest.serial > feed.applied and feed in self._rules_due
         return max(age, now - feed.newest.at) if feed.newest and is_held else age
 
-    def check_age(self, now: float) -> list[Note]:
-        """Return a note if the results have become outdated, or current again. `step` does this every `CHECK_S`."""
+    def _unconfirmed_ages(self, now: float) -> list[float]:
+        subscriptions = (feed.subscription for feed in self._feeds.values() if feed.subscription)
+        return [each.freshness.age(now) for each in subscriptions if not each.freshness.is_confirmed]
+
+    def awaits_age(self, now: float) -> bool:
+        """Return whether the age of a view is still due. An agent sends it after the first view."""
+        return any(age <= STALE_S for age in self._unconfirmed_ages(now))
+
+    def check_age(self, now: float, *, is_final: bool = False) -> list[Note]:
+        """Return a note if the results have become outdated, or current again. `step` does this every `CHECK_S`.
+        If no check will follow, a view of unknown age counts as outdated."""
         oldest = max(self._feeds.values(), key=lambda feed: self._age(feed, now), default=None)
         age = self._age(oldest, now) if oldest else 0.0
-        if oldest and age > WARN_S and "stale" not in self._reported:
+        is_outdated = age > WARN_S or (is_final and any(each > STALE_S for each in self._unconfirmed_ages(now)))
+        if oldest and is_outdated and "stale" not in self._reported:
             self._reported.add("stale")
             error = oldest.subscription.error if oldest.subscription else self._last_error
             reason = f" ({error})" if error and not isinstance(error, NoLeaderError) else ""

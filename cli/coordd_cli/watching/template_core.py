@@ -53,6 +53,8 @@ from coordd_cli.watching.schedule import Schedule
 from coordd_cli.watching.templates import Lookup, Rendering
 
 MAX_PINNED_S = 5.0
+_AGE_POLL_S = 0.002
+"""No event announces the age of a view."""
 _MIXED = (
     f"the keys can't be read in one transaction, which is limited to {limits.TRANSACTION_STEPS.size} keys and "
     "prefixes, 2 MiB, and one Raft group and datacenter: the output may briefly mix old and new values"
@@ -155,6 +157,8 @@ class TemplateCore:
         elif self._latest.is_complete:
             if self._latest.version != self._version:
                 self._render_at = min(self._render_at, now + self._settle_s)
+            if self._once and self._render_at <= now and self._latest.awaits_age(now):
+                self._render_at = now + _AGE_POLL_S
             while self._render_at <= now and self._latest.is_complete:
                 self._render(now)
             self._actions += self._latest.step(now)
@@ -217,7 +221,7 @@ class TemplateCore:
             self._has_warned_of_mixing = True
             self._actions.append(Note(_MIXED))
         if self._once:
-            self._actions += latest.check_age(now)
+            self._actions += latest.check_age(now, is_final=True)
         self._write(results)
 
     def _write(self, results: dict[AnyQuery, Result]) -> None:

@@ -196,6 +196,21 @@ def test_outage_is_reported_once(driver: Driver, starts_in_outage: bool) -> None
     assert driver.notes[1:] == ["subscriptions are current again"]
 
 
+@pytest.mark.parametrize(("age_s", "warnings"), [(0.0, 0), (60.0, 1), (None, 1)])
+def test_single_run_waits_for_an_age_that_follows_its_view(driver: Driver, age_s: float | None, warnings: int) -> None:
+    driver.intercept = lambda query, reply: None
+    driver.start(WEB, once=True)
+    ((number, subscription),) = driver.subscriptions.items()
+    driver.intercept = lambda query, reply: reply
+    driver.latest.received(number, driver.ask(subscription.query), driver.now)
+    driver.intercept = lambda query, reply: None
+    driver.step()
+    if age_s is not None:
+        subscription.freshness.confirm(driver.now - age_s, 3.0)
+    driver.advance(4 if age_s is None else 1)
+    assert (len(driver.outputs), ["may be outdated" in note for note in driver.notes]) == (1, [True] * warnings)
+
+
 def test_view_that_waits_for_the_rules_ages(driver: Driver) -> None:
     driver.allow(rules("a"))
     register(driver, "a", "web")
