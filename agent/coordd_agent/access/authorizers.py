@@ -214,8 +214,11 @@ class Authorizers:
         look it up now, because no leader could lift the denial during a later outage."""
         if self.enabled is not False:  # without access control, servers accept any token
             self.accepted.add(token)
-        if self.is_denied(token) and token_key(token) not in self._lookups and len(self._tasks) < MAX_LOOKUPS:
-            self._start_lookup(token)
+        if self.is_denied(token):
+            key = token_key(token)
+            self._unverified.entries[key].at = -math.inf  # requests wait for the lookup
+            if key not in self._lookups and len(self._tasks) < MAX_LOOKUPS:
+                self._start_lookup(token)
 
     def rules_of(self, token: str) -> TokenRules | None:
         """Return the token's cached rules, or None."""

@@ -241,6 +241,18 @@ async def test_token_that_the_leader_has_served_is_not_denied_in_an_outage(clust
     assert isinstance(await requests.ask(Read(KvList(""), "stale"), "later", 5.0), ReadResult)
 
 
+async def test_token_that_the_leader_has_served_can_subscribe_at_once(cluster: UnitCluster) -> None:
+    authorizers = TokenComponents(cluster).authorizers  # not notified of new tokens, as in a remote datacenter
+    with pytest.raises(DeniedError):
+        await authorizers.of("later")
+    await cluster.apply(token("later"))
+    subscriptions = Subscriptions(cluster.agent_client, cluster.spawn, authorizers)
+    requests = Requests(cluster.agent_client, subscriptions, authorizers, None, cluster.spawn)
+    await requests.ask(Read(KvList("")), "later", 5.0)
+    async with contextlib.aclosing(subscriptions.subscribe(KvList(""), token="later")) as views:
+        await anext(views)
+
+
 async def test_expired_token_is_refused_without_a_notification(cluster: UnitCluster) -> None:
     agent = TokenComponents(cluster)
     await cluster.apply(AclSetToken("brief", secret_hash("brief"), expires=int((time.time() + 3) * 1e9)))
