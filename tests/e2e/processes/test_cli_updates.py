@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from coordd.client import Client
+from coordd.client import Client, HttpClient
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, ServiceIdentity
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
+from tests.support.deletions import fill
 from tests.unit.cli.screen import on_screen
 from tests.unit.cli.support import Cli
 
@@ -211,3 +212,15 @@ def test_writes_succeed_at_an_agent_with_a_rate_limit(tmp_path: Path) -> None:
         cli("txn", "put a v", "put b v", "put c v")
         cli("kv", "import", json.dumps([{"key": f"imported/{number}", "value": ""} for number in range(5)]))
         assert cli.stdout("kv", "list", "--keys").count("imported/") == 5
+
+
+def test_prefix_deletion_succeeds_if_the_rate_limit_admits_its_writes(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, count=1) as cluster, AgentProcess(cluster, "h") as agent:
+        cluster.bootstrap()
+        agent.configure(f'[http]\naddress = "{agent.http.removeprefix("http://")}"\nrequests_per_s = 2')
+        agent.start()
+        with cluster.client() as direct, HttpClient(agent.http, token="any") as limited:
+            for transaction in fill("old/", 600):
+                direct.transact(transaction.steps)
+            limited.kv_delete_prefix("old/")
+            assert direct.kv_keys("old/") == ()

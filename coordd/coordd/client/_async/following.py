@@ -3,14 +3,33 @@
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
+from typing import TypeVar
 
+from coordd.backoff import Backoff
 from coordd.client import settings
 from coordd.client._async.shell import sleep
-from coordd.client.protocol.blocking_query import SLOW_WAIT_S, BlockingQuery, RepeatedRead
+from coordd.client.protocol.blocking_query import SLOW_WAIT_S, BlockingQuery, RateLimitedError, RepeatedRead
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import Query
+
+T = TypeVar("T")
+
+_RATE_LIMIT_WAIT_S = 1.5
+"""The lowest rate limit admits one request per second."""
+
+
+async def retry_rate_limited(ask: Callable[[ClientRequest[T]], Awaitable[T]], request: ClientRequest[T]) -> T:
+    """Send a request, and retry it briefly after status 429, which means that it had no effect."""
+    deadline, backoff = settings.clock() + _RATE_LIMIT_WAIT_S, Backoff(0.02, 0.25)
+    while True:
+        try:
+            return await ask(request)
+        except RateLimitedError:
+            if settings.clock() >= deadline:
+                raise
+        await sleep(backoff.next_with_jitter())
 
 
 async def retry_transient(

@@ -10,7 +10,7 @@ import msgspec
 from coordd.client import request_types
 from coordd.client._async.changes import start_and_changes
 from coordd.client._async.election import AsyncElection
-from coordd.client._async.following import results
+from coordd.client._async.following import results, retry_rate_limited
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.run import follow_async
@@ -197,7 +197,7 @@ class AsyncRequests(ABC):
         """Delete all keys with this prefix. "" deletes every key. More than 256 keys are deleted in
         several steps, which other clients can observe. A key that changes after the first step is kept.
         Raises: ConflictError if the keys span Raft groups, or move between them meanwhile."""
-        await self.follow(delete_tree(as_str("prefix", prefix)))
+        await follow_async(delete_tree(as_str("prefix", prefix)), partial(retry_rate_limited, self.ask))
 
     async def changes(
         self, prefix: str = "", *, since: Index | Changes | str | None = None, previous: bool = False
