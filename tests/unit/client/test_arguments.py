@@ -53,7 +53,7 @@ WRONG: dict[str, tuple[object, ...]] = {
     "SessionBehavior": (True, None),
     "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),
     "Index": ("5", 1.5, None),
-    "Index | Changes": ("5", b"5"),
+    "Index | Changes | str": (b"5", 1.5),
     "tuple[str, ...]": ("abc", b"abc", None, 5, [b"a"]),
     "Sequence[str]": ("abc", None, [5]),
     "Sequence[str | WantedLock]": ("abc", None, [b"a"], WantedLock("a"), [WantedLock(5)]),
