@@ -51,9 +51,11 @@ def test_retiring_deletes_only_the_hosts_enrolled_token_and_frees_its_name(manua
     manual.shell(RETIRE, status=3)
 
     old.start()  # its join token is still valid
-    wait_for(lambda: own in accessors(manual), "the same token again")
+    wait_for(lambda: accessors(manual, AGENT) - {"of-h10"}, "a new token")
     old.kill()
-    assert json.JSONDecoder().raw_decode(manual.shell(f"{RETIRE} -o json"))[0]["deleted_tokens"] == [own]
+    (renewed,) = accessors(manual, AGENT) - {"of-h10"}
+    assert renewed != own
+    assert json.JSONDecoder().raw_decode(manual.shell(f"{RETIRE} -o json"))[0]["deleted_tokens"] == [renewed]
 
     new = manual.new_agent("new")
     new.hostname = "h1"

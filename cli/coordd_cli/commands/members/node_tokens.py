@@ -8,7 +8,7 @@ from coordd.processes.advice import shell_command
 from coordd_cli.call import Call
 
 MAY_ENROL_AGAIN = (
-    "if the host still has a valid join token, its agent enrols again with the same secret whenever it runs: "
+    "if the host still has a valid join token, its agent enrols again whenever it runs: "
     "erase the host, or delete that join token (see `coordctl acl token list`)"
 )
 
