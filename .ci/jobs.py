@@ -511,12 +511,14 @@ JOBS = (
         f"{DIFFERENTIAL}.datacenters --seeds 1..3",
         f"{DIFFERENTIAL}.logins --seeds 1..5",
         paths=CONSUL + ETCD + ACCESS + tests("compat/differential"),
+        minutes=3,
     ),
     third_party(
         "clients",
         "third-party clients of Consul and etcd",
         CLIENTS,
         paths=CONSUL + ETCD + tests("compat/clients"),
+        minutes=10,
         conda_forge="micromamba",
     ),
     third_party(
