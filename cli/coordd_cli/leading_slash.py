@@ -62,12 +62,16 @@ def history_is_stripped(*, exists: bool, is_versioned: bool, stripped_has_change
     return not exists and (not is_versioned or stripped_has_changes())
 
 
+def is_present(link: "Link", name: str, *, recurse: bool) -> bool:
+    """Return whether the literal key or prefix has anything to delete. Use this only for messages, because it
+    races with the deletion."""
+    return any(link.key_pages(name)) if recurse else bool(link.read(KvGet(name), KvPairs).pairs)
+
+
 def deletion_hint(link: "Link", name: str, *, recurse: bool) -> str:
     """Return a hint if the stripped name exists, for a deletion that found nothing. Errors are ignored."""
     with suppress(CoorddError):
-        if (other := stripped(name)) and (
-            any(link.key_pages(other)) if recurse else link.read(KvGet(other), KvPairs).pairs
-        ):
+        if (other := stripped(name)) and is_present(link, other, recurse=recurse):
             return f"; {other} is a different key"
     return ""
 

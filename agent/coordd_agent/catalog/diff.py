@@ -333,9 +333,8 @@ def _still_hidden(hidden: set[CatalogId], command: SyncCommand) -> set[CatalogId
         return {(service_id, check_id) for service_id, check_id in hidden if service_id != command.service_id}
     batch = batch_of(command)
     checks = {*batch.removed_checks, *(check.id for check in batch.checks)}
-    return {(service_id, check_id) for service_id, check_id in hidden if check_id not in checks} - ids_written_by(
-        command
-    )
+    unwritten = hidden - ids_written_by(command)
+    return {(service_id, check_id) for service_id, check_id in unwritten if check_id not in checks}
 
 
 def conflict_report(node: LocalNode, text: str) -> Register:

@@ -207,8 +207,8 @@ def _port_to_check(container: Container, labels: Mapping[str, str]) -> int:
 
 
 def _without_general_kind(check: dict[str, Any], own_check: Mapping[str, Any]) -> dict[str, Any]:
-    """If a port's own labels select another kind of check than the labels for all ports, drop the
-    general settings that the port's kind does not read."""
+    """Drop the general settings that a port's kind of check does not read, if the port's own labels
+    select another kind than the labels for all ports."""
     own_kinds = kinds_of(own_check.get)
     if not own_kinds or len(kinds_of(check.get)) == 1:
         return check

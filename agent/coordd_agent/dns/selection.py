@@ -23,7 +23,8 @@ class Verdict(NamedTuple):
 def select(
     instances: Sequence[Instance], tag: str, settings: DnsSettings, *, is_partial: bool = False
 ) -> list[Verdict]:
-    """`is_partial` means that other instances may exist, so that the share of healthy ones is unknown."""
+    """Return a verdict for each instance. With `is_partial`, other instances may exist, so the share of
+    healthy ones is unknown."""
     tags = _wanted_tags(instances, tag, settings)
     verdicts = [
         Verdict(instance, _tag_problem(instance, tags) or _health_problem(instance, settings)) for instance in instances

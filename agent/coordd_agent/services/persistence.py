@@ -201,8 +201,8 @@ class Persistence:
     def members_index(self) -> tuple[int, int]:
         """Return the `cluster_members_index` of the saved server list, or zeros if it is unknown."""
         try:
-            return msgspec.json.decode(read_small(self.directory / _MEMBERS_INDEX_FILE) or b"", type=tuple[int, int])
-        except (StorageError, msgspec.MsgspecError, UnicodeDecodeError):
+            return self._read_json(_MEMBERS_INDEX_FILE, tuple[int, int]) or (0, 0)
+        except StorageError:
             return 0, 0
 
     async def save_members(self, members: tuple[ServerInfo, ...], index: tuple[int, int] = (0, 0)) -> None:

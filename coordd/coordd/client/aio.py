@@ -171,7 +171,7 @@ class AsyncClient(AsyncRequests):
 
     @property
     def cluster_members_index(self) -> tuple[int, int]:
-        """A value that orders the `cluster_members` of one cluster: a newer list has a higher one."""
+        """Return a value that orders the `cluster_members` of one cluster: a newer list has a higher one."""
         return self._core.root.servers.list_index
 
     @property
@@ -212,7 +212,7 @@ class AsyncClient(AsyncRequests):
 
     @property
     def foreign_cluster_id(self) -> str:
-        """The id of another cluster that answers in place of `cluster_id`, or "". The client uses a
+        """Return the id of another cluster that answers in place of `cluster_id`, or "". The client uses a
         recovered cluster at once, but switches to it only when most of its seeds lead there."""
         return self._core.root.admission.foreign_cluster
 

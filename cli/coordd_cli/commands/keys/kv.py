@@ -15,7 +15,7 @@ from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvPut
-from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
+from coordd.messages.query import Keys, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd_cli import grace_period, leading_slash, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
@@ -126,7 +126,7 @@ def delete(
     if recurse and not key and grace_period.applies(yes=yes):
         _announce_deleting_all(call)
     shows_count = recurse and (call.render.json or sys.stderr.isatty())
-    count = _count(call, key) if shows_count else int(_is_there(call, key, recurse))
+    count = _count(call, key) if shows_count else int(leading_slash.is_present(call.link, key, recurse=recurse))
     existed = count > 0
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
@@ -161,14 +161,6 @@ def _content(call: Call, value: str) -> bytes:
         call.render.note(f"there is no file {value[1:]}: the value is {value} itself (--literal hides this note)")
         return value.encode("utf-8", "surrogateescape")
     return read_bytes(value)
-
-
-def _is_there(call: Call, key: str, recurse: bool) -> bool:
-    """Return whether there is anything to delete. This is only for the message: it races with the
-    delete."""
-    if recurse:
-        return any(call.link.key_pages(key))
-    return bool(call.link.read(KvGet(key), KvPairs).pairs)
 
 
 def _delete_tree(call: Call, prefix: str) -> Done:

@@ -112,7 +112,7 @@ class ServerList:
 
     @property
     def list_index(self) -> tuple[int, int]:
-        """The last list's indexes of the configuration and of the servers' statuses."""
+        """Return the log indexes of the Raft configuration and of the server statuses in the last server list."""
         return self._list_index
 
     @property

@@ -125,7 +125,7 @@ async def test_token_does_not_hide_a_key_without_access_control(cluster: Simulat
     assert json.loads((await api.lines())[-1])["targets"] == [{"op": "KvPut", "key": key}]
 
 
-async def test_value_false_is_no_failed_condition(api: Api) -> None:
+async def test_value_false_is_not_a_failed_condition(api: Api) -> None:
     await api.send(api.root, "PUT", "/v1/kv/a", False)
     assert (await api.send(api.root, "GET", "/v1/kv/a?raw")).text == "false"
     assert (await api.send(api.root, "PUT", "/v1/kv/a?cas=0")).text == "false"
