@@ -160,7 +160,8 @@ SUBJECTS = (
         "disks",
         "full, failing and lying disks",
         8,
-        core("processes/files.py storage state/file server/maintenance server/snapshots"),
+        core("processes/files.py processes/free_space.py processes/sqlite_errors.py")
+        + core("storage state/file server/maintenance server/snapshots"),
     ),
     subject("groups", "Raft groups", 5, GROUPS),
     subject(

@@ -1,2 +1,2 @@
-"""Operating system integration: child processes, logging, files, the service manager and
-cgroups."""
+"""Operating system integration: child processes, logging, files, free space, SQLite's
+errors, the service manager and cgroups."""

@@ -440,6 +440,7 @@ def _note_later_boot(r: Replica, message: Heartbeat) -> None:
 
 
 def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
+    r.timing.expire_stalls(now)
     r.timing.heard_leader(message.election_timeout)
     r.hear_leader(message.sender, now, message.rank)
     r.freshness.heard(message, r.boot, now)

@@ -8,6 +8,7 @@ slows failover in a rack. So the timeout is measured, between a configured floor
 - A follower uses the maximum of the announced timeout, its floor, and the timeout that its own disk
   needs. Here that is 400 ms, although 300 ms is configured.
 - The announced timeout rises immediately. It falls only after 30 s of lower measurements.
+- A disk stall counts for five to ten minutes, even if too few writes follow to displace its samples.
 - A vote that arrives too late shows a candidate that its timer was too short. It waits longer until
   it hears from a leader.
 
@@ -23,6 +24,7 @@ Invariant: floor <= ignore_votes_for <= election_timeout <= ceiling. Times are m
 
 import math
 from collections import deque
+from collections.abc import Collection
 
 _TRIPS = 10
 """A campaign takes four trips. Ten leave room for slower ones."""
@@ -40,6 +42,7 @@ _MIN_WRITES = 20
 costs a server only a write or two, and a slow disk should not need fifty elections before its
 timeout adapts."""
 _UPDATE_EVERY = 8
+_STALL_EXPIRES_AFTER = 300.0
 
 
 class Timing:
@@ -68,7 +71,9 @@ class Timing:
         self._in_flight: deque[tuple[int, float]] = deque()
         """(sequence, when it was handed over) of each write that is not yet durable."""
         self._disk_free_at = float("-inf")
-        self._writes: deque[float] = deque(maxlen=_WRITES_KEPT)
+        self._writes: deque[tuple[float, float]] = deque(maxlen=_WRITES_KEPT)
+        """(when it became durable, latency) of the last batches."""
+        self._expiry_due = math.inf
         self._write_count = 0
         self._disk_timeout = 0.0
 
@@ -86,14 +91,27 @@ class Timing:
             began = at if began is None else began
         if began is None:
             return
-        self._writes.append(now - max(began, self._disk_free_at))
+        self._writes.append((now, now - max(began, self._disk_free_at)))
         self._disk_free_at = now
         self._write_count += 1
         if self._write_count % _UPDATE_EVERY == 0 and len(self._writes) >= _MIN_WRITES:
-            self._disk_timeout = _SYNCS * _quantile(self._writes, 0.99)
-            # A leader pauses while its disk is stalled (rule 99), and its disk may be as slow as this one.
-            self.late_after = max(self._floor, min(self._ceiling, self._disk_timeout) / 2) + 2 * self._interval
-            self._decide()
+            self._update_disk_timeout(now)
+
+    def expire_stalls(self, now: float) -> None:
+        if now >= self._expiry_due:
+            self._update_disk_timeout(now)
+
+    def _update_disk_timeout(self, now: float) -> None:
+        # Old samples are capped at the median and not dropped, so that an idle, slow disk keeps its timeout.
+        median = _quantile([latency for _, latency in self._writes], 0.5)
+        latencies = [
+            latency if now - at < _STALL_EXPIRES_AFTER else min(latency, median) for at, latency in self._writes
+        ]
+        self._disk_timeout = _SYNCS * _quantile(latencies, 0.99)
+        self._expiry_due = now + _STALL_EXPIRES_AFTER
+        # A leader pauses while its disk is stalled (rule 99), and its disk may be as slow as this one.
+        self.late_after = max(self._floor, min(self._ceiling, self._disk_timeout) / 2) + 2 * self._interval
+        self._decide()
 
     # --- the network --------------------------------------------------------------------------------------------------
 
@@ -112,6 +130,7 @@ class Timing:
         """Return the timeout to announce in the next heartbeat. A saturated leader needs the ceiling
         (`saturation.py`)."""
         self._is_saturated = is_saturated
+        self.expire_stalls(now)
         wanted = self._disk_timeout
         if len(self._trips) >= _MIN_TRIPS:
             self._late_vote_timeout = 0.0
@@ -152,6 +171,6 @@ class Timing:
         return min(self._ceiling, max(self._floor, steps * step))
 
 
-def _quantile(values: deque[float], share: float) -> float:
+def _quantile(values: Collection[float], share: float) -> float:
     """Return the given quantile of the values (nearest rank)."""
     return sorted(values)[math.ceil(share * len(values)) - 1]

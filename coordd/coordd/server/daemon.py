@@ -347,6 +347,11 @@ class Daemon:
             self._loop.run_once(poller.poll(self._sleep()))
             timer.iteration_ended(clock())
 
+    @property
+    def can_fetch_state(self) -> bool:
+        """Return whether another voter can replace this server's state."""
+        return has_other_voter(self._node.configuration, self._me)
+
     def reload(self) -> None:
         """Make the loop reload the configuration file. Safe to call from a signal handler."""
         self._reload.is_requested = True

@@ -1,7 +1,8 @@
 """The command `coordd --config FILE`: run one server.
 
-Exit codes: 0 success, 2 invalid configuration, 3 storage damaged or failed, 4 address or data
-directory in use, a file not mounted yet, or a full disk, 5 the data requires a newer version.
+Exit codes: 0 success, 1 a failure that a restart may fix, 2 invalid configuration, 3 storage damaged
+or failed, 4 address or data directory in use, a file not mounted yet, or a full disk, 5 the data
+requires a newer version.
 
 On SIGTERM or SIGINT the server transfers leadership and exits within three seconds; a second signal
 makes it exit immediately. SIGHUP reloads the configuration file. Environment variables such as
@@ -28,6 +29,7 @@ from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.platforms import require_linux
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
+from coordd.processes.sqlite_errors import Failure, classify
 from coordd.processes.terminal import protect_terminal
 from coordd.server.settings import ServerSettings
 from coordd.settings.environment import SERVER, has_variables, load_settings, unknown_variables
@@ -97,18 +99,20 @@ def run(
     warnings = unknown_variables(ServerSettings, SERVER)
     if options.check:
         return _check(settings, warnings, with_files=not options.no_files)
+    # Keep SQLite's temporary files here: the default directory may be full or missing. SQLite reads
+    # the variable only once, when `sqlite3` is imported.
+    os.environ["SQLITE_TMPDIR"] = str(settings.data_dir)
     if options.resync:
         return _prepare_resync(settings)
     from coordd.access.logins import preload_libraries
     from coordd.server.daemon import Daemon
     from coordd.server.members.identity_check import require_own_name
     from coordd.server.runtime.autosize import fitted_to_disk, fitted_to_memory
+    from coordd.state.file.connections import DamagedStateError
 
     def fit(wanted: ServerSettings) -> ServerSettings:
         return fitted_to_memory(fitted_to_disk(replace(wanted, log_format=options.log_format or wanted.log_format)))
 
-    # Keep SQLite's temporary files here: the default directory may be full or missing.
-    os.environ["SQLITE_TMPDIR"] = str(settings.data_dir)
     log = open_log(options.log_format or settings.log_format, settings.log_level, **settings.log_names)
     for warning in warnings:
         log.warning(warning)
@@ -119,19 +123,21 @@ def run(
         require_own_name(settings)
         _require_mounted(settings)
         daemon = Daemon(fit(settings), log, read_again, manager, parent)
-    except CoorddError as error:
-        return _refuse(error)
+    except CoorddError as failure:
+        return _refuse(_with_quota(failure, settings.data_dir))
     _install_signal_handlers(daemon, manager)
     created(daemon)
     sys.setswitchinterval(_SWITCH_S)
     try:
         daemon.run()
         daemon.close()
-    except CoorddError as error:
+    except CoorddError as failure:
+        error = _with_quota(failure, settings.data_dir)
         log.error(
             "stopped", reason=str(error), exc_info=not isinstance(error, StorageError | ConfigError | UnsupportedError)
         )
-        return _exit_code(error)
+        # The error has interrupted an iteration of the loop, so only a new process can safely replace the state.
+        return 1 if isinstance(error, DamagedStateError) and daemon.can_fetch_state else _exit_code(error)
     log.info("stopped")
     return 0
 
@@ -238,6 +244,7 @@ def _problems(settings: ServerSettings, with_files: bool) -> Iterator[str]:
 
 def _prepare_resync(settings: ServerSettings) -> int:
     """Quarantine a damaged log, for `--resync`. This never happens automatically."""
+    from coordd.state.file.position import read_configuration
     from coordd.storage.resync import KEPT, discard_log
 
     if settings.join is None and len(settings.servers) < 2:
@@ -245,7 +252,7 @@ def _prepare_resync(settings: ServerSettings) -> int:
             ConfigError("no server to resync from: [[servers]] lists no other server, and [join] is not set")
         )
     try:
-        acknowledged = discard_log(settings.data_dir, settings.name)
+        acknowledged = discard_log(settings.data_dir, settings.name, read_configuration)
     except CoorddError as error:
         return _refuse(error)
     sys.stdout.write(
@@ -261,10 +268,21 @@ def _refuse(error: CoorddError) -> int:
     return _exit_code(error)
 
 
-def _exit_code(error: CoorddError) -> int:
-    from coordd.storage.failures import lacks_space
+def _with_quota(error: CoorddError, directory: Path) -> CoorddError:
+    """Return the error, or one that names the disk quota if that has caused it."""
+    from coordd.storage.failures import exceeds_quota
 
-    if lacks_space(error):
+    if exceeds_quota(error, directory):
+        return DiskFullError(f"the disk quota of {directory} is exceeded: raise the quota")
+    return error
+
+
+def _exit_code(error: CoorddError) -> int:
+    from coordd.storage.failures import lacks_memory, lacks_space
+
+    if lacks_memory(error):
+        return 1
+    if lacks_space(error) or classify(error.__cause__) is Failure.BUSY:
         return 4
     codes: dict[type[CoorddError], int] = {ConfigError: 2, InUseError: 4, UnsupportedError: 5}
     return next((code for kind, code in codes.items() if isinstance(error, kind)), 3)

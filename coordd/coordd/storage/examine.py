@@ -20,6 +20,7 @@ from pathlib import Path
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError, StorageError
 from coordd.processes.file_access import exists
+from coordd.processes.sqlite_errors import Failure, classify
 from coordd.storage.failures import RESTORE, from_os_error, storing
 from coordd.storage.high_water import Mark, read_mark
 from coordd.storage.journal import JOURNAL, Records, read_journal
@@ -38,13 +39,7 @@ _ROLLBACK = "raft.db-journal"
 _HEADER_BYTES = 100
 _MAGIC = b"SQLite format 3\0"
 _IN_WAL_MODE = b"\2\2"
-_SYSTEM_ERRORS = (
-    sqlite3.SQLITE_IOERR,
-    sqlite3.SQLITE_FULL,
-    sqlite3.SQLITE_CANTOPEN,
-    sqlite3.SQLITE_NOMEM,
-    sqlite3.SQLITE_PERM,
-)
+_SYSTEM_ERRORS = (Failure.IO, Failure.UNREADABLE, Failure.FULL, Failure.CANT_OPEN, Failure.NO_MEMORY, Failure.DENIED)
 
 
 def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
@@ -197,7 +192,7 @@ def _verify_file(
                 connection.execute("COMMIT")
             return mark, verify_log(connection, database, mark, tail_bytes)
         except (sqlite3.Error, struct.error, TypeError, ValueError, OverflowError) as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _SYSTEM_ERRORS:
+            if classify(error) in _SYSTEM_ERRORS:
                 raise
             raise DamagedError(f"{database} is damaged ({error})") from error  # rows that our schema forbids
         finally:

@@ -10,17 +10,19 @@ retried: the kernel may have dropped the dirty pages, and would report success t
 import errno
 import os
 import sqlite3
+import tempfile
 from pathlib import Path
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError, InUseError, StorageError
 from coordd.processes.data_dir import read_only_message
+from coordd.processes.sqlite_errors import Failure, classify
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 RESTORE = "restore it, or, if other servers have the data, rejoin this one with an empty data directory"
 """Advice for a corrupt file. It allows for this server being the only or the last one of its
 cluster."""
-_NO_SPACE_OF_SQLITE = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
-"""SQLite reports SHMSIZE if the disk has no room for the index of a write-ahead log."""
+_PROBE_BYTES = 64 << 20
+"""Larger than a failed write, whose space the file system may have released again."""
 
 
 class storing:  # noqa: N801  # reads as a verb: with storing(path)
@@ -52,16 +54,32 @@ def lacks_descriptor(error: BaseException) -> bool:
     implies descriptor exhaustion.
     """
     cause = error.__cause__
-    return getattr(cause, "errno", 0) in (errno.EMFILE, errno.ENFILE) or (
-        getattr(cause, "sqlite_errorname", "") == "SQLITE_CANTOPEN"
-    )
+    return getattr(cause, "errno", 0) in (errno.EMFILE, errno.ENFILE) or classify(cause) is Failure.CANT_OPEN
 
 
 def lacks_space(error: BaseException) -> bool:
     """Return whether a full disk caused the error, even if only a new process may retry."""
     cause = error.__cause__
-    is_caused = isinstance(cause, DiskFullError) or getattr(cause, "sqlite_errorname", "") in _NO_SPACE_OF_SQLITE
+    is_caused = isinstance(cause, DiskFullError) or classify(cause) is Failure.FULL
     return isinstance(error, DiskFullError) or (is_caused and not isinstance(error, DamagedError))
+
+
+def lacks_memory(error: BaseException) -> bool:
+    """Return whether a failed allocation caused the error."""
+    return isinstance(error.__cause__, MemoryError) or classify(error.__cause__) is Failure.NO_MEMORY
+
+
+def exceeds_quota(error: BaseException, directory: Path) -> bool:
+    """Return whether a disk quota caused an I/O error of SQLite in this directory. SQLite hides the
+    errno, so this allocates a temporary file there."""
+    if classify(error.__cause__) is not Failure.IO:
+        return False
+    try:
+        with tempfile.TemporaryFile(dir=directory) as probe:
+            os.posix_fallocate(probe.fileno(), 0, _PROBE_BYTES)
+    except OSError as refusal:
+        return refusal.errno == errno.EDQUOT
+    return False
 
 
 def sync_file(descriptor: int, path: Path, data_only: bool = True) -> None:
@@ -86,13 +104,13 @@ def from_os_error(error: OSError, path: Path) -> CoorddError:
 
 def _from_sqlite_error(error: sqlite3.Error, path: Path) -> CoorddError:
     name = getattr(error, "sqlite_errorname", "") or type(error).__name__
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    if name in _NO_SPACE_OF_SQLITE:
+    failure = classify(error)
+    if failure is Failure.FULL:
         return DiskFullError(f"no space left for {path}: free some on its disk")
-    if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+    if failure is Failure.CORRUPT:
         return DamagedError(f"{path} is damaged ({name}: {error})")
-    if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+    if failure is Failure.BUSY:
         return InUseError(f"{path} is open in another program: close it there")
-    if code in (sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN):
+    if failure in (Failure.DENIED, Failure.READ_ONLY, Failure.CANT_OPEN):
         return StorageError(f"{path} can't be opened for writing by user id {os.geteuid()} ({name}): check permissions")
     return StorageError(f"{path} can't be used ({name}: {error}): check the disk, then restart")

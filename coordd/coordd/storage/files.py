@@ -13,6 +13,7 @@ from coordd.errors import InUseError, StorageError
 from coordd.processes.data_dir import SERVER, make_private, read_only_message
 from coordd.processes.file_access import exists, is_directory
 from coordd.processes.files import write_atomically
+from coordd.processes.free_space import free_bytes as free_bytes  # a released name
 from coordd.storage.failures import storing, sync_file
 
 DIRECTORY_MODE = 0o700
@@ -38,15 +39,6 @@ def prepare_directory(directory: Path) -> None:
             raise StorageError(
                 f"{directory} is not accessible to user id {os.geteuid()}: change its owner or permissions"
             )
-
-
-def free_bytes(directory: Path) -> int:
-    """Return the bytes available to this process on the directory's file system. One that reports
-    no size counts as unlimited, so only a write reveals that it is full. Raises: OSError."""
-    disk = os.statvfs(directory)
-    if disk.f_blocks == 0:
-        return sys.maxsize
-    return (disk.f_bfree if os.geteuid() == 0 else disk.f_bavail) * disk.f_frsize
 
 
 @contextmanager

@@ -13,7 +13,6 @@ batch that truncates entries in raft.db, and entries received during a resync. S
 continue the log from the high-water mark.
 """
 
-import os
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ import msgspec
 
 from coordd.errors import DiskFullError, StorageError
 from coordd.processes.file_access import exists
+from coordd.processes.free_space import free_bytes
 from coordd.storage.checksum import rows_of
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal, Record
 from coordd.storage.log_store import LogStore
@@ -175,8 +175,7 @@ class JournaledLog:
     def _open_journal(self) -> None:
         """Open the journal, or create it. If the disk is nearly full, writes go into raft.db."""
         path = self._store.directory / JOURNAL
-        disk = os.statvfs(self._store.directory)
-        if exists(path) or disk.f_bavail * disk.f_frsize > _SCARCE * 2 * COPY_BYTES:
+        if exists(path) or free_bytes(self._store.directory) > _SCARCE * 2 * COPY_BYTES:
             journal = Journal(path)
             try:
                 self._begin(journal)

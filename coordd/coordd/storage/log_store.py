@@ -27,11 +27,12 @@ import msgspec
 
 from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
+from coordd.processes.free_space import free_bytes
 from coordd.storage import vacuum
 from coordd.storage.checksum import Row, chain_of, rows_of
 from coordd.storage.examine import DATABASE, HIGH_WATER, WAL, examine
 from coordd.storage.failures import storing
-from coordd.storage.files import DirectoryLock, free_bytes, prepare_directory
+from coordd.storage.files import DirectoryLock, prepare_directory
 from coordd.storage.high_water import HighWater, Mark
 from coordd.storage.identity import Identity, new_identity, next_boot, read_identity, store_start, write_identity
 from coordd.storage.journal import JOURNAL, read_journal

@@ -25,8 +25,9 @@ from typing import TypeVar
 
 from coordd.errors import DiskFullError
 from coordd.processes.file_access import exists
+from coordd.processes.free_space import free_bytes, total_bytes
 from coordd.storage.failures import NO_SPACE
-from coordd.storage.files import FILE_MODE, free_bytes
+from coordd.storage.files import FILE_MODE
 
 T = TypeVar("T")
 
@@ -54,9 +55,9 @@ def available_bytes(directory: Path, maximum: int) -> int:
 
 def _measured(directory: Path, maximum: int) -> tuple[int, int, int]:
     """Return the wanted size of the reserve, its present size, and the free space, in bytes."""
-    disk, file = os.statvfs(directory), directory / _NAME
+    file = directory / _NAME
     held = file.stat().st_blocks * _BLOCK_BYTES if exists(file) else 0
-    return reserve_bytes(maximum, disk.f_blocks * disk.f_frsize), held, disk.f_bavail * disk.f_frsize
+    return reserve_bytes(maximum, total_bytes(directory)), held, free_bytes(directory)
 
 
 class Reserve:

@@ -10,10 +10,12 @@ be resynced.
 """
 
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from coordd.errors import DamagedError, StorageError
+from coordd.processes.file_access import exists
 from coordd.storage.examine import DATABASE, HIGH_WATER, examine
 from coordd.storage.failures import storing
 from coordd.storage.files import DIRECTORY_MODE, DirectoryLock, as_owner, prepare_directory, sync_directory
@@ -21,26 +23,32 @@ from coordd.storage.high_water import read_certain_mark
 from coordd.storage.identity import read_identity
 from coordd.storage.journal import JOURNAL, read_journal
 from coordd.storage.opening import create
-from coordd.types import Index
+from coordd.storage.recovery import Recovered
+from coordd.types import Configuration, Index
 
 KEPT = "before-refill"
 """Subdirectory for the old files. It holds only those of the latest resync."""
 _MOVED = (f"{DATABASE}*", "state-*", "snapshot-*", "incoming-*", "damaged-state.db*")
 
 
-def discard_log(directory: Path, name: str) -> Index:
+ReadConfiguration = Callable[[Path], Configuration | None]
+
+
+def discard_log(directory: Path, name: str, read_configuration: ReadConfiguration = lambda state: None) -> Index:
     """Move the log and state of server `name` to `KEPT`, and create an empty log. Return the last
     index that the server may have acked.
 
-    Safe to retry after a kill. Raises: InUseError, StorageError, DamagedError; nothing has changed
-    in that case.
+    `read_configuration` returns the membership in a state file, for when the log is corrupt.
+
+    Safe to repeat, even after a kill. Raises: InUseError, StorageError, DamagedError; nothing has
+    changed in that case.
     """
     prepare_directory(directory)
     with as_owner(directory):
-        return _discard(directory, name)
+        return _discard(directory, name, read_configuration)
 
 
-def _discard(directory: Path, name: str) -> Index:
+def _discard(directory: Path, name: str, read_configuration: ReadConfiguration) -> Index:
     lock = DirectoryLock(directory)
     try:
         if read_identity(directory, name) is None:
@@ -51,29 +59,40 @@ def _discard(directory: Path, name: str) -> Index:
                 f"{directory / HIGH_WATER} is missing or damaged, so this server's votes and acknowledgements are unknown:"
                 " if others have the data, remove the server from its cluster and add it again with an empty directory"
             )
-        _require_others(directory)
+        log = _intact_log(directory)
+        if _is_only_member(directory, name, log, read_configuration):
+            raise StorageError(f"{directory} has the only data of its cluster: there is no other server to resync from")
         newest = read_journal(directory / JOURNAL, mark).newest
-        _move_old_files(directory)
-        create(directory)
+        is_repeated = log is not None and log.tail.last == 0 and exists(directory / KEPT)
+        if not is_repeated:
+            _move_old_files(directory)
+            create(directory)
     finally:
         lock.release()
     return newest.last if newest else mark.last
 
 
-def _require_others(directory: Path) -> None:
-    """Raise StorageError if this server is the only member. A corrupt log may not reveal that."""
+def _intact_log(directory: Path) -> Recovered | None:
     with suppress(DamagedError):
-        examined = examine(directory, used=True, tail_bytes=0)
-        known = examined[1].recovered.newest_configuration if examined is not None else None
-        if known is not None and len(known.members) == 1:
-            raise StorageError(f"{directory} has the only data of its cluster: there is no other server to resync from")
+        if examined := examine(directory, used=True, tail_bytes=0):
+            return examined[1].recovered
+    return None
+
+
+def _is_only_member(directory: Path, name: str, log: Recovered | None, read_configuration: ReadConfiguration) -> bool:
+    if log is not None:
+        return log.newest_configuration is not None and len(log.newest_configuration.members) == 1
+    # The state of a server that is catching up may list only the server that bootstrapped the cluster.
+    known = [found for state in directory.glob("state-*.db") if (found := read_configuration(state))]
+    return bool(known) and all([member.name for member in each.members] == [name] for each in known)
 
 
 def _move_old_files(directory: Path) -> None:
     kept = directory / KEPT
     with storing(directory):
         paths = sorted({path for pattern in _MOVED for path in directory.glob(pattern)})
-        if any(path.name == DATABASE and path.stat().st_size for path in paths):
+        # Kept files without a log belong to an interrupted attempt, which this one completes.
+        if exists(kept / DATABASE) and any(path.name == DATABASE and path.stat().st_size for path in paths):
             shutil.rmtree(kept, ignore_errors=True)
         kept.mkdir(DIRECTORY_MODE, exist_ok=True)
         # Move the log last, so that after an interruption the server either starts normally or

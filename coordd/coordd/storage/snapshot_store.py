@@ -28,6 +28,7 @@ import msgspec
 
 from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
+from coordd.processes.sqlite_errors import Failure, classify
 from coordd.storage.deletion import delete_gradually
 from coordd.storage.failures import storing, sync_file
 from coordd.storage.files import FILE_MODE, start_writeback, sync_directory, sync_path
@@ -213,11 +214,11 @@ class SnapshotStore:
             except sqlite3.DatabaseError as error:
                 if failed is not None:
                     raise failed from error
-                if error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                if classify(error) is Failure.CORRUPT:
                     # SQLite does not report which of the two files was unreadable. The caller then
                     # verifies the state.
                     raise DamagedError(f"{source} is damaged, or {target} can't be read ({error})") from error
-                if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
+                if classify(error) is not Failure.INTERRUPTED:
                     raise
                 raise StorageError(f"the snapshot of {source} was given up: the server is shutting down") from error
 

@@ -7,7 +7,6 @@ full `VACUUM`. The state file also shrinks while there is space (`state/file/fre
 The cost of a page grows with the number of free pages, so a chunk also ends after a time slice.
 """
 
-import os
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -16,6 +15,7 @@ from typing import TypeAlias
 
 from coordd.errors import DiskFullError, StorageError
 from coordd.processes.file_access import exists
+from coordd.processes.free_space import free_bytes
 from coordd.storage.failures import storing
 
 NewSlice: TypeAlias = Callable[[], Callable[[], bool]]
@@ -94,7 +94,7 @@ def drop_end(path: Path, minimum: int, new_slice: NewSlice) -> int:
         # Dropping all free pages at once writes at most the live ones, which fits even on a nearly
         # full disk.
         free = _MAX_CHUNK * _COST_OF_A_CHUNK if used < unused else 0
-        room = free or _free(path.parent) > _MIN_CHUNK * _COST_OF_A_CHUNK
+        room = free or free_bytes(path.parent) > _MIN_CHUNK * _COST_OF_A_CHUNK
         if unused < max(minimum, _MIN_CHUNK) or not room or not _is_incremental(connection):
             return max(minimum, _MIN_CHUNK)
         written = wal.stat().st_size
@@ -111,7 +111,7 @@ def reclaim(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[st
         _, unused = _sizes(connection)
     checkpoint("RESTART")
     with suppress(DiskFullError), storing(path):  # another program may have taken the space
-        run(connection, _free(path.parent), new_slice)
+        run(connection, free_bytes(path.parent), new_slice)
     checkpoint("TRUNCATE")  # otherwise the WAL would occupy the rest of the disk
     with storing(path):
         return _sizes(connection)[1] < unused and is_due(connection, path.parent)
@@ -124,7 +124,7 @@ def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
     Raises: SQLite and OS errors.
     """
     used, unused = _sizes(connection)
-    free = _free(directory)
+    free = free_bytes(directory)
     copies = 1 if used <= _MAX_IN_MEMORY else 2
     needed = _MIN_CHUNK * _COST_OF_A_CHUNK if _is_incremental(connection) else copies * used
     return needed < free < _SCARCE * unused
@@ -167,11 +167,6 @@ def enable_incremental(connection: sqlite3.Connection) -> None:
 def _is_incremental(connection: sqlite3.Connection) -> bool:
     """Return whether the file supports incremental vacuum. Files from older versions don't."""
     return bool(connection.execute("PRAGMA auto_vacuum").fetchone()[0] == _INCREMENTAL)
-
-
-def _free(directory: Path) -> int:
-    disk = os.statvfs(directory)
-    return disk.f_bavail * disk.f_frsize
 
 
 def _sizes(connection: sqlite3.Connection) -> tuple[int, int]:

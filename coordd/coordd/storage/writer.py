@@ -238,6 +238,8 @@ class LogWriter:
         self._failed = self._closing = True
         self._store.abandon()
         known = error if isinstance(error, CoorddError) else InvariantError(f"the log writer failed: {error!r}")
+        if known is not error:
+            known.__cause__ = error  # the exit code depends on it
         self._report(WriterFailed(known))
 
     def _report(self, completion: Completion, writes: int = 0) -> None:

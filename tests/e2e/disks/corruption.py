@@ -48,7 +48,7 @@ KNOWN = "known/"
 KEYS = 150
 GENERATIONS = ("first", "older", "old", "new", "newest")
 """The successive values of a key. Only some keys get the last one."""
-_CLEAN_EXIT_CODES = (2, 3, 4)
+_CLEAN_EXIT_CODES = (1, 2, 3, 4)
 """The exit codes with which `coordd.server.main` reports corruption."""
 _RETRY_S = TIMEOUT_S
 """How long refused reads are retried."""

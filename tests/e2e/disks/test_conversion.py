@@ -1,11 +1,9 @@
 """The conversion of a state file's layout survives a power cut at each step, and a disk that fills up."""
 
-import os
 import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -86,7 +84,7 @@ def test_disk_that_fills_up_keeps_the_old_layout(
         open_unconverted(path).close()
         (disk / "ballast").write_bytes(bytes(free(disk) - (free_kib << 10)))
         with monkeypatch.context() as patch:  # the space is taken after it was checked
-            patch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=1 << 30, f_frsize=1))
+            patch.setattr("coordd.state.file.layout.free_bytes", lambda _: 1 << 30)
             with closing(Machine.open(str(path))) as machine:
                 assert (machine.digest, "full" in machine.file.conversion_obstacle) == (digest, True)
         assert [file.name for file in disk.glob("*.db")] == ["state.db"]

@@ -12,7 +12,7 @@ import pytest
 from coordd.storage.resync import KEPT
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.state_files import FAULTY_MEMORY, checkpoint, compact_past, corrupt, fill, state_file
-from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, wait_for_log
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, wait_for_log
 from tests.support.waiting import wait_for
 
 SMALL = """
@@ -178,6 +178,31 @@ def test_state_corrupted_while_running_is_never_served_and_is_replaced(tmp_path:
         fill(cluster, "later", 10)
         cluster.assert_equal_states()
         assert all(server.running for server in cluster.servers)
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+def test_write_to_a_damaged_row_exits_with_3_only_if_a_restart_fails_too(tmp_path: Path, servers: int) -> None:
+    settings = SMALL + "scrub_interval_s = 3600\nstate_cache_mib = 8\n"
+    with ServerCluster(tmp_path / "cluster", servers, extra=settings) as cluster:
+        cluster.bootstrap()
+        fill(cluster, "early", KEYS)
+        with cluster.client() as client:
+            for number in range(40):  # this evicts the row from the page cache
+                put(client, f"large{number}", bytes(400_000))
+        victim = cluster.followers()[0] if servers > 1 else cluster.leader()
+        compact_past(cluster, cluster.metrics(victim)["applied_index"])
+        corrupt(state_file(victim), b"early7" * 10)
+        with cluster.client() as client, contextlib.suppress(*TRANSIENT_ERRORS):
+            client.kv_put("early7", b"early7" * 10)
+        wait_for(lambda: not victim.running, "the server to exit")
+        if servers == 1:
+            assert victim.process.returncode == victim.run().returncode == 3
+            return
+        assert victim.process.returncode == 1
+        victim.start()
+        wait_for_log(victim, "state damaged")
+        assert_has_all_keys(cluster, victim)
+        cluster.assert_equal_states()
 
 
 def test_sole_server_with_a_corrupted_state_exits(tmp_path: Path) -> None:

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.state_files import corrupt
 from tests.e2e.systemd import cron_guide, setup_guide
-from tests.e2e.systemd.guide import NUMBERS, blocks, secret_in, set_up_cluster
+from tests.e2e.systemd.guide import NUMBERS, SERVERS, blocks, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import installed_hosts
 from tests.support.waiting import wait_for
@@ -62,6 +63,26 @@ def assert_firewall_admits_only_listed_hosts(hosts: dict[str, Container]) -> Non
     assert open_ports(beta, beta.address, alpha) == [8310, 8311, 8312]
 
 
+def assert_damaged_row_is_repaired(hosts: dict[str, Container]) -> None:
+    """Let a backup read a damaged row on the leader before a scrub does."""
+    alpha, value = hosts["alpha"], "intact" * 10
+    alpha.shell(f"coordctl kv put victim {value}")
+    for name in SERVERS:  # a clean stop also writes the row to the state file
+        hosts[name].shell("systemctl set-environment COORDD_STORAGE_SCRUB_INTERVAL_S=3600; systemctl restart coordd")
+    roles = wait_for(lambda: "leader" in (seen := setup_guide.voters(alpha)).values() and seen, "a leader")
+    leader = next(hosts[name] for name, role in roles.items() if role == "leader")
+    data = leader.root / "var/lib/coordd"
+    corrupt(next(data.glob("state-*.db")), value.encode())
+    alpha.shell("coordctl backup save ~/first.snap || true")
+    wait_for((data / "damaged-state.db").exists, "the repair")
+    assert leader.shell("systemctl show -P NRestarts coordd").strip() == "1"
+    wait_for(
+        lambda: "saved" in alpha.shell("coordctl backup save ~/second.snap &> /dev/null && echo saved; :"), "a backup"
+    )
+    wait_for(lambda: leader.shell(f"grep -ls {value} /var/lib/coordd/state-* || true").strip(), "the fetched row")
+    assert alpha.shell("coordctl kv get victim").strip() == value
+
+
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(
     by_hand: bool, programs: Path, tmp_path: Path
@@ -77,6 +98,8 @@ def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(
         wait_for(lambda: len(series(h1, "up == 1")) == 3, "all three scrapes")
         wait_for(lambda: series(h1, "coordd_has_backup == 1"), "the backup in the metrics")
         wait_for(lambda: series(h1, 'coordd_service_instances{service="web"} == 1'), "the service in the metrics")
+        if not by_hand:
+            assert_damaged_row_is_repaired(hosts)
 
         hosts["gamma"].shell("systemctl stop coordd")
         wait_for(lambda: series(h1, 'ALERTS{alertname="CoorddNoFailureTolerance"}'), "a pending alert", timeout_s=180)

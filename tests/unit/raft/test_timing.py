@@ -50,6 +50,24 @@ def test_timeout_is_five_times_the_slow_writes() -> None:
     assert subject.election_timeout == pytest.approx(1.05)
 
 
+@pytest.mark.parametrize(("usual", "expected"), [(0.01, FLOOR), (0.2, 1.05)])
+def test_disk_stall_expires_without_writes_but_a_slow_disk_does_not(usual: float, expected: float) -> None:
+    subject = timing()
+    now = writes(subject, 0.7, 3, writes(subject, usual, 197), 198)
+    announced = [subject.announce(now + seconds) for seconds in range(660)]
+    assert (announced[240], announced[-1]) == (CEILING, pytest.approx(expected))
+
+
+def test_disk_stall_of_a_follower_expires() -> None:
+    cluster = RaftCluster()
+    server = cluster["b"].replica
+    now = writes(server.timing, 0.7, 3, writes(server.timing, 0.01, 197), 198)
+    assert server.election_timeout > 1
+    cluster.now = now + 600
+    cluster.receive(Heartbeat(1, sid("a"), sid("b"), SESSION, 0, 1, election_timeout=0.6))
+    assert server.election_timeout == pytest.approx(0.6)
+
+
 @pytest.mark.parametrize("slow", [0.5, 1e9, float("inf"), float("nan")])
 def test_timeout_stays_within_its_bounds(slow: float) -> None:
     subject = timing()

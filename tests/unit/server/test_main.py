@@ -2,8 +2,11 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+
+from tests.support.cluster import ServerCluster
 
 pytestmark = pytest.mark.processes
 
@@ -43,3 +46,51 @@ def test_exit_does_not_wait_for_the_worker_thread(end: str, code: int, error: by
     process = subprocess.run([sys.executable, "-c", BUSY.format(end=end)], capture_output=True, timeout=60)
     assert (process.returncode, process.stdout) == (code, b"last words")
     assert error in process.stderr
+
+
+FAILING = """
+import errno, os, sys
+from coordd.server import main
+
+def run():
+    import sqlite3
+    from coordd.errors import StorageError
+    from coordd.state.file.connections import storage_error
+
+    def sqlite_fails(name, probe=errno.EIO):
+        def refuse(*arguments):
+            raise OSError(probe, "refused")
+        os.posix_fallocate, error = refuse, sqlite3.OperationalError("failed")
+        error.sqlite_errorname = name
+        raise storage_error(error) from error
+
+    {failure}
+
+main.exit_with(lambda: main.run(["--config", sys.argv[1]], created=lambda daemon: setattr(daemon, "run", run)))
+"""
+TEMPORARY_FILE = (
+    "db = sqlite3.connect(''); db.execute('PRAGMA cache_size = 1'); db.execute('CREATE TABLE t AS SELECT zeroblob(1e6)');"
+    " files = [os.path.realpath(f'/proc/self/fd/{fd}') for fd in os.listdir('/proc/self/fd')];"
+    " raise StorageError(next(file for file in files if 'etilqs' in file))"
+)
+
+
+@pytest.mark.parametrize(
+    ("failure", "code", "message"),
+    [
+        ("raise StorageError('out of memory') from MemoryError()", 1, "out of memory"),
+        ("sqlite_fails('SQLITE_IOERR_NOMEM')", 1, "failed"),
+        ("sqlite_fails('SQLITE_BUSY')", 4, "failed"),
+        ("sqlite_fails('SQLITE_IOERR_WRITE', errno.EDQUOT)", 4, "raise the quota"),
+        ("sqlite_fails('SQLITE_IOERR_WRITE')", 3, "check the disk"),
+        pytest.param(TEMPORARY_FILE, 3, "data/etilqs", id="temporary files are in the data directory"),
+    ],
+)
+def test_exit_code_is_3_only_for_damaged_or_failed_storage(
+    tmp_path: Path, failure: str, code: int, message: str
+) -> None:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
+        command = [sys.executable, "-c", FAILING.format(failure=failure), str(cluster.servers[0].config)]
+        process = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert process.returncode == code, process.stderr
+    assert message in process.stdout + process.stderr

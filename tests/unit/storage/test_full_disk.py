@@ -16,7 +16,7 @@ from coordd.storage import identity, vacuum
 from coordd.storage.failures import storing
 from coordd.storage.high_water import read_mark
 from coordd.storage.log_store import LogStore
-from coordd.storage.reserve import Reserve
+from coordd.storage.reserve import Reserve, available_bytes
 from coordd.types import Base, HardState
 from tests.support.small_disk import fill, free, small_disk
 from tests.support.storage.raft_log import (
@@ -255,6 +255,7 @@ def test_file_system_without_a_reported_size_is_not_full(tmp_path: Path, monkeyp
     monkeypatch.setattr("os.statvfs", lambda path: Unknown)
     store.checkpoint()
     store.close()
+    assert available_bytes(tmp_path, 64 << 20) > 1 << 40  # for a snapshot
 
 
 @pytest.mark.slow

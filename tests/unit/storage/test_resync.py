@@ -1,11 +1,14 @@
 """`--resync` discards a damaged log but keeps its term, vote and acked index, and refuses if they are uncertain."""
 
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 
 from coordd.errors import DamagedError, InUseError, StorageError
 from coordd.messages.entry import encode_configuration
+from coordd.state.file.position import read_configuration
+from coordd.state.machine import Machine
 from coordd.storage import resync
 from coordd.storage.high_water import HighWater, Mark
 from coordd.storage.log_store import LogStore
@@ -69,12 +72,45 @@ def test_entry_of_a_later_term_completes_the_resync_even_if_that_term_was_known(
     assert not store.recover().forgot
 
 
-def test_resync_replaces_the_files_kept_by_the_previous_one(damaged: Path) -> None:
+@pytest.mark.parametrize("is_started", [False, True])
+def test_repeated_resync_keeps_the_files_of_the_first(damaged: Path, is_started: bool) -> None:
     discard_log(damaged, NAME)
-    LogStore.open(damaged, NAME).close()
+    kept = fingerprint(damaged / KEPT)
+    if is_started:
+        LogStore.open(damaged, NAME).close()
+    assert discard_log(damaged, NAME) == 9
+    assert fingerprint(damaged / KEPT) == kept
+
+
+def test_resync_interrupted_between_two_files_keeps_both(damaged: Path) -> None:
+    (damaged / KEPT).mkdir()
+    [state] = damaged.glob("state-*")
+    state.rename(damaged / KEPT / state.name)
+    discard_log(damaged, NAME)
+    assert {state.name, "raft.db"} <= fingerprint(damaged / KEPT).keys()
+
+
+def test_resync_of_a_log_with_entries_replaces_the_files_kept_by_the_previous_one(damaged: Path) -> None:
+    discard_log(damaged, NAME)
+    store = LogStore.open(damaged, NAME)
+    store.write([append(1, 1, ["e1"], term=3)])
+    store.close()
     discard_log(damaged, NAME)
     assert not list((damaged / KEPT).glob("state-*"))
     assert (damaged / KEPT / "raft.db").exists()
+
+
+@pytest.mark.parametrize("names", [[NAME], ["s9"], [NAME, "s9"], []])
+def test_state_shows_whether_a_server_with_a_damaged_log_is_alone(damaged: Path, names: list[str]) -> None:
+    [state] = damaged.glob("state-*")
+    if names:  # otherwise the state is unreadable
+        state.unlink()
+        members = tuple(member(make_server_id(name, "1" * 32)) for name in names)
+        with closing(Machine.open(str(state))) as machine:
+            machine.apply(1, [(1, encode_configuration(Configuration("c1", "test", members)))])
+    with pytest.raises(StorageError, match="the only data") if names == [NAME] else nullcontext():
+        discard_log(damaged, NAME, read_configuration)
+    assert state.exists() == (names == [NAME])
 
 
 @pytest.mark.parametrize("survived", ["create", "sync_directory"])

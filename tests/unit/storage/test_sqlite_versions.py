@@ -41,7 +41,8 @@ def test_vacuum_needs_space_for_its_temporary_file(tmp_path: Path, monkeypatch: 
     connection.execute("DELETE FROM t WHERE length(x) > 1000000")
 
     class Disk:
-        f_frsize, f_bavail = 1, 1_500_000
+        f_frsize = 1
+        f_blocks = f_bfree = f_bavail = 1_500_000
 
     monkeypatch.setattr("os.statvfs", lambda path: Disk)
     assert vacuum.is_due(connection, tmp_path)

@@ -33,7 +33,7 @@ def randomly_freed(path: Path, rows: int) -> sqlite3.Connection:
 
 
 def test_shrink_ends_with_its_slice_and_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vacuum, "_free", lambda directory: 4 * MIB)
+    monkeypatch.setattr(vacuum, "free_bytes", lambda directory: 4 * MIB)
     with closing(randomly_freed(tmp_path / "db", 40)) as connection:
         _, before = vacuum._sizes(connection)
         for step in (1, 2):
@@ -50,7 +50,7 @@ def test_drop_end_ends_with_its_slice_once_it_can_gain_space(tmp_path: Path) -> 
 
 
 def test_log_is_vacuumed_in_slices_until_it_has_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vacuum, "_free", lambda directory: 4 * MIB)
+    monkeypatch.setattr(vacuum, "free_bytes", lambda directory: 4 * MIB)
     with closing(filled(tmp_path, 16, size=100_000, per_write=16)) as store:
         vacuum.run(store._connection, 0, ten_pages)  # the first vacuum makes the file incremental
         store.set_base(Base(15))

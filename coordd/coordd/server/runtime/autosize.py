@@ -13,6 +13,7 @@ from pathlib import Path
 
 from coordd.errors import StorageError
 from coordd.processes.cgroup import memory, own_limit
+from coordd.processes.free_space import total_bytes
 from coordd.server.settings import MIB, ServerSettings
 from coordd.storage.examine import DATABASE
 
@@ -54,10 +55,9 @@ def volume_bytes(directory: Path) -> int:
     """Return the size of the volume that will hold the directory, or 0 if unknown."""
     ancestor = next((ancestor for ancestor in (directory, *directory.parents) if os.path.exists(ancestor)), None)
     try:
-        disk = os.statvfs(ancestor or "/")
+        return total_bytes(ancestor or Path("/"))
     except OSError:
         return 0
-    return disk.f_blocks * disk.f_frsize
 
 
 _CACHE_SHARE, _TAIL_SHARE = 4, 16
@@ -67,10 +67,7 @@ _MIN_CACHE_MIB = 8
 def fitted_to_memory(settings: ServerSettings, total: int = 0) -> ServerSettings:
     """Return the settings with caches scaled to memory: at most 1/4 for state pages, and 1/16 for
     the log tail. If `total` is 0, use the memory of this machine or container."""
-    try:
-        total = total or min(memory().total, own_limit() or sys.maxsize)
-    except OSError:  # systemd's ProcSubset=pid hides /proc/meminfo
-        return settings
+    total = total or min(_memory_bytes(), own_limit() or sys.maxsize)
     cache, tail = settings.storage.state_cache_mib, settings.raft.memory_tail_bytes
     return replace(
         settings,
@@ -79,3 +76,10 @@ def fitted_to_memory(settings: ServerSettings, total: int = 0) -> ServerSettings
             settings.storage, state_cache_mib=min(cache, max(_MIN_CACHE_MIB, total // _CACHE_SHARE // MIB))
         ),
     )
+
+
+def _memory_bytes() -> int:
+    try:
+        return memory().total
+    except OSError:  # systemd's ProcSubset=pid hides /proc/meminfo
+        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

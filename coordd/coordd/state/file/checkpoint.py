@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from coordd.errors import BusyError
+from coordd.processes.sqlite_errors import Failure, classify
 from coordd.state.file.connections import FAILURES, storage_error
 from coordd.state.machine import Machine, StateView
 
@@ -31,7 +32,7 @@ def checkpoint_file(path: Path) -> bool:
     except FAILURES as error:
         # SQLite does not say why it can't open a file. If the file exists and is ours, the only
         # reason left is that there is no file descriptor.
-        if getattr(error, "sqlite_errorname", "") == "SQLITE_CANTOPEN" and os.access(path, os.R_OK | os.W_OK):
+        if classify(error) is Failure.CANT_OPEN and os.access(path, os.R_OK | os.W_OK):
             raise BusyError(f"{path} can't be opened now: too many open files") from error
         raise storage_error(error, str(path)) from error
 

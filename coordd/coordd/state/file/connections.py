@@ -13,6 +13,7 @@ import msgspec
 
 from coordd.errors import CoorddError, DamagedError, DiskFullError, StorageError
 from coordd.processes.file_access import exists
+from coordd.processes.sqlite_errors import Failure, classify
 
 FAILURES = (sqlite3.Error, UnicodeDecodeError, msgspec.MsgspecError)
 """Errors from reading or writing rows. UnicodeDecodeError comes from SQLite's message about a
@@ -21,27 +22,30 @@ GARBLED = (*FAILURES, KeyError, TypeError, ValueError)
 """Errors of a damaged file, including those that follow from missing rows and wrong values."""
 LASTING = (CoorddError, sqlite3.Error, UnicodeDecodeError, MemoryError)
 """Errors that affect more than the current command. Any other exception is a bug in coordd."""
-_NO_SPACE = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
-"""`SQLITE_IOERR_SHMSIZE` is about the log's index, which is never synced. The disk is not failing."""
 _BUSY_S = 5.0
-_LOST = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_ERROR", "SQLITE_IOERR_READ")
-"""Errors of a file that holds no usable state. `SQLITE_IOERR_READ` comes from reading its first
-page."""
+_LOST = (Failure.CORRUPT, Failure.BAD_STATEMENT, Failure.UNREADABLE, Failure.NOT_SQLITE)
+"""Failures that show, while a file is opened, that it holds no usable state."""
+
+
+class DamagedStateError(DamagedError):
+    """The state file is damaged. Unlike a damaged log, the next start replaces it if there is another voter."""
 
 
 def storage_error(error: Exception, what: str = "the replicated state", done: str = "written") -> StorageError:
     """Translate `error`. After DiskFullError nothing was changed; after any other error the state
     is unusable."""
-    name = getattr(error, "sqlite_errorname", "")
-    if name in _NO_SPACE:
+    failure = classify(error)
+    if failure is Failure.FULL:
         return DiskFullError(f"no space left for {what}: free some, nothing was changed")
-    # An error without a name comes from Python's module, not from SQLite: a string is not valid
+    # An error without a result code comes from Python's module, not from SQLite: a string is not valid
     # UTF-8.
-    undecodable = not isinstance(error, sqlite3.Error) or (not name and "decode" in str(error))
+    undecodable = not isinstance(error, sqlite3.Error) or (failure is Failure.NOT_SQLITE and "decode" in str(error))
     # All statements fit the schema, so a missing table or column means that the file is damaged.
-    garbled = done == "read" and name == "SQLITE_ERROR"
-    if undecodable or garbled or name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
-        return DamagedError(f"{what} is damaged ({error}): restart the server, which then fetches it from another one")
+    garbled = done == "read" and failure is Failure.BAD_STATEMENT
+    if undecodable or garbled or failure is Failure.CORRUPT:
+        return DamagedStateError(
+            f"{what} is damaged ({error}): restart the server, which then fetches it from another one"
+        )
     return StorageError(f"{what} can't be {done} ({error}): check the disk, then restart")
 
 
@@ -116,11 +120,11 @@ def closed_on_error(path: str, connection: sqlite3.Connection) -> Iterator[None]
         yield
     except GARBLED as error:
         connection.close()
-        name = getattr(error, "sqlite_errorname", "SQLITE_CORRUPT")
-        if name in _NO_SPACE:
+        failure = classify(error)
+        if failure is Failure.FULL:
             raise storage_error(error, path) from error
-        if name.startswith(_LOST):
-            raise DamagedError(f"{path} can't be read as replicated state: {error}") from error
+        if failure in _LOST:
+            raise DamagedStateError(f"{path} can't be read as replicated state: {error}") from error
         raise StorageError(f"{path} can't be opened: {error}") from error
     except BaseException:
         connection.close()

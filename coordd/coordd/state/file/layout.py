@@ -24,6 +24,8 @@ from pathlib import Path
 from coordd.errors import StorageError
 from coordd.processes.file_access import exists
 from coordd.processes.files import replacing, sync_directory
+from coordd.processes.free_space import free_bytes
+from coordd.processes.sqlite_errors import Failure, classify
 from coordd.state.file import free_pages
 from coordd.state.file.connections import GARBLED
 from coordd.state.limits import Limits
@@ -44,12 +46,12 @@ def is_outdated(connection: sqlite3.Connection) -> bool:
 def lack_of_space(connection: sqlite3.Connection, path: str) -> str:
     """Return why the disk is too small for a conversion, or "". Raises: StorageError."""
     try:
-        disk = os.statvfs(Path(path).parent)
+        free = free_bytes(Path(path).parent)
     except OSError as error:
         return str(error)
     used = free_pages.usage(connection).used
     # The copy is usually smaller than the file. With small values the new index makes it larger.
-    missing = used * 5 // 4 + min(used, _SPARE_BYTES) - disk.f_bavail * disk.f_frsize
+    missing = used * 5 // 4 + min(used, _SPARE_BYTES) - free
     return f"the conversion needs {math.ceil(missing / (1 << 20))} MiB more disk space" if missing > 0 else ""
 
 
@@ -144,7 +146,7 @@ def _syncing(connection: sqlite3.Connection, descriptor: int) -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:
-        if getattr(error, "sqlite_errorname", "") != "SQLITE_INTERRUPT":
+        if classify(error) is not Failure.INTERRUPTED:
             raise
         # Ctrl-C raises inside the progress handler, and `sqlite3` discards that exception.
         raise (failures[0] if failures else KeyboardInterrupt()) from error

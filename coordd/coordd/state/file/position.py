@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordd.errors import DamagedError
+from coordd.errors import DamagedError, StorageError
 from coordd.messages.entry import UNREADABLE
+from coordd.state.file.connections import opened_to_read
 from coordd.state.levels import require_format, require_supported
 from coordd.types import Configuration, Index, Term
 
@@ -38,3 +39,14 @@ def read_position(path: Path) -> Position:
         return Position(row[0], row[1], msgspec.json.decode(row[2], type=Configuration), row[3])
     except (sqlite3.Error, *UNREADABLE) as error:
         raise DamagedError(f"{path} can't be read as replicated state: {error}") from error
+
+
+def read_configuration(path: Path) -> Configuration | None:
+    """Return the last applied configuration of a stopped server's state file, including its
+    write-ahead log, or None if it can't be read."""
+    try:
+        with opened_to_read(str(path)) as connection:
+            (text,) = connection.execute("SELECT configuration FROM meta WHERE name = 'machine'").fetchone()
+            return msgspec.json.decode(text, type=Configuration)
+    except StorageError:
+        return None

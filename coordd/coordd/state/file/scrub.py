@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from coordd.errors import StorageError
+from coordd.processes.sqlite_errors import Failure, classify
 from coordd.state.file.btrees import read_trees
 from coordd.state.file.scans import DigestScan, IndexScan, MismatchError, RowScan, Scan, stored_digest
 from coordd.state.file.stored_table import MODULUS
@@ -23,15 +24,7 @@ from coordd.state.limits import Limits
 from coordd.state.rows import Rows
 
 _BAD = (sqlite3.DatabaseError, TypeError, ValueError, IndexError)
-_NOT_NOW = (
-    sqlite3.SQLITE_BUSY,
-    sqlite3.SQLITE_LOCKED,
-    sqlite3.SQLITE_PROTOCOL,
-    sqlite3.SQLITE_CANTOPEN,
-    sqlite3.SQLITE_NOMEM,
-    sqlite3.SQLITE_FULL,
-    sqlite3.SQLITE_READONLY,
-)
+_NOT_NOW = (Failure.BUSY, Failure.CANT_OPEN, Failure.NO_MEMORY, Failure.FULL, Failure.READ_ONLY)
 _FEW_ROWS = 100
 
 
@@ -136,7 +129,7 @@ class LiveScrub:
             return scan.advance(enough)
         except sqlite3.OperationalError as error:
             # SQLite may reject a statement that was derived from an unknown index. The file is intact then.
-            if isinstance(scan, DigestScan) or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_ERROR:
+            if isinstance(scan, DigestScan) or classify(error) is not Failure.BAD_STATEMENT:
                 raise
             self.unchecked.append(f"{scan.tree.name}: {error}")
             return True
@@ -219,7 +212,7 @@ class Inspection:
                         return problem
                 return _count_error(self._connection, self._tables) if self._is_partial else ""
         except _BAD as error:
-            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
+            if classify(error) is Failure.INTERRUPTED:
                 return None
             return _describe_error(self._path, error)
 
@@ -257,8 +250,7 @@ def _connect(path: Path, options: str) -> sqlite3.Connection:
 
 
 def _describe_error(path: Path, error: Exception) -> str:
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    if code in _NOT_NOW:
+    if classify(error) in _NOT_NOW:
         raise StorageError(f"{path} can't be checked now: {error}") from error
     return f"it can't be read: {error}"
 

@@ -8,11 +8,11 @@ import sqlite3
 from collections.abc import Callable
 from typing import Self
 
-from coordd.errors import DamagedError
 from coordd.state.access import lookups
 from coordd.state.file import free_pages, layout
 from coordd.state.file.connections import (
     FAILURES,
+    DamagedStateError,
     closed_on_error,
     connect,
     has_content,
@@ -82,7 +82,7 @@ class StateFile:
         version = self.rows.version()
         if version == 0:
             if self._connection.execute("SELECT 1 FROM sqlite_schema").fetchone():
-                raise DamagedError(f"{path} is a database, but holds no replicated state")
+                raise DamagedStateError(f"{path} is a database, but holds no replicated state")
             return False
         require_format(path, version)
         complete = not self.rows.leave_out_missing()
@@ -100,7 +100,7 @@ class StateFile:
         self.rows.load({})
         meta = read_meta(self.rows)
         if not self.verify():
-            raise DamagedError(f"{path} is damaged: its rows do not match their stored digest")
+            raise DamagedStateError(f"{path} is damaged: its rows do not match their stored digest")
         return meta
 
     def verify(self) -> bool:

@@ -12,8 +12,7 @@ from typing import Any, Generic, TypeAlias, TypeVar, get_type_hints
 
 import msgspec
 
-from coordd.errors import DamagedError
-from coordd.state.file.connections import FAILURES, storage_error
+from coordd.state.file.connections import FAILURES, DamagedStateError, storage_error
 from coordd.state.file.meter import BYTES_PER_UNIT, ROW_HASHED, ROW_READ, STATEMENT, Meter
 
 SqlValue: TypeAlias = str | int | bytes
@@ -106,7 +105,7 @@ class StoredTable(Generic[Row]):
         row = new_row(self.row, stored[:-1])
         hashed = self._hash(row)
         if hashed & CHECKSUM_MASK != stored[-1]:
-            raise DamagedError(
+            raise DamagedStateError(
                 f"table {self.name} of the replicated state is damaged (a row does not match its checksum): restart the server,"
                 " which then fetches the state from another one"
             )

@@ -236,7 +236,7 @@ class Applier(StateView):
         self._allow_spill(not held)
         if not self._connection.in_transaction:
             if self.held:
-                raise StorageError(_ROLLED_BACK)
+                raise StorageError(_ROLLED_BACK) from MemoryError()
             self._connection.execute("BEGIN IMMEDIATE")
         applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
         by_entry = self._changes_by_entry
@@ -283,7 +283,7 @@ class Applier(StateView):
         used = self.meter.used
         try:
             if not self._connection.in_transaction:  # each row would be committed, without its digest
-                raise StorageError(_ROLLED_BACK)
+                raise StorageError(_ROLLED_BACK) from MemoryError()
             with self.meter.unlimited():
                 yield
         except FAILURES as error:

@@ -90,8 +90,11 @@ def test_caches_are_fitted_at_startup_and_reload(tmp_path: Path) -> None:
     assert process.stdout == "16 16\n", process.stderr
 
 
-def test_settings_are_unchanged_if_meminfo_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caches_are_fitted_if_meminfo_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
     """coordd's systemd unit hides /proc/meminfo from the server."""
     monkeypatch.setattr("coordd.server.runtime.autosize.memory", Mock(side_effect=FileNotFoundError("/proc/meminfo")))
     given = load(ServerSettings, Path(__file__).parents[4] / "configs" / "server.toml")
-    assert fitted_to_memory(given) is given
+    monkeypatch.setattr(autosize, "own_limit", lambda: 256 * MIB)
+    assert sizes(given, 0) == (64, 16)
+    monkeypatch.setattr("os.sysconf", {"SC_PHYS_PAGES": 128, "SC_PAGE_SIZE": MIB}.get)
+    assert sizes(given, 0) == (32, 8)

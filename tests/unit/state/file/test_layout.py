@@ -7,7 +7,6 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -121,7 +120,7 @@ def test_missing_tables_are_added_and_those_of_a_later_version_are_kept(path: Pa
 
 def test_file_is_kept_without_enough_space(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = content(path)
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=path.stat().st_size, f_frsize=1))
+    monkeypatch.setattr("coordd.state.file.layout.free_bytes", lambda _: path.stat().st_size)
     assert_stays_old(path, before, r"needs \d+ MiB more disk space")
 
 
