@@ -108,7 +108,6 @@ def run(
     from coordd.server.daemon import Daemon
     from coordd.server.members.identity_check import require_own_name
     from coordd.server.runtime.autosize import fitted_to_disk, fitted_to_memory
-    from coordd.state.file.connections import DamagedStateError
 
     def fit(wanted: ServerSettings) -> ServerSettings:
         return fitted_to_memory(fitted_to_disk(replace(wanted, log_format=options.log_format or wanted.log_format)))
@@ -127,12 +126,19 @@ def run(
         return _refuse(_with_quota(failure, settings.data_dir))
     _install_signal_handlers(daemon, manager)
     created(daemon)
+    return _serve(daemon, log, settings.data_dir)
+
+
+def _serve(daemon: "Daemon", log: "Log", data_dir: Path) -> int:
+    """Run the server until it stops, and return the exit code."""
+    from coordd.state.file.connections import DamagedStateError
+
     sys.setswitchinterval(_SWITCH_S)
     try:
         daemon.run()
         daemon.close()
     except CoorddError as failure:
-        error = _with_quota(failure, settings.data_dir)
+        error = _with_quota(failure, data_dir)
         log.error(
             "stopped", reason=str(error), exc_info=not isinstance(error, StorageError | ConfigError | UnsupportedError)
         )

@@ -191,6 +191,9 @@ def test_write_to_a_damaged_row_exits_with_3_only_if_a_restart_fails_too(tmp_pat
                 put(client, f"large{number}", bytes(400_000))
         victim = cluster.followers()[0] if servers > 1 else cluster.leader()
         compact_past(cluster, cluster.metrics(victim)["applied_index"])
+        assert victim.stop() == 0  # a restart empties the other caches
+        victim.start()
+        wait_for(lambda: cluster.info(victim), "the server to be back")
         corrupt(state_file(victim), b"early7" * 10)
         with cluster.client() as client, contextlib.suppress(*TRANSIENT_ERRORS):
             client.kv_put("early7", b"early7" * 10)
