@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from coordd.aliases import SERVER_OPTIONS
 from coordd.errors import ConfigError, CoorddError, DiskFullError, InUseError, StorageError, UnsupportedError
 from coordd.processes.audit_file import close_all, require_writable
-from coordd.processes.log_output import open_log, write_in_background
+from coordd.processes.log_output import Log, open_log, write_in_background
 from coordd.processes.platforms import require_linux
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
@@ -129,7 +129,7 @@ def run(
     return _serve(daemon, log, settings.data_dir)
 
 
-def _serve(daemon: "Daemon", log: "Log", data_dir: Path) -> int:
+def _serve(daemon: "Daemon", log: Log, data_dir: Path) -> int:
     """Run the server until it stops, and return the exit code."""
     from coordd.state.file.connections import DamagedStateError
 

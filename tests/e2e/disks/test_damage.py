@@ -12,7 +12,7 @@ import pytest
 from coordd.storage.resync import KEPT
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.state_files import FAULTY_MEMORY, checkpoint, compact_past, corrupt, fill, state_file
-from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, wait_for_log
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, wait_for_log
 from tests.support.waiting import wait_for
 
 SMALL = """
@@ -136,6 +136,12 @@ def test_sole_server_cannot_be_resynced(tmp_path: Path) -> None:
         assert not server.data.exists()
 
 
+NO_PAGE_CACHE = (
+    "from coordd.state.machine import Machine; apply = Machine.apply; "
+    "Machine.apply = lambda self, *entries, **options: ("
+    "self._connection.execute('PRAGMA shrink_memory'), apply(self, *entries, **options))[1]"
+)
+"""Makes each write read its rows from the disk, as in a state that exceeds the cache."""
 RUNNING = SMALL + "scrub_interval_s = 1\n"
 
 
@@ -182,17 +188,14 @@ def test_state_corrupted_while_running_is_never_served_and_is_replaced(tmp_path:
 
 @pytest.mark.parametrize("servers", [1, 3])
 def test_write_to_a_damaged_row_exits_with_3_only_if_a_restart_fails_too(tmp_path: Path, servers: int) -> None:
-    settings = SMALL + "scrub_interval_s = 3600\nstate_cache_mib = 8\n"
+    settings = SMALL + "scrub_interval_s = 3600\n"
     with ServerCluster(tmp_path / "cluster", servers, extra=settings) as cluster:
         cluster.bootstrap()
         fill(cluster, "early", KEYS)
-        with cluster.client() as client:
-            for number in range(40):  # this evicts the row from the page cache
-                put(client, f"large{number}", bytes(400_000))
         victim = cluster.followers()[0] if servers > 1 else cluster.leader()
         compact_past(cluster, cluster.metrics(victim)["applied_index"])
-        assert victim.stop() == 0  # a restart empties the other caches
-        victim.start()
+        assert victim.stop() == 0
+        victim.start([NO_PAGE_CACHE])
         wait_for(lambda: cluster.info(victim), "the server to be back")
         corrupt(state_file(victim), b"early7" * 10)
         with cluster.client() as client, contextlib.suppress(*TRANSIENT_ERRORS):
