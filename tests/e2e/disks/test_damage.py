@@ -198,7 +198,7 @@ def test_write_to_a_damaged_row_exits_with_3_only_if_a_restart_fails_too(tmp_pat
         victim.start([NO_PAGE_CACHE])
         wait_for(lambda: cluster.info(victim), "the server to be back")
         corrupt(state_file(victim), b"early7" * 10)
-        with cluster.client() as client, contextlib.suppress(*TRANSIENT_ERRORS):
+        with cluster.client(timeout=5) as client, contextlib.suppress(*TRANSIENT_ERRORS):
             client.kv_put("early7", b"early7" * 10)
         wait_for(lambda: not victim.running, "the server to exit")
         if servers == 1:
