@@ -165,6 +165,7 @@ _STORAGE = (
     _gauge(
         "has_backup", "boolean", "Whether the cluster has recorded a complete backup. Absent below feature level 15."
     ),
+    _counter("archiver_polls", "Requests of `coordctl backup follow` for log entries, also in an idle cluster."),
     Metric("state_digest", "text", "", "Checksum of the state, equal on all servers at the same index."),
     _former_gauge("digests_compared", "Comparisons of the state's digest with another server's."),
     _former_gauge("digests_differed", "Comparisons in which another server's state differed."),

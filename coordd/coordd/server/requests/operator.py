@@ -75,6 +75,7 @@ class Operator:
             case FollowLog():
                 self.require_leader()
                 self._log.follow(body, waiter, self._links.cluster_id)
+                self._deps.server_metrics.archiver_polls += 1
             case wire.HealthRequest():
                 self.require_leader()
                 return self._autopilot.cluster_health(now, self._overview.numeric, self._overview.lost_names())

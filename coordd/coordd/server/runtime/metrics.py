@@ -32,6 +32,8 @@ class ServerMetrics:
     """How often the whole state file was read again without finding damage."""
     scrub_age_seconds: float = 0.0
     """Time since the state was last verified completely, by a scrub or when it was opened."""
+    archiver_polls: int = 0
+    """Requests of `coordctl backup follow` that this server has accepted as the leader."""
     digests_compared: int = 0
     digests_differed: int = 0
     """Number of indexes at which another server's state differed from this one's."""

@@ -48,6 +48,9 @@ def test_diverged_history_is_a_conflict(server: RequestHarness) -> None:
     server.request(write(KvPut("a", b"1")))
     applied = server.node.machine.applied
     assert code(server.request(FollowLog(applied, 99))) == "conflict"
+    assert server.metrics.archiver_polls == 0
+    followed(server, applied, server.node.raft.replica.log.term(applied) or 0)
+    assert server.metrics.archiver_polls == 1
     assert code(server.request(FollowLog(applied + 1, 1))) == "conflict"
 
 
