@@ -336,9 +336,13 @@ groups:
           description: "Damage to its file may go unnoticed. Look for `scrub failed` in its log."
           runbook_url: docs/troubleshooting.md#a-scrub-is-overdue
 
-      # Daily backups have two hours to spare. `min` ignores a server that lags.
+      # Daily backups have two hours to spare, as do those of targets with the label `backups: hourly`.
+      # `min` ignores a server that lags.
       - alert: CoorddBackupOverdue
-        expr: min without (instance, name) (coordd_backup_age_seconds) > 26 * 3600
+        expr: |
+          min without (instance, name) (coordd_backup_age_seconds) > 26 * 3600
+          or
+          min without (instance, name) (coordd_backup_age_seconds{backups="hourly"}) > 3 * 3600
         for: 5m
         keep_firing_for: 3m
         labels: {severity: warning}
@@ -346,6 +350,22 @@ groups:
           summary: "No backup has completed for {{ $value | humanizeDuration }}"
           description: "See the log of the job that runs `coordctl backup save`, or set one up."
           runbook_url: docs/troubleshooting.md#a-backup-is-overdue
+
+      # An archiver polls the leader every second, even in an idle cluster. Leaders up to 0.6.0 lack the counter.
+      - alert: CoorddArchiverStopped
+        expr: |
+          max without (instance, name) (
+            rate(coordd_archiver_polls_total[3m]) and on (job, cluster, instance, name) coordd_info{role="leader"}
+          ) == 0
+          and
+          max without (instance, name) (increase(coordd_archiver_polls_total[2d])) > 0
+        for: 2m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The log is no longer archived: a restore would lack all writes since the last backup"
+          description: "See the log of `coordctl backup follow`, the unit coordd-backup-log."
+          runbook_url: docs/troubleshooting.md#the-archiver-has-stopped
 
       - alert: CoorddDigestsDiffer
         expr: |

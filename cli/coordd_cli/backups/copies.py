@@ -27,6 +27,7 @@ from coordd.limits.reader import has_content
 from coordd.processes.file_access import exists
 from coordd_cli.backups.clusters import cluster_of, fetch_origin, group_in
 from coordd_cli.backups.files import kept_in, require_directory, save_in, wrap_os_errors
+from coordd_cli.backups.health import stalled_archiver
 from coordd_cli.backups.rclone import UPLOAD, Remote
 from coordd_cli.call import Call
 
@@ -42,6 +43,8 @@ def copy_backups(call: Call, directory: Path, remote: str) -> None:
         cluster_id = _cluster_id(call, directory)
         if not (backups := backups_of(directory, cluster_id)):
             raise NotFoundError(f"{directory} has no backup of the cluster {cluster_id}")
+        if (meta := group_in(backups[-1], "")) and (stalled := stalled_archiver(directory, meta)):
+            call.render.note(f"warning: {stalled}")
         target = Remote(root.join(cluster_id))
         uploader = _Uploader(target, writer)
         if not uploader.copy(backups[-1], is_recent=True):

@@ -15,7 +15,7 @@ from coordd.backups.log_file import Extent, extent_of, log_of
 from coordd.errors import InvalidError, NotFoundError
 from coordd.processes.file_access import is_directory
 from coordd_cli.backups.clusters import cluster_of, group_in
-from coordd_cli.backups.files import kept_in, wrap_os_errors
+from coordd_cli.backups.files import kept_in, oldest_first, wrap_os_errors
 from coordd_cli.backups.rclone import UPLOAD
 
 
@@ -50,7 +50,7 @@ def backups_in(directory: Path, warn: Callable[[str], None]) -> list[Path]:
             copied += backups
         if not backups and any(child.glob("state-*.log")):
             warn(f"{child} has logs but no backup, so it can't be restored")
-    return sorted(own + copied, key=lambda backup: backup.stem.split("-")[1])
+    return oldest_first(own + copied)
 
 
 def _warn_of_uploads(directory: Path, warn: Callable[[str], None]) -> None:

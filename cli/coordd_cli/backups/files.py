@@ -8,6 +8,7 @@ group that could not be reached, gets the suffix `.partial`, and never displaces
 a directory (`backups/clusters.py`): each counts, removes and restores only its own backups.
 """
 
+import gzip
 import os
 import re
 import shutil
@@ -15,17 +16,18 @@ import stat
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 from typing import IO, NamedTuple, TextIO
 
 from coordd import limits
 from coordd.backups import synced_file
 from coordd.backups.archive_file import Meta, read_meta
-from coordd.backups.log_file import log_of, mark_of
-from coordd.backups.tar_stream import GZIP_MAGIC
+from coordd.backups.log_file import cluster_in, log_of, mark_of
+from coordd.backups.tar_stream import GZIP_MAGIC, UNREADABLE
 from coordd.backups.with_groups import Backup, missing_groups, read_backup, record_request
 from coordd.errors import CoorddError, InvalidError
 from coordd.limits.reader import as_regular_file, seekable_copy
@@ -33,7 +35,7 @@ from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_replaceable
 from coordd.processes.files import replace_with, sync_directory, temporary_for
 from coordd_cli import progress
-from coordd_cli.backups.clusters import Origin, cluster_of
+from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin
 from coordd_cli.backups.transfers import save
 from coordd_cli.call import UsageError
 from coordd_cli.connect import Link
@@ -42,6 +44,7 @@ from coordd_cli.render import Renderer
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
 STDIN, STDOUT = "standard input", "standard output"
 _PARTIAL = ".partial"
+_READ_BYTES = 1024 * 1024
 _ABANDONED_S = 24 * 3600.0
 """A temporary file that is older than this was left by a save that was killed."""
 
@@ -110,9 +113,11 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
         return file.with_suffix(_PARTIAL) if missing_groups(meta) else file
 
     require_directory(directory)
+    if keep:
+        _prune_before_save(link, directory, keep)
     saved = _save(link, directory / "state", name, stale=stale, owner=directory)
     if keep:
-        _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster))
+        _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster), saved.file)
     _require_complete(saved.file, saved.errors)
     return saved.file, saved.meta
 
@@ -134,10 +139,32 @@ def is_discarded(file: Path | int) -> bool:
 
 
 def kept_in(directory: Path) -> list[Path]:
-    """Return the backups that `save_in` wrote to a directory, oldest first."""
-    matches = ((_KEPT.fullmatch(file.name), file) for file in directory.iterdir())
-    ordered = sorted((match["time"], int(match["index"] or 0), file) for match, file in matches if match)
-    return [file for _, _, file in ordered]
+    """Return the backups that `save_in` wrote to a directory, in the order of `oldest_first`."""
+    return oldest_first(file for file in directory.iterdir() if _KEPT.fullmatch(file.name))
+
+
+def oldest_first(backups: Iterable[Path]) -> list[Path]:
+    """Sort backups that `save_in` has named: those of one cluster by index, and otherwise by time.
+
+    The time in a name is the end of the save by its host's clock, so it can contradict the index. The
+    indexes of two clusters can't be compared, so each cluster's backups only swap places with each other.
+    """
+    keys = {
+        file: (match["time"], int(match["index"] or 0)) for file in backups if (match := _KEPT.fullmatch(file.name))
+    }
+    ordered = sorted(keys, key=lambda file: (keys[file], file))
+    if all(keys[earlier][1] <= keys[later][1] for earlier, later in pairwise(ordered)):
+        return ordered  # the usual case needs no file's content
+    positions = defaultdict[str, list[int]](list)
+    for position, file in enumerate(ordered):
+        origin = cluster_of(file)
+        if keys[file][1] and (cluster_id := origin.id if origin else cluster_in(log_of(file))):
+            positions[cluster_id].append(position)
+    for own in positions.values():
+        by_index = sorted((ordered[position] for position in own), key=lambda file: keys[file][1])
+        for position, file in zip(own, by_index, strict=True):
+            ordered[position] = file
+    return ordered
 
 
 @contextmanager
@@ -233,20 +260,46 @@ def _give_away(descriptor: int, path: Path, directory: Path) -> None:
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
-def _remove_all_but(keep: int, directory: Path, cluster: Origin) -> None:
+def _prune_before_save(link: Link, directory: Path, keep: int) -> None:
+    """Apply `keep` first, so that a lower value makes room on a full disk. The save reports any error."""
+    with suppress(CoorddError, OSError):
+        if len(kept_in(directory)) > keep and (cluster := fetch_origin(link)).id:
+            _remove_all_but(keep, directory, cluster)
+
+
+def _remove_all_but(keep: int, directory: Path, cluster: Origin, saved: Path | None = None) -> None:
     """Remove the oldest backups of a cluster with their logs, and temporary files that were left.
-    Backups that can't be read count as this cluster's, or they would stay forever. The newest `keep`
-    complete backups stay, however many partial ones follow them."""
-    own = [path for path in kept_in(directory) if (origin := cluster_of(path)) is None or origin.may_be(cluster)]
+
+    The newest `keep` complete backups stay, however many partial ones follow them. So do the backup that
+    was just `saved`, and the newest intact one. After a save, backups that can't be read count as this
+    cluster's, or they would stay forever.
+    """
+    origins = {path: cluster_of(path) for path in kept_in(directory)}
+    own = [path for path, origin in origins.items() if (origin.may_be(cluster) if origin else saved)]
     complete = [backup for backup in own if not _is_partial(backup)]
-    for old in sorted({*own[:-keep]} - {*complete[-keep:]}):
+    expired = {*own[:-keep]} - {*complete[-keep:], saved}
+    if expired:
+        expired -= {next((backup for backup in reversed(complete) if backup == saved or _is_intact(backup)), None)}
+    for old in sorted(expired):
         old.unlink(missing_ok=True)
         for log in (log_of(old), *directory.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
             mark_of(log).unlink(missing_ok=True)
     for temporary in directory.glob(".state*"):
-        if temporary.stat().st_mtime < time.time() - _ABANDONED_S:
-            temporary.unlink(missing_ok=True)
+        with suppress(FileNotFoundError):  # another save has just finished
+            if temporary.stat().st_mtime < time.time() - _ABANDONED_S:
+                temporary.unlink()
+
+
+def _is_intact(backup: Path) -> bool:
+    """Verify a backup by gzip's checksums. Unlike `opened`, this needs no disk space."""
+    try:
+        with gzip.open(backup) as content:
+            while content.read(_READ_BYTES):
+                pass
+    except (OSError, *UNREADABLE):
+        return False
+    return cluster_of(backup) is not None
 
 
 def _is_partial(backup: Path) -> bool:

@@ -10,6 +10,11 @@ from urllib.parse import quote
 _FLAGS = os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
+def lock_path(directory: Path, cluster_id: str) -> Path:
+    """Return the path of a cluster's lock file. The file stays, and so shows that an archiver has run."""
+    return directory / f".follow-{quote(cluster_id, safe='')}.lock"
+
+
 class FollowerLock:
     """An flock on a file that is named after the cluster's id. The kernel releases it when the process exits."""
 
@@ -21,7 +26,7 @@ class FollowerLock:
     def try_acquire(self, cluster_id: str) -> bool:
         """Acquire or keep the lock of a cluster, and release any other. Return False if another
         process holds it. A lock file that was deleted is created again. Raises: OSError."""
-        path = self._directory / f".follow-{quote(cluster_id, safe='')}.lock"
+        path = lock_path(self._directory, cluster_id)
         if self._descriptor is not None:
             with suppress(FileNotFoundError):
                 if os.path.samestat(os.fstat(self._descriptor), path.stat()):

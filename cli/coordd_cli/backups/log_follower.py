@@ -59,8 +59,8 @@ class LogFollower:
         self.trouble = ""
         self._own: tuple[Index, float] = (-1, 0.0)
         """Index of the last backup made here, and when the next may be made without log entries."""
-        self._unreadable: Path | None = None
-        """The last backup of another user that a new one has superseded."""
+        self._superseded: set[Path] = set()
+        """The backups that existed before the last one made here. The log never moves to them."""
         self._lock = FollowerLock(directory, render.note)
         self._cluster = self._await_origin()
         self._await_lock()
@@ -88,14 +88,7 @@ class LogFollower:
             log.append(piece.entries, piece.lag)
         else:  # either clock may be ahead
             log.mark_complete(asked_at if piece.complete_at is None else min(asked_at, piece.complete_at))
-        newest = next(self._own_backups(), None)
-        if newest is None:
-            return self._skip("the backups were removed")
-        if newest != self._unreadable and not os.access(newest, os.R_OK):
-            self._unreadable = newest  # a restore begins at the newest backup, and needs a log beside it
-            return self._replace(f"{newest} can't be read, so a new backup begins")
-        self._switch_to_newest(newest)
-        return bool(piece.entries)
+        return self._follow_newest() or bool(piece.entries)
 
     def _try_lock(self) -> bool:
         """Return whether this process may write. The root cluster's lock covers the logs of its groups."""
@@ -154,13 +147,26 @@ class LogFollower:
         self._log = self._begun()
         return True
 
-    def _switch_to_newest(self, newest: Path) -> None:
-        """Switch to the newest backup, once the current log has reached its index."""
+    def _follow_newest(self) -> bool:
+        """Switch to the newest usable backup, once the current log has reached its index. Return True
+        if a new backup was needed instead."""
         log = self._log
-        if log_of(newest, self._group) != log.path:
-            start = _start(newest, log.cluster, self._group)
-            if start is not None and start.index <= log.index:
-                self._log = log.hand_over(log_of(newest, self._group), start)
+        for backup in self._own_backups():
+            if backup in self._superseded:
+                continue
+            if exists(backup) and not os.access(backup, os.R_OK):  # a restore needs a log beside it
+                return self._replace(f"{backup} can't be read, so a new backup begins")
+            if (path := log_of(backup, self._group)) == log.path:
+                return False
+            if (start := _start(backup, log.cluster, self._group)) is None:
+                continue
+            if start.index > log.index:
+                return False
+            if not log.covers(start) or start.term > log.term:
+                return self._replace(f"a gap between {backup} and {log.path}, so a new backup begins")
+            self._log = log.hand_over(path, start)
+            return False
+        return self._skip("the backups were removed")
 
     def _resumed(self) -> BackupLog | None:
         """Open the newest log in the directory. Return None if it is missing or damaged."""
@@ -179,7 +185,9 @@ class LogFollower:
         the first entries reveal it if another cluster replaces this one in between."""
         self._cluster = fetch_origin(self._link)
         self._await_lock()
+        self._superseded = set(kept_in(self._directory))
         backup, meta = save_in(self._first, self._directory)
+        self._superseded.discard(backup)  # a deleted backup may have had this name
         if self._records:
             record(self._first, self._render, meta)
         start = _start(backup, self._cluster.id, self._group)

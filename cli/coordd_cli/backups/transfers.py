@@ -1,18 +1,22 @@
 """Save and restore through a `Link`, with progress that is derived from the requests and replies."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
 from coordd.backups import with_groups
 from coordd.client.request_types import ClientRequest
+from coordd.errors import CoorddError
 from coordd.messages.archive import FinishRestore, RestoreRows, StateChunk
 from coordd.messages.client import Write
 from coordd.messages.command import command_decoder
 from coordd.messages.groups import GroupInfo
+from coordd.messages.query import ListTokens, Tokens
 from coordd.types import Index
 from coordd_cli import progress
 from coordd_cli.backups.groups import connected
 from coordd_cli.connect import Link
+from coordd_cli.versions.cluster import read_for_advice
 
 
 def save(link: Link, out: IO[bytes], directory: Path | None = None, *, stale: bool) -> with_groups.Saved:
@@ -48,3 +52,16 @@ def restore(link: Link, backup: with_groups.Backup) -> tuple[Index, list[str]]:
 
     with progress.phase("preparing the restore"), connected(link) as ask:
         return with_groups.restore(upload, backup)
+
+
+def lost_backup_tokens(link: Link, backup: with_groups.Backup) -> list[str]:
+    """Return the accessors of the tokens with the policy `backup` that a restore would remove, or none
+    if the query fails."""
+    if not backup.first.meta.access_control:  # the cluster keeps its tokens
+        return []
+    with suppress(CoorddError):
+        tokens = read_for_advice(link, ListTokens(), Tokens).tokens
+        return sorted(
+            {token.accessor for token in tokens if "backup" in token.policies} - backup.first.token_accessors()
+        )
+    return []

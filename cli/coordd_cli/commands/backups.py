@@ -76,11 +76,14 @@ def save(
     """Save a snapshot of the current state. The file is verified before it gets its final name. It contains
     secrets, so only you can read it."""
     from coordd_cli.backups.files import is_discarded, record, save_as, save_in, save_to_stdout
+    from coordd_cli.backups.health import stalled_archiver
     from coordd_cli.files import is_output
 
     path = Path(file)
     if keep:
         path, meta = save_in(call.link, _directory(file, "--keep"), keep, stale=stale)
+        if stalled := stalled_archiver(path.parent, meta):
+            call.render.note(f"warning: {stalled}")
     elif file == "-":
         meta = save_to_stdout(call.link, stale=stale)
     else:
@@ -94,8 +97,22 @@ def save(
 @backup.command("check")
 @snapshot.command("inspect")
 @command
-def check(call: Call, file: File) -> None:
-    """Verify a backup and summarize its contents. Exit code 1 if it lacks the keys of a Raft group."""
+def check(
+    call: Call,
+    file: Annotated[
+        str,
+        typer.Argument(callback=_readable, help="A backup file, a directory of backups, or `-` for standard input."),
+    ],
+) -> None:
+    """Verify a backup and summarize its contents. Exit code 1 if it lacks the keys of a Raft group.
+
+    For a directory, verify all backups and logs. Exit code 1 for damage, a gap or a stopped archiver.
+    """
+    from coordd_cli.backups.health import coverages_of
+
+    if file != "-" and os.path.isdir(file):
+        _check_directory(call, Path(file))
+        return
     with _opened(call, file) as archive:
         meta, groups = (
             archive.first.meta,
@@ -109,8 +126,31 @@ def check(call: Call, file: File) -> None:
         if meta.groups:
             facts["groups"] = ", ".join(f"{group.name} ({groups.get(group.name, 'no')} keys)" for group in meta.groups)
     call.render.record(facts)
+    if file != "-" and Path(file).suffix in (".snap", ".partial") and os.path.isfile(file):
+        for coverage in coverages_of(Path(file), meta).values():
+            if coverage.extent.error:
+                call.render.note(f"warning: {coverage.extent.error}")
     if missing:
         raise CoorddError(_partial_message(file, missing))
+
+
+def _check_directory(call: Call, directory: Path) -> None:
+    from coordd_cli.backups.health import check_directory
+
+    coverages, problems = check_directory(directory, lambda text: call.render.note(f"warning: {text}"))
+    rows = [
+        {
+            **_facts(coverage.file, coverage.meta),
+            "last_index": coverage.last_index,
+            "last_write": _utc(coverage.last_time),
+        }
+        for coverage in coverages
+    ]
+    call.render.rows(rows, ["file", "cluster", "index", "last_index", "last_write"])
+    for problem in problems:
+        call.render.note(f"warning: {problem}")
+    if problems:
+        raise CoorddError(f"problems found in {directory}: {len(problems)}")
 
 
 @backup.command("restore")
@@ -156,10 +196,16 @@ def restore(
             grace_period.wait(call, f"replace {state} with {_describe(archive)}")
         versioned = archive.first.versioned_prefixes()  # without any, the cluster keeps its own
         before = known_prefixes(call.link) if versioned else ()
+        lost_tokens = transfers.lost_backup_tokens(call.link, archive)
         index, left = transfers.restore(call.link, archive)
     call.render.done(f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index)
     for note in restore_notes(before, versioned):
         call.render.note(note)
+    if lost_tokens:
+        call.render.note(
+            f"warning: the restore has removed the backup token {', '.join(lost_tokens)}, so backups that use it fail:"
+            " run `coordctl setup backups` on each backup host"
+        )
     if left:
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 

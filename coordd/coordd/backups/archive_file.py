@@ -351,6 +351,10 @@ class Archive:
         with _expected_rows():
             return {str(row[0]): bool(row[4]) for row in self._rows("versioned_prefixes")}
 
+    def token_accessors(self) -> set[str]:
+        with _expected_rows():
+            return {str(row[0]) for row in self._rows("tokens")}
+
     def _ephemeral_sessions(self) -> frozenset[str]:
         """Return the sessions that delete their keys when they end."""
         with _expected_rows():

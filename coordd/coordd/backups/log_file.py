@@ -142,7 +142,7 @@ class BackupLog:
     def __init__(self, path: Path, start: Start) -> None:
         """Continue the file, or create it. Raises: InvalidError if it is damaged or does not fit
         `start`; OSError."""
-        self.path = path
+        self.path, self._base = path, start.index
         self._file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b")
         try:
             self._resume(start)
@@ -185,9 +185,17 @@ class BackupLog:
         finally:
             os.close(descriptor)
 
+    def covers(self, start: Start) -> bool:
+        """Return whether a log that begins at `start` can continue this one without a gap."""
+        return self._base <= start.index <= self.index
+
     def hand_over(self, path: Path, start: Start) -> "BackupLog":
         """Begin the log of a newer backup with the entries that this log has after it, and close
-        this log. Raises: InvalidError, OSError."""
+        this log. Raises: InvalidError, also if this log does not cover that backup's index; OSError."""
+        if not self.covers(start):
+            raise InvalidError(
+                f"{self.path} has entries {self._base + 1} to {self.index}, but {path} begins after {start.index}"
+            )
         temporary = path.with_name(f".{path.name}")
         temporary.unlink(missing_ok=True)
         newer = BackupLog(temporary, start)

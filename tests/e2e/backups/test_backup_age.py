@@ -68,6 +68,9 @@ def test_age_survives_restarts_and_restores_and_only_a_backup_resets_it(tmp_path
         assert coordctl("reader", "backup", "restore", "-", stdin=saved.stdout).returncode == 4
         restored = coordctl("backup", "backup", "restore", "-", stdin=saved.stdout)
         assert restored.returncode == 0, restored.stderr
+        assert b"setup backups" not in restored.stderr
+        assert coordctl("root", "acl", "token", "create", "--policy", "backup").returncode == 0
+        assert b"setup backups" in coordctl("backup", "backup", "restore", "-", stdin=saved.stdout).stderr
         assert coordctl("root", "kv", "get", "day").stdout.strip() == b"2"
         cluster.converged(root)
         wait_for_age(3, has_backup=True)

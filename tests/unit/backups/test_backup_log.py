@@ -66,6 +66,15 @@ def test_log_of_another_backup_is_not_continued(path: Path) -> None:
         BackupLog(path, Start(10, 1, "c1"))
 
 
+@pytest.mark.parametrize("index", [9, 14])
+def test_hand_over_refuses_a_gap(path: Path, index: int) -> None:
+    log = BackupLog(path, START)
+    with pytest.raises(InvalidError, match="has entries 11 to 13"):
+        log.hand_over(path.with_name("b.log"), Start(index, 3, "c1"))
+    log.close()
+    assert list(path.parent.iterdir()) == [path]
+
+
 @pytest.mark.parametrize("index", [10, 11, 12, 13])
 def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path, index: int) -> None:
     before = list(read_entries(path))

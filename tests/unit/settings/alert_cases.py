@@ -44,6 +44,7 @@ _SERVER: dict[str, Value] = {
     "coordd_entries_forgotten": 0,
     "coordd_scrub_age_seconds": 86_400,
     "coordd_backup_age_seconds": 25 * 3600,
+    "coordd_archiver_polls_total": 60,
     "coordd_digests_differed_total": 0,
     "coordd_datacenters_cut": 0,
     "coordd_datacenter_round_trip_seconds": 0.1,
@@ -193,6 +194,11 @@ CASES = {
     "backup-overdue": Case(on("abc", {"coordd_backup_age_seconds": 27 * 3600}), ("CoorddBackupOverdue",)),
     "lagging-server-missed-a-backup": Case(on("c", {"coordd_backup_age_seconds": 49 * 3600})),
     "backups-are-not-recorded-yet": Case(on("abc", {"coordd_backup_age_seconds": None})),
+    "archiver-stopped": Case(on("abc", {"coordd_archiver_polls_total": 0}), ("CoorddArchiverStopped",)),
+    "archiver-polls-only-the-leader": Case(on("bc", {"coordd_archiver_polls_total": 0})),
+    "leader-does-not-count-polls": Case(
+        on("a", {"coordd_archiver_polls_total": None}) | on("bc", {"coordd_archiver_polls_total": 0})
+    ),
     "digests-differ": Case(on("abc", {"coordd_digests_differed_total": _once(1)}), ("CoorddDigestsDiffer",)),
     "datacenter-lost": Case(
         _followers_report("lost_datacenters=dc2") | on("bc", {"coordd_datacenters_cut": 1}) | _MIRROR_FAILS,

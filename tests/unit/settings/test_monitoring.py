@@ -187,6 +187,19 @@ def test_daily_backups_raise_no_alert_and_a_missed_one_does(tmp_path: Path) -> N
     promtool_test(tmp_path, series, checks, "1h")
 
 
+@pytest.mark.needs("promtool")
+def test_hourly_backups_are_overdue_after_three_hours_and_need_no_archiver(tmp_path: Path) -> None:
+    values = {
+        "coordd_backup_age_seconds backups=hourly": "0+60x240",
+        "coordd_archiver_polls_total": "0x240",
+        "coordd_info role=leader": "1x240",
+    }
+    name = {"alertname": "CoorddBackupOverdue"}
+    checks = [firing(180, [], name), firing(190, [name | {"cluster": "a", "backups": "hourly"}], name)]
+    checks.append(firing(190, [], {"alertname": "CoorddArchiverStopped"}))
+    promtool_test(tmp_path, leader_series("a", values), checks)
+
+
 def test_each_rule_has_a_case_with_the_labels_that_its_annotations_use() -> None:
     raised = dict(parse(alert) for case in CASES.values() for alert in case.alerts)
     assert raised.keys() == rules().keys()

@@ -144,6 +144,13 @@ def test_manual_expires_only_old_copies(cli: Cli, backup: Path, tmp_path: Path) 
     assert contents(tmp_path / "copies/c1") == contents(backup.parent)
 
 
+def test_copy_warns_of_a_stopped_archiver(cli: Cli, backup: Path) -> None:
+    (lock := backup.with_name(".follow-c1.lock")).touch()
+    for file in (lock, log_of(backup)):
+        os.utime(file, (0, 0))
+    assert "has not advanced" in cli("backup", "copy", str(backup.parent), "plain:")
+
+
 def test_log_is_copied_during_an_outage(cli: Cli, server: SmallCluster, backup: Path, remote: Path) -> None:
     server.errors[ServersRequest] = Error("internal", "the server is down")
     assert "which has the newest backup" in cli("backup", "copy", str(backup.parent), "plain:")
