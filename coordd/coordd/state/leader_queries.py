@@ -15,7 +15,7 @@ from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.lock import LostLock
 from coordd.messages.query import Query, TokenRules
 from coordd.state import commands, groups, queries
-from coordd.state.access import invalidation, permission_changes, token_size
+from coordd.state.access import enrolment, invalidation, permission_changes, token_size
 from coordd.state.access.acl import next_expiry
 from coordd.state.access.authorizers import authorizer_with, rules_of
 from coordd.state.access.permissions import REQUEST_PERMISSIONS, Permission, at_date, has_expired
@@ -146,6 +146,9 @@ class LeaderQueries:
         rows = self._rows
         row = rows.nodes.get(catalog.spelled(rows, node))
         return row is not None and row.create_index <= rows.restored_at and rows.node_runs.get(row.node) is None
+
+    def proves_host(self, node: str, proofs: Sequence[str]) -> bool:
+        return enrolment.proves_host(self._rows, catalog.spelled(self._rows, node), proofs)
 
     def preceding(self, command: Command, term: Term) -> list[Command]:
         """Return the commands that the leader of `term` proposes, one at a time, before this

@@ -5,6 +5,9 @@ already switched would drop healthy services from DNS. So a node that the restor
 not fail until an agent registers its name, or the period ends. A refused registration counts too,
 because a new host can take the name of a lost host only after that node has failed.
 
+With ACLs, a new agent must enrol before it can register. Its enrolment ends the period only if it
+proves the node's host. Otherwise any holder of a join token could make healthy nodes fail.
+
 The period runs on the replicated time, which follows the leaders' monotonic clocks. A new leader
 therefore continues the period, and time without a leader does not count.
 """
@@ -44,7 +47,7 @@ class RestoreGrace:
         return self.is_active and fold(node) not in self._claimed and state.is_restored_without_owner(node)
 
     def claim(self, state: StateView, node: str) -> bool:
-        """End the period for a name that an agent registers. Return whether its node was spared."""
+        """End the period for a name that an agent claims. Return whether its node was spared."""
         if was_spared := self.spares(state, node):
             self._claimed.add(fold(node))
         return was_spared

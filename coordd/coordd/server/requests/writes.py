@@ -305,6 +305,8 @@ class Writes:
         for change in changes_of(write.command):
             if isinstance(change, Register):
                 self._duties.registered(change.node, write.now, by_agent=change.run is not None)
+            elif isinstance(change, AclEnrol) and self._node.machine.proves_host(change.node, change.proofs):
+                self._duties.registered(change.node, write.now, by_agent=True)  # see `restore_grace`
 
     def _propose_revocation(self, write: _Checked) -> None:
         """Propose a command that takes locks from their holders before their sessions expire."""

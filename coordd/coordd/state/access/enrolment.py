@@ -5,6 +5,8 @@ that node: either the same agent (by the run id that owns the node), or the same
 previous agent is dead. A join token alone is never sufficient.
 """
 
+from collections.abc import Sequence
+
 from coordd.access.builtin import AGENT, JOIN, JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
 from coordd.messages import levels
@@ -77,12 +79,17 @@ def _is_proved(rows: Rows, command: AclEnrol) -> bool:
     owner = rows.node_runs.get(node)
     if owner is not None and owner.run in command.proofs:
         return True
-    marks = str(extension_fields.values_of(rows, node, "node", "").get(FIELD, "")).split()
-    if not any(mark_of(proof) in marks for proof in command.proofs):
+    if not proves_host(rows, node, command.proofs):
         return False
     if not node_is_dead(rows, node):
         raise Refused(Conflict.AGENT_STILL_ALIVE, node)
     return True
+
+
+def proves_host(rows: Rows, node: str, proofs: Sequence[str]) -> bool:
+    """Return whether one of the proofs belongs to the host that registered the node."""
+    marks = str(extension_fields.values_of(rows, node, "node", "").get(FIELD, "")).split()
+    return any(mark_of(proof) in marks for proof in proofs[:_MAX_PROOFS])
 
 
 def _delete_tokens(rows: Rows, node: str) -> None:

@@ -2,12 +2,16 @@
 
 import pytest
 
+from coordd.access.builtin import JOIN
+from coordd.access.host_proofs import FIELD, mark_of
+from coordd.access.sealing import hash_of
+from coordd.messages.acl import AclEnrol, AclSetToken
 from coordd.messages.archive import BeginRestore, FinishRestore, RestoreRows, SaveRequest, StateChunk
-from coordd.messages.client import AgentBeat
-from coordd.messages.command import AgentRun, Register
+from coordd.messages.client import AgentBeat, Written
+from coordd.messages.command import AclBootstrap, AgentRun, Done, LaterFields, Register
 from coordd.server.leader import restore_grace
 from coordd.state.backups.restore import offline_id
-from tests.support.server.builders import expect
+from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
 
 pytestmark = pytest.mark.slow
@@ -20,7 +24,8 @@ def passing(server: RequestHarness) -> set[str]:
 def add_nodes(server: RequestHarness, *nodes: str) -> None:
     """Add passing nodes without an owner."""
     for node in nodes:
-        server.write_all(Register(node, "10.1.1.1", node_id=f"id-{node}"))
+        marks = LaterFields("node", "", {FIELD: mark_of(f"proof-{node}")})
+        server.write_all(Register(node, "10.1.1.1", node_id=f"id-{node}", later_fields=(marks,)))
         server.request(AgentBeat(node))
     run_until(server, lambda: passing(server) >= set(nodes))
 
@@ -94,6 +99,30 @@ def test_new_host_takes_the_name_of_a_lost_host(server: RequestHarness, name: st
         server.write(Register(name, "10.2.2.2", node_id="new", run=AgentRun("run")))
         server.advance(1)
     assert server.node.machine.lives_for(name, "new", "run")
+
+
+@pytest.mark.parametrize(
+    ("token", "proof", "is_running", "is_admitted"),
+    [
+        ("join", "proof-B", False, True),
+        ("join", "proof-B", True, False),
+        ("join", "proof-a", False, False),
+        ("join", mark_of("proof-B"), False, False),
+        ("root", "proof-B", False, False),
+    ],
+)
+def test_only_enrolment_from_the_same_host_ends_the_period(
+    server: RequestHarness, token: str, proof: str, is_running: bool, is_admitted: bool
+) -> None:
+    server.write_all(AclBootstrap("root", hash_of("root")))
+    server.write_all(AclSetToken("join", hash_of("join"), method=JOIN), token="root")
+    for _ in range(8):
+        if is_running:
+            server.request(AgentBeat("B"), token="root")
+        server.advance(1)
+        reply = server.request(write(AclEnrol("new", hash_of("new"), "b", proofs=(proof,))), token=token)
+    assert isinstance(expect(Written, reply).result, Done) == is_admitted
+    assert passing(server) == ({"a"} if is_admitted else {"a", "B"})
 
 
 def test_catalog_registration_neither_gains_nor_ends_the_period(server: RequestHarness) -> None:
