@@ -104,6 +104,13 @@ def is_foreign(address: str) -> bool:
     return False
 
 
+def is_ipv6_only_name(host: str) -> bool:
+    """Return whether a host name resolves, but to no IPv4 address."""
+    with suppress(OSError, UnicodeError):
+        return ":" not in host and all(family == socket.AF_INET6 for family, *_ in socket.getaddrinfo(host, None))
+    return False
+
+
 def via_loopback(ticket: ServerTicket, facts: Facts) -> LocalTicket:
     """Return the ticket for this host's own connections. A join port only names the advertised addresses,
     so behind NAT the ticket also has the server's client port."""

@@ -23,6 +23,7 @@ RESTORE_TICKET = ETC / "restore.ticket"
 """Exists until this server has added itself to the restored cluster."""
 JOIN_TOKEN, SERVICES = ETC / "join.token", ETC / "services.d"
 DNS_PORT = 8600
+RESET_ADVICE = "if the token is lost, see `Without the management token` in reference/recovery.md"
 _CACHE_IDLE_S = 26 * 3600
 """An agent keeps the names that a daily job resolves, so that the job works during an outage."""
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
@@ -171,7 +172,7 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
         return
     if not facts.is_from_setup:
         raise ConfigError(f"{SERVER.config} was written by hand, so this host may belong to a cluster already")
-    if (facts.settings["cluster_name"], facts.settings.get("join")) != (cluster, list(servers)):
+    if not _describes(facts.settings, cluster, servers):
         raise ConfigError(f"{SERVER.config} has another cluster name or other servers{abandon_advice(facts)}")
     if facts.secret and facts.root_token not in facts.files:
         raise ConfigError(
@@ -193,7 +194,10 @@ def require_restorable(cluster: str, servers: Sequence[str], options: str, facts
         raise _has_other_data(facts, f" from {earlier}" if built == facts.joined else "")
     missing = [path for path in ([] if facts.secret else [SECRET]) + [facts.root_token] if path not in facts.files]
     if missing:
-        raise ConfigError(f"a restore needs the lost cluster's secrets: put back {' and '.join(map(str, missing))}")
+        advice = f"; {RESET_ADVICE}" if facts.root_token in missing else ""
+        raise ConfigError(
+            f"a restore needs the lost cluster's secrets: put back {' and '.join(map(str, missing))}{advice}"
+        )
     if len(names := {split_seed(seed)[0] for seed in servers}) < len(servers) or "" in names:
         raise ConfigError("list each server once, by its host name or as NAME=ADDRESS")
     if facts.name not in names:
@@ -202,8 +206,14 @@ def require_restorable(cluster: str, servers: Sequence[str], options: str, facts
         raise ConfigError(
             f"{SERVER.config} was written by hand: move it away, or use `coordctl operator recover --from`"
         )
-    if facts.settings and (facts.settings["cluster_name"], {*facts.settings["join"]}) != (cluster, {*servers}):
+    if facts.settings and not _describes(facts.settings, cluster, servers):
         raise ConfigError(f"{SERVER.config} has another cluster_name or join than this command: correct one of them")
+
+
+def _describes(settings: Mapping[str, Any], cluster: str, servers: Sequence[str]) -> bool:
+    """Return whether a server's settings have this cluster and these servers, in any order and spelling."""
+    listed = {split_seed(seed) for seed in settings.get("join", ())}
+    return settings["cluster_name"] == cluster and sorted(listed) == sorted(map(split_seed, servers))
 
 
 def _has_other_data(facts: Facts, origin: str = "") -> ConfigError:

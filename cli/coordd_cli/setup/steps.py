@@ -115,7 +115,7 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
         try:
             offline_restore.check(backup, ticket.token)
         except DeniedError as error:
-            raise ConfigError(f"{facts.root_token} has the wrong token: {error}") from error
+            raise ConfigError(f"{facts.root_token} has the wrong token: {error}; {plan.RESET_ADVICE}") from error
         run.say(
             "Old servers at other addresses can't be detected: disable them before the new ones start, and let the"
             " longest TTL of a lock pass after the loss."
@@ -176,8 +176,14 @@ def _last_files(ticket: ServerTicket, facts: Facts) -> list[File]:
 
 def _for_address(host_plan: Plan, ticket: ServerTicket, facts: Facts) -> Plan:
     """Adapt the plan of an initial server whose host lacks its listed address. Root's settings then need the
-    server's key, so `_finish_server` writes them."""
-    if not cluster.is_foreign(address := plan.listed_address(ticket, facts) or ""):
+    server's key, so `_finish_server` writes them. Raises: ConfigError if the server would not listen there."""
+    address = plan.listed_address(ticket, facts) or ""
+    if len(ticket.join) > 1 and not facts.settings and cluster.is_ipv6_only_name(name := address.rpartition(":")[0]):
+        raise ConfigError(
+            f"{name} has only IPv6 addresses, but a server that is listed by name listens on IPv4: give"
+            f" `coordctl setup cluster` its address, as in {facts.name}=fd00::1"
+        )
+    if not cluster.is_foreign(address):
         return host_plan
     warning = (
         f"{facts.name} is listed at {address.rpartition(':')[0]}, which is not an address of this host: unless NAT"

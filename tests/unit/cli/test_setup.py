@@ -6,6 +6,7 @@ import pty
 import termios
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -209,6 +210,26 @@ def test_cluster_that_was_installed_by_hand_is_never_bootstrapped_again() -> Non
     assert plan.plan_server(SERVERS, facts) == Plan([])
     with pytest.raises(ConfigError, match="could bootstrap"):
         plan.plan_server(SERVERS, replace(facts, settings={**facts.settings, "auto_bootstrap": True}))
+
+
+@pytest.mark.parametrize(
+    ("servers", "is_same"),
+    [
+        (["alpha=fd00::1", "beta"], True),
+        (["beta:8312", "alpha=[fd00::1]:8312"], True),
+        (["alpha=fd00::2", "beta"], False),
+        (["alpha=fd00::1", "beta:9000"], False),
+        (["alpha=fd00::1"], False),
+        (["alpha=fd00::1", "beta", "beta"], False),
+    ],
+)
+def test_setup_accepts_the_same_servers_in_any_spelling(servers: list[str], is_same: bool) -> None:
+    ticket = msgspec.structs.replace(SERVERS, join=("alpha=[fd00::1]:8312", "beta=beta"))
+    facts = after(plan.plan_server(ticket, NEW, backup_token="backup"))
+    with nullcontext() if is_same else pytest.raises(ConfigError, match="other servers"):
+        plan.require_first_host("prod", servers, facts)
+    with nullcontext() if is_same else pytest.raises(ConfigError, match=r"or join|once"):
+        plan.require_restorable("prod", servers, "options", facts)
 
 
 def test_only_an_unfinished_setup_gets_the_advice_to_abandon_it() -> None:
