@@ -43,11 +43,14 @@ class Site:
         self.stack.callback(server.kill)
         wait_for(lambda: _ENDPOINT in h1.shell("ss -tln"), "the S3 server")
 
-    def enable_copies(self) -> None:
-        alpha, commands = self.hosts["alpha"], snippet("backup.md", "Off-site copies")
+    def copy_commands(self) -> str:
+        commands = snippet("backup.md", "Off-site copies")
         assert all(text in commands for text in (_MANUALS_ENDPOINT, *_KEYS.split(",")))
-        commands = commands.replace(_MANUALS_ENDPOINT, f"http://{_ENDPOINT}")
-        print(alpha.shell(f"(set -e\n{commands}) < /dev/null"))
+        return commands.replace(_MANUALS_ENDPOINT, f"http://{_ENDPOINT}")
+
+    def enable_copies(self) -> None:
+        alpha = self.hosts["alpha"]
+        print(alpha.shell(f"(set -e\n{self.copy_commands()}) < /dev/null"))
         self.stored = {Path(path).name: (alpha.root / path).read_bytes() for path in SECRETS}
 
     def bring_secrets(self, host: Container, *names: str) -> None:

@@ -32,6 +32,7 @@ pytestmark = [
 ]
 
 TOTAL_LOSS = "troubleshooting.md", "Restore after a total loss"
+LOST_AGENTS = "troubleshooting.md", "Set up the agents of lost hosts"
 REPLACE = "troubleshooting.md", "Replace a server whose disk was lost"
 BACKUP_UNITS = ("coordd-backup.timer", "coordd-backup-log", "coordd-backup-copy.timer")
 RCLONE = "rclone --config /etc/coordd/rclone.conf"
@@ -60,10 +61,19 @@ def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.fixture(scope="module")
 def site(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with new_site(tmp_path_factory.mktemp("recovery"), debian, NUMBERS | {"spare": 9}, NEW) as site:
-        setup_guide.set_up(site.hosts)
+        tickets = setup_guide.set_up(site.hosts)
+        for name in ("beta", "gamma"):
+            run(site.hosts[name], "coordctl setup agent", tickets.agents)
         start_application(site)
+        # The manual's fetch skips the first backup, but not its log.
+        site.hosts["alpha"].shell("touch -d '3 days ago' /var/lib/coordd-backups/*.snap; systemctl start coordd-backup")
         site.enable_copies()
         yield site
+
+
+@pytest.fixture(scope="module")
+def first_machine_id(site: Site) -> str:
+    return site.hosts["beta"].shell("cat /etc/machine-id").strip()
 
 
 @pytest.fixture(scope="module")
@@ -180,10 +190,22 @@ def assert_application_continues(site: Site, earlier_token: int) -> None:
     assert h1.shell("systemctl is-active -q application; systemctl show -P NRestarts coordd-agent").strip() == "0"
 
 
+def test_repeated_commands_keep_the_password_and_a_wrong_one_fails_the_fetch(site: Site) -> None:
+    alpha = site.hosts["alpha"]
+    alpha.shell(f"({site.copy_commands()}) < /dev/null || true")
+    assert (alpha.root / "etc/coordd/rclone.conf").read_bytes() == site.stored["rclone.conf"]
+    fetch = snippet("backup.md", "Fetch the copies").partition("coordctl")[0]
+    assert fetch in snippet(*TOTAL_LOSS)
+    alpha.shell(f'(export RCLONE_CONFIG_OFFSITE_PASSWORD="$(rclone obscure wrong)"\n{fetch})', 9)
+
+
+@pytest.mark.usefixtures("first_machine_id")
 def test_total_loss_keeps_every_copied_write(site: Site, first_id: str) -> None:
     awaited = wait_for_copy(site)
     token = next_fencing_token(site)  # the copy lacks this grant
     lose_all_servers(site)
+    fetched = [path.suffix for path in (site.hosts["alpha"].root / "root/copies" / first_id).iterdir()]
+    assert 0 < fetched.count(".snap") < fetched.count(".log")
     acknowledged, copied = writes(site), copied_keys(site, first_id)
     restore(site)
     restored = keys_in(site.hosts["alpha"])
@@ -193,6 +215,18 @@ def test_total_loss_keeps_every_copied_write(site: Site, first_id: str) -> None:
     assert kept == acknowledged[: len(kept)]
     assert_application_continues(site, token)
     print(f"kept {len(kept)} of {len(acknowledged)} writes, and lost {acknowledged[-1].time - kept[-1].time:.1f} s")
+
+
+def test_agents_are_set_up_on_rebuilt_hosts(site: Site, first_machine_id: str) -> None:
+    (first, free_name), (_, print_ticket), (rebuilt, set_up) = console(*LOST_AGENTS)
+    alpha, beta, token = site.hosts[first], site.hosts["beta"], next_fencing_token(site)
+    alpha.shell(free_name)
+    ticket = ticket_in(alpha.shell(print_ticket), "agent")
+    assert "gamma has joined" in run(site.hosts[rebuilt], set_up, ticket)
+
+    beta.shell(f"echo {first_machine_id} > /etc/machine-id")
+    assert "beta has joined" in run(beta, set_up, ticket)
+    assert_application_continues(site, token)
 
 
 def test_second_restore_of_the_same_copy_has_higher_numbers_again(site: Site, first_id: str) -> None:
@@ -223,9 +257,22 @@ def test_replaced_backup_host_continues_the_copies(site: Site) -> None:
     wait_for(lambda: "learner" in host.shell(f"{add_peer} || true"), "add-peer")
     print(printed, host.shell(snippet(*REPLACE, "--copy-to")))
     host.shell(f"coordctl operator raft can-stop {running} --wait 5m")
+    host.shell("env -u COORD_TOKEN_FILE coordctl acl token list")
+    cluster, servers = setup_guide.SETUP_CLUSTER.split(" prod ")
+    respelled = " ".join(f"{server}:8312" for server in reversed(servers.split()))
+    for command in (setup_guide.SETUP_CLUSTER, f"{cluster} prod {respelled}"):
+        assert not result(host, command)["changed"]
     wait_for_copy(site)
     assert_copies_only_grew(site, sizes)
     assert_application_continues(site, token)
+
+
+def test_name_without_an_ipv4_address_is_refused_before_any_change(site: Site) -> None:
+    spare = site.hosts["spare"]
+    spare.shell("echo fd00::9 spare.test >> /etc/hosts")
+    before = state_of(spare)
+    assert "only IPv6" in run(spare, "coordctl setup cluster prod spare.test other=10.0.0.10 --no-wait", status=2)
+    assert state_of(spare) == before
 
 
 def test_drill_is_isolated_from_production(site: Site) -> None:
@@ -262,7 +309,7 @@ def test_hosts_that_an_old_release_set_up_are_unchanged_and_get_copies(debian: P
         start_application(site)
         site.enable_copies()
         write = wait_for_copy(site)
-        alpha.shell(snippet(*TOTAL_LOSS).splitlines()[-1])
+        alpha.shell(snippet("backup.md", "Fetch the copies").partition("coordctl")[0])
         alpha.shell(f"coordctl backup show ~/copies {write.key} --at latest")
         for command in (setup_guide.SETUP_CLUSTER, snippet("production.md", "3. Save hourly backups").strip()):
             assert not result(alpha, command)["changed"]
