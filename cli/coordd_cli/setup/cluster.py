@@ -170,6 +170,8 @@ def add_peer(facts: Facts, cluster: Servers) -> tuple[str, str]:
         request.public_key,
     )
     replaced = request.replaces
+    if any(server.standby and server_name(server.id) == replaced for server in cluster.servers):
+        line += " --standby"
     return f"{line} {shell_command('--replaces {}', replaced)}" if replaced else line, replaced
 
 

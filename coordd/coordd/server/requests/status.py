@@ -145,6 +145,7 @@ class Overview:
                 self._name(m),
                 self._published.statuses.get(m.id, ""),
                 hello.join_port if (hello := self._levels.last_hello(m)) else 0,
+                bool(m.standby) and not m.promote,
             )
             for m in known
         )
