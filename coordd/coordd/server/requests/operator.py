@@ -137,6 +137,9 @@ class Operator:
         """Refuse a transfer that can't succeed, because each attempt pauses writes for an election timeout."""
         if self._health.is_down(target):
             raise ConflictError(f"server {name} is not responding; start it, or name another server")
+        if any(member.id == target and not (member.voter or member.promote) for member in self._node.members):
+            # The error is retryable, because autopilot may be about to promote a standby.
+            raise BusyError(f"server {name} is a standby or a learner, and only a voter can lead: name another server")
         replica = self._node.raft.replica
         healthy = replica.healthy_voters(replica.leading, now) if replica.leading else ()
         if all(progress.peer != target for progress in healthy):
