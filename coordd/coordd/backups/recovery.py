@@ -237,6 +237,10 @@ def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]
     warnings.append(
         "Fencing tokens that were issued after that may be issued again: reset systems that store the highest token."
     )
+    warnings.append(
+        "Indexes and etcd revisions are used again too, so a resumed watch may silently skip changes: after the"
+        " recovery, restart all programs that watch, and let them read their keys again."
+    )
     return tuple(warnings)
 
 

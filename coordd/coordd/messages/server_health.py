@@ -41,7 +41,7 @@ class Observation(NamedTuple):
     """What the leader knows of a server, or a server of itself. The defaults are a healthy server's."""
 
     silent_s: float = 0.0
-    """Seconds since the leader heard it, or infinity if this leader never has."""
+    """Seconds for which its next response is overdue, or infinity if this leader has never heard it."""
     is_resyncing: bool = False
     """Whether it has lost its state, or entries that it had acknowledged."""
     needs_snapshot: bool = False

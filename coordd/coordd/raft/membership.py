@@ -34,6 +34,7 @@ from coordd.raft.events import (
     ReplaceVoter,
 )
 from coordd.raft.output import Accepted, Refusal
+from coordd.raft.progress import ProgressState
 from coordd.raft.quorum import has_quorum
 from coordd.raft.replica import Leadership, Replica
 from coordd.types import Configuration, Member, ServerId
@@ -214,8 +215,12 @@ def request(r: Replica, event: ChangeRequested, now: float) -> Accepted | Refusa
         return Refusal.NO_STANDBY
     moved = event.change.server if isinstance(event.change, MoveServer) else None
     affects_quorum = new.voters != configuration.voters or moved in new.voters
-    if affects_quorum and not event.force and not _healthy_quorum(r, leading, new, now, moved):
-        return Refusal.UNHEARD if _health_unknown(r, leading, new, now) else Refusal.WOULD_LOSE_QUORUM
+    if not event.force and affects_quorum:
+        if not _healthy_quorum(r, leading, new, now, moved):
+            return Refusal.UNHEARD if _health_unknown(r, leading, new, now) else Refusal.WOULD_LOSE_QUORUM
+        receiving = [progress.peer for progress in leading.peers.values() if progress.state is ProgressState.SNAPSHOT]
+        if not _keeps_space(r, leading, new, now, excluded=receiving):
+            return Refusal.AWAITS_SNAPSHOT
     if r.settings.demotes_before_removal and not event.force:
         new = keep_departing(configuration, new)
     return _append(r, leading, new, now)
@@ -249,11 +254,15 @@ def _healthy_quorum(
     )
 
 
-def _keeps_space(r: Replica, leading: Leadership, new: Configuration, now: float) -> bool:
-    """Return False if the change would lose a quorum of servers with free disk space. If there is
-    no such quorum now, the change is allowed, since it may restore one."""
+def _keeps_space(
+    r: Replica, leading: Leadership, new: Configuration, now: float, excluded: Collection[ServerId] = ()
+) -> bool:
+    """Return False if the change would lose a quorum of servers with free disk space, not counting
+    `excluded`. If there is no such quorum now, the change is allowed, since it may restore one."""
 
     def takes_writes(server: ServerId) -> bool:
+        if server in excluded:
+            return False
         return server == r.me or (_responsive(r, leading, server, now) and not leading.peers[server].full)
 
     return has_quorum((new.voters,), takes_writes) or not has_quorum(r.voter_sets, takes_writes)

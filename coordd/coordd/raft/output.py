@@ -75,6 +75,7 @@ class Refusal(StrEnum):
     HAS_LOG = "this server has a log already"
     NO_STANDBY = "that server is not a standby, or has not caught up"
     LAST_VOTER = "the last voter can't be removed"
+    AWAITS_SNAPSHOT = "the remaining voters have no quorum without a voter that is still receiving a snapshot"
 
 
 class Accepted(msgspec.Struct, frozen=True):

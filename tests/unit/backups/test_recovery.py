@@ -173,6 +173,7 @@ def test_plan_names_hosts_and_commands_in_order(stopped: StoppedServer) -> None:
     assert "after entry 5 of term 3 is lost" in recovery.may_be_lost[0]
     assert "was made at or after" in recovery.may_be_lost[1]
     assert "Entries after 4 may never have been acknowledged" in recovery.may_be_lost[2]
+    assert "restart all programs that watch" in recovery.may_be_lost[-1]
 
 
 @pytest.mark.parametrize(

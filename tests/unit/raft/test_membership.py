@@ -286,6 +286,43 @@ def test_rule_71_removal_must_not_leave_a_quorum_of_full_disks(full: str, remove
     assert (change(cluster, remove(removed)).change is Refusal.WOULD_LOSE_QUORUM) is refused
 
 
+@pytest.mark.parametrize(
+    ("names", "receiving", "full", "removed", "waits"),
+    [
+        ("abc", "c", "", "b", True),
+        ("abc", "c", "", "a", True),
+        ("abcde", "d", "e", "b", True),
+        ("abc", "c", "", "c", False),
+        ("abc", "c", "", "bc", False),
+        ("abc", "bc", "", "b", False),
+        ("abcde", "e", "", "b", False),
+    ],
+)
+def test_rule_71_removal_waits_if_writes_would_depend_on_a_snapshot(
+    names: str, receiving: str, full: str, removed: str, waits: bool
+) -> None:
+    cluster, leader = with_leader(names)
+    leading = leader.replica.leading
+    assert leading is not None
+    for name in receiving:
+        leading.peers[sid(name)].await_snapshot()
+    for name in full:
+        leading.peers[sid(name)].priority = FULL
+    if waits:
+        assert change(cluster, remove(*removed)).change is Refusal.AWAITS_SNAPSHOT
+    assert isinstance(change(cluster, remove(*removed), force=waits).change, Accepted)
+
+
+@pytest.mark.parametrize("names", ["abc", "abcd", "abcde"])
+def test_rule_71_removal_of_a_dead_voter_waits_for_no_snapshot(names: str) -> None:
+    cluster, leader = with_leader(names)
+    cluster.isolate("b")
+    cluster.run(2 * T)
+    assert leader.replica.leading is not None
+    leader.replica.leading.peers[sid("c")].await_snapshot()
+    assert isinstance(change(cluster, remove("b")).change, Accepted)
+
+
 def test_rule_71_several_removals_are_checked_by_the_remaining_voters() -> None:
     cluster, _ = with_leader("abcde")
     cluster.isolate("d", "e")

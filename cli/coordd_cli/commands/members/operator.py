@@ -231,6 +231,7 @@ def add_peer(
     reply = call.link.request(body, Ok)
     done = f"{name} stands by" if standby else f"{name} is a learner of the cluster"
     call.render.done(done, name=name, index=reply.index)
+    _warn(call, reply)
 
 
 @raft.command("remove-peer")

@@ -86,12 +86,13 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
             return Decision(f"server {name} is not admitted: {obstacle}")
         earlier = [peer for peer in cluster.servers if peer.id == cluster.occupants[0].id]
         replaces = _unique_name(earlier[0], cluster)
+    request = _addition(here.member, earlier)
+    command = add_peer(here.member, replaces=replaces, standby=bool(earlier) and request.standby)
     if not cluster.admit:
         reason = "is not admitted automatically: autopilot's setting Admit is off"
     elif cluster.root_members is not None and name not in cluster.root_members:
         return Decision(f"server {name} is not a member of the root cluster")
     elif cluster.root_members is None and was_removed:
-        command = add_peer(here.member, replaces=replaces)
         return Decision(
             f"server {name} was removed from this cluster: stop it. If that was a mistake, type `{command}` instead"
         )
@@ -100,8 +101,7 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
     elif obstacle := _obstacle(earlier[0].name if earlier else name, earlier, cluster):
         reason = f"is not admitted yet: {obstacle}"
     else:
-        return Decision("", _addition(here.member, earlier))
-    command = add_peer(here.member, replaces=replaces)
+        return Decision("", request)
     return Decision(f"server {name} {reason}. To add it now, type `{command}`")
 
 

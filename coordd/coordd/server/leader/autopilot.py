@@ -170,7 +170,11 @@ def _report_pending_removal(
     for server in voters:
         due = REPLACED_S if server.followed else DEAD_S
         if MIN_SILENCE <= server.silent < due and not standbys and settings.cleanup_dead_servers:
-            after = f"after {span(due)}" + ("" if server.followed else ", or a minute after another voter has joined")
+            after = f"after {span(due)}"
+            if not server.followed:  # a new leader does not know which voter has joined as a replacement
+                command = shell_command("coordctl operator raft remove-peer {}", server.name)
+                after += ", or a minute after another voter has joined under this leader"
+                after += f"; if another voter has already replaced it, run `{command}`"
             yield Advice(f"{server.name} has been silent for {span(server.silent)}: it is removed {after}")
 
 

@@ -55,6 +55,17 @@ def _standby_not_ready(standbys: Iterable[ServerId]) -> BusyError:
     )
 
 
+def _role_warnings(new: Member, replaced: Member | None) -> tuple[str, ...]:
+    """Return a warning if a new server does not take over the role of the member that it replaces."""
+    if replaced is None:
+        return ()
+    if replaced.voter and not new.promote:
+        return (f"{replaced.name} remains a voter, because a server with --learner never takes a voter's place",)
+    if replaced.standby and not replaced.promote and new.promote:
+        return (f"{replaced.name} was a standby, but {new.name} becomes an additional voter: --standby was not given",)
+    return ()
+
+
 class MembershipRequests:
     def __init__(
         self,
@@ -331,6 +342,8 @@ class MembershipRequests:
                 raise NotFoundError(answer.value)
             if answer in (Refusal.BUSY, Refusal.TRANSFERRING, Refusal.NOT_READY, Refusal.UNHEARD):
                 raise BusyError(f"{answer.value}: try again")
+            if answer is Refusal.AWAITS_SNAPSHOT:
+                raise BusyError(f"{answer.value}: try again once `coordctl operator autopilot` shows it as healthy")
             if answer is Refusal.CHANGE_PENDING:
                 raise BusyError(answer.value)
             raise ConflictError(answer.value)
@@ -390,7 +403,8 @@ class MembershipRequests:
             configuration = self._committed()
             return configuration is not None and configuration.member(server) is not None
 
-        self._pending.add(PendingReply(adding.waiter, added, lambda: wire.Ok(0, text), self._lost()))
+        reply = wire.Ok(0, text, warnings=_role_warnings(member, old))
+        self._pending.add(PendingReply(adding.waiter, added, lambda: reply, self._lost()))
         return True
 
     def _lost(self) -> Callable[[], bool]:

@@ -271,7 +271,8 @@ class HealthWatch:
         else:  # entries leave the memory only when many bytes have followed them
             size = math.inf if due > match else 0
         return Observation(
-            silent_s=now - progress.contact,
+            # An idle follower responds only once per heartbeat.
+            silent_s=max(0.0, now - progress.contact - replica.settings.heartbeat_interval),
             is_resyncing=progress.resyncing or progress.stateless,
             needs_snapshot=progress.state is ProgressState.SNAPSHOT,
             trailing_entries=due - match,

@@ -44,12 +44,13 @@ def is_in_contact(name: str, cluster_name: str) -> str:
     )
 
 
-def add_peer(member: Member, *, replaces: bool | str) -> str:
+def add_peer(member: Member, *, replaces: bool | str, standby: bool = False) -> str:
     """Return the command that adds this server. `replaces` is the member that it replaces, or True
     for the member of the same name."""
     replaced = " --replaces {}" if replaces else ""
+    role = " --standby" if standby else ""
     return shell_command(
-        "coordctl operator raft add-peer {}" + replaced + " --raft {} --client {} --public-key '{}'",
+        "coordctl operator raft add-peer {}" + replaced + " --raft {} --client {} --public-key '{}'" + role,
         member.name,
         *([member.name if replaces is True else replaces] if replaces else []),
         member.raft_address,
@@ -101,7 +102,7 @@ def next_step(
     earlier = next((member for member in by_id.values() if member.name == name), None)
     occupant = next((member for member in by_id.values() if member.raft_address == raft_address), None)
     if earlier is None and occupant is not None:
-        replace = add_peer(own, replaces=unique_name(occupant, by_id.values()))
+        replace = add_peer(own, replaces=unique_name(occupant, by_id.values()), standby=bool(occupant.standby))
         return f"this server has the address of the member {occupant.name}: if that one is lost, `{replace}`"
     if earlier is None:
         add = f"`{add_peer(own, replaces=False)}`"
@@ -109,7 +110,7 @@ def next_step(
             return f"this server is not a member of the cluster of {', '.join(_names(by_id.values()))}: {add} adds it"
         bootstrap = "" if settings.join else "`coordctl operator raft bootstrap` creates one, "
         return f"this server belongs to no cluster yet: {bootstrap}{add} adds it to another"
-    replace = f"`{add_peer(own, replaces=True)}`"
+    replace = f"`{add_peer(own, replaces=True, standby=bool(earlier.standby))}`"
     if (earlier.raft_address, earlier.public_key) == (raft_address, public_key):
         return f"the cluster expects the data that {name} had before: if it is lost, {replace}"
     return (

@@ -59,7 +59,15 @@ def newer_members(reply: Servers, cluster_id: str, committed: Index) -> list[Mem
 
 def _members_in(reply: Servers) -> list[Member]:
     return [
-        Member(s.id, s.raft_address, s.client_address, s.public_key, s.voter, next_key=s.next_key or UNSET)
+        Member(
+            s.id,
+            s.raft_address,
+            s.client_address,
+            s.public_key,
+            s.voter,
+            standby=s.standby or UNSET,
+            next_key=s.next_key or UNSET,
+        )
         for s in reply.servers[:MAX_VOUCHED]
     ]
 

@@ -76,6 +76,7 @@ def test_dead_voter_is_removed_after_another_has_joined_or_after_days() -> None:
     assert change(*others, server("c", silent=REPLACED_S, followed=True)) == RemoveServers((sid("c"),))
     assert change(*others, server("c", silent=REPLACED_S)) is None
     assert "after 3 days" in advice_text(*others, server("c", silent=REPLACED_S))
+    assert "`coordctl operator raft remove-peer c`" in advice_text(*others, server("c", silent=REPLACED_S))
     assert change(*others, server("c", silent=DEAD_S)) == RemoveServers((sid("c"),))
 
 

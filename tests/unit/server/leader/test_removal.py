@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from coordd.errors import BusyError
 from coordd.messages.client import Ok, RemoveServersRequest
 from tests.support.server.builders import expect, hello, key, sid
 from tests.support.server.harness import MakeServer, RequestHarness, code, member, request_and_wait, text
@@ -50,6 +51,14 @@ def test_removal_of_a_standby_promotes_nobody_and_warns_of_nothing(server: Reque
     add_standbys(server, "s4", "s5")
     assert remove(server, "s4").warnings == ()
     assert names(server, voters=True) == ["s1", "s2", "s3"]
+
+
+def test_removal_beside_a_snapshot_gets_a_refusal_that_clients_retry(server: RequestHarness) -> None:
+    leading = server.node.raft.replica.leading
+    assert leading is not None
+    leading.peers[server.peers[1]].await_snapshot()
+    reply = server.request(RemoveServersRequest(("s2",)))
+    assert (code(reply), "receiving a snapshot" in text(reply)) == (BusyError.code, True)
 
 
 def test_fourth_voter_is_not_succeeded(make_server: MakeServer) -> None:

@@ -8,6 +8,7 @@ import pytest
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.peer import RaftMessage
 from coordd.raft.events import AddServer, ChangeRequested, ReplaceVoter
+from coordd.raft.timing import Timing
 from coordd.server.consensus.disk_space import without_space
 from coordd.server.leader.autopilot import DEAD_S, MIN_SILENCE, REPLACED_S
 from tests.support.server import harness as support
@@ -30,6 +31,19 @@ def test_silent_server_is_not_healthy(tmp_path: Path) -> None:
     assert (report.healthy, report.failure_tolerance, fixture.health()) == (False, 0, [True, False, True])
     assert report.servers[1].stable_ms == 0
     assert report.servers[1].contact_ms >= 1_000
+
+
+def test_standby_replaces_a_dead_voter_with_a_slow_heartbeat(tmp_path: Path) -> None:
+    fixture = HealthFixture(tmp_path, 3)
+    replica, dead = fixture.node.raft.replica, fixture.peers[0]
+    replica.settings = msgspec.structs.replace(replica.settings, heartbeat_interval=0.5)
+    replica.timing = Timing(2.5, 2.5, 0.5)
+    standby = msgspec.structs.replace(member(sid("s4"), voter=False), standby=True)
+    fixture.node.change(ChangeRequested(AddServer(standby)), fixture.now)
+    fixture.run_for(2)
+    fixture.run_for(11, dead)
+    assert fixture.health() == [True, False, True, True]
+    assert fixture.watch.advice(fixture.now)[0].change == ReplaceVoter(dead, standby.id)
 
 
 def test_server_without_space_is_unhealthy_and_replaced_by_a_standby(

@@ -1,5 +1,6 @@
 """Tests that no two members keep one address, and that a shared name selects no member."""
 
+import dataclasses
 from typing import Any
 
 import msgspec
@@ -11,15 +12,19 @@ from coordd.messages.client import (
     AddServerRequest,
     ChangeKeyRequest,
     MoveServerRequest,
+    Ok,
     RemoveServersRequest,
+    Servers,
+    ServersRequest,
     TransferRequest,
 )
 from coordd.messages.reports import RootView
 from coordd.server.leader.auto_join import Decision, Membership, decide_admission
 from coordd.server.leader.autopilot import Server
 from coordd.server.members.bootstrap_advice import next_step
+from coordd.server.members.server_discovery import newer_members
 from coordd.types import Member
-from tests.support.server.builders import hello, key, sid
+from tests.support.server.builders import expect, hello, key, sid
 from tests.support.server.harness import RequestHarness, code, request_and_wait, run_until, text, upgrade
 from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
 
@@ -55,12 +60,13 @@ def ask_to_join(server: RequestHarness, new: Member, cluster_id: str = "") -> st
     return "".join(server.autopilot.admissions.reasons)
 
 
-def add(server: RequestHarness, new: Member, **fields: Any) -> None:
+def add(server: RequestHarness, new: Member, **fields: Any) -> Ok:
     number = server.send(addition(new, **fields))
     shake_hands(server, new)
     run_until(server, lambda: bool(server.replies.to(number)))
     assert server.codes(number) == ["Ok"], server.replies.to(number)
     server.advance(0.5)
+    return expect(Ok, server.replies.to(number)[0])
 
 
 # --- new servers ---
@@ -134,6 +140,36 @@ def test_add_peer_at_a_members_address_must_replace_it(leader: RequestHarness, n
 def test_new_server_logs_the_command_that_replaces_the_member_at_its_address(leader: RequestHarness) -> None:
     members = [at(sid("s7"), "10.0.0.1"), at(sid("s8"), "10.0.0.8")]
     assert "add-peer s1 --replaces s7 --raft" in next_step(leader.settings, leader.me, key("s1"), "", members)
+
+
+@pytest.mark.parametrize("name", ["s4", "s5"])
+@pytest.mark.parametrize("is_joining", [False, True])
+def test_advised_replacement_of_a_standby_is_a_standby(leader: RequestHarness, name: str, is_joining: bool) -> None:
+    """The new server has the standby's name, or only its address. The leader and the new server both advise."""
+    leader.write(SetAutopilot(Autopilot(), admit=False))
+    old, new = at(sid("s4"), "10.0.0.1"), at(sid(name, 9), "10.0.0.1")
+    members = [each for each in leader.node.members if each.id != leader.me]
+    leader.links.unreachable.add(old.id)
+    enter(leader, old, standby=True, promote=is_joining)
+    servers = [Server(old.id, voter=False, standby=True, joining=is_joining, silent=11.0)]
+    cluster = Membership("c1", False, servers, (), None, [old] if name != old.name else [])
+    decision = decide_admission(JoinRequest(new, "", 1, 7), cluster)
+    assert decision is not None
+    listed = newer_members(expect(Servers, leader.request(ServersRequest())), "", 0)
+    members += [each for each in listed or () if each.id == old.id]
+    own_settings = dataclasses.replace(leader.settings, name=name)
+    logged = next_step(own_settings, new.id, new.public_key, "", members)
+    for line in (decision.text, logged):
+        assert ("--replaces s4" in line, "--standby`" in line) == (True, not is_joining), line
+
+
+def test_replacement_that_changes_the_role_gets_a_warning(leader: RequestHarness) -> None:
+    enter(leader, at(sid("s4"), "10.0.0.4"), standby=True)
+    assert add(leader, at(sid("s5"), "10.0.0.5"), replaces="s4", standby=True).warnings == ()
+    (warning,) = add(leader, at(sid("s6"), "10.0.0.6"), replaces="s5").warnings
+    assert "s5 was a standby, but s6 becomes an additional voter" in warning
+    (warning,) = add(leader, at(sid("s7"), "10.0.0.7"), replaces="s2", learner=True).warnings
+    assert "s2 remains a voter" in warning
 
 
 # --- moves ---

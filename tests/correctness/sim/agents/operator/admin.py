@@ -57,6 +57,8 @@ class Admin:
         """The servers that the operator has decided to remove."""
         self.old_voters = 0
         """The number of voters when the procedure began."""
+        self.highest_min_quorum = 0
+        """The highest `MinQuorum` that the operator has set. A restore may bring back any earlier value."""
         self.token_file = site.directory / "root.token"
         self.join_token_file = site.directory / "join.token"
         self.backup_file = site.directory / "backup.snap"
@@ -118,6 +120,7 @@ class Admin:
         self.follow_advice_until(lambda: self.attempt(line, on), f"`{line}` succeeds")
 
     def configure_autopilot(self, **changes: Any) -> None:
+        self.highest_min_quorum = max(self.highest_min_quorum, changes.get("min_quorum", 0))
         seeds = [seed for host in self.voters for seed in self.site.join_addresses(host)]
         with BlockingClient(self.site.loop, seeds, token=self.token) as client:
             info = client.read(GetAutopilot()).value

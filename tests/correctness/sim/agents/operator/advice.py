@@ -217,6 +217,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^coordctl: (no leader was elected|no response( from the leader)?) before the deadline": try_again,
     r"^coordctl: leadership was lost (before the change was known to be committed|to another server)": try_again,
     r"^coordctl: server \w+ has not completed a handshake": try_again,
+    r"^coordctl: server \w+ is a standby or a learner, and only a voter can lead": nothing,
     r"^coordctl: server \w+ is a member already; name it with --replaces": nothing,
     r"^coordctl: (no server \S+ in the configuration|server \w+ is already the leader)": nothing,
     r"^coordctl: (another membership change is under way|server \w+ is already being added)": try_again,

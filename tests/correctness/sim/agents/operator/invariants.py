@@ -9,8 +9,8 @@
 
 `Admin.verify` checks that the agent works whichever voter leads, and that no write is lost.
 `Admin.check_dns` checks that each host's service is in the DNS of every agent, under the host's name.
-`procedures.py` checks that healthy standbys take the places of removed voters, and that the cluster
-serves after `can-stop` has allowed a stop.
+`procedures.py` checks that healthy standbys take the places of removed voters, that removals and
+replacements add no voter, and that the cluster serves after `can-stop` has allowed a stop.
 
 **The exemption.** Released settings can't tell a first start from a lost disk. So servers with
 `expect` may bootstrap again, and their cluster may be open, if no server of the real cluster could

@@ -9,8 +9,8 @@ from tests.correctness.sim.agents.operator.site import Host
 
 NAMES = ("alpha", "beta", "gamma", "delta", "echo", "foxtrot", "golf", "hotel", "india", "juliett", "kilo", "lima")
 MAX_SERVERS = 6
-_AUTOPILOT = {"last_contact_ms": 1000, "stabilization_ms": 5000}
-"""The first suits the long heartbeat interval, and the second saves virtual time."""
+_AUTOPILOT = {"stabilization_ms": 5000}
+"""A short stabilization time saves virtual time."""
 _STABLE_S = 7.0
 
 
@@ -115,6 +115,13 @@ def _remove_peers(admin: Admin, names: Sequence[str]) -> None:
     if not site.run_until(lambda: len(admin.voters) >= expected, 2 * _STABLE_S):
         left = f"{len(admin.voters)} voters beside {len(admin.standbys)} healthy standbys"
         raise admin.give_up("remove-peer", f"left {left}, instead of {expected}")
+    _require_no_more_voters(admin, voters)
+
+
+def _require_no_more_voters(admin: Admin, before: int) -> None:
+    """Check that the number of voters has not grown, except to reach `MinQuorum`."""
+    if len(admin.voters) > max(before, admin.highest_min_quorum):
+        raise admin.give_up("the procedure", f"left {len(admin.voters)} voters, instead of {before}")
 
 
 def renew(admin: Admin) -> None:
@@ -137,6 +144,8 @@ def replace(admin: Admin) -> None:
     if admin.standbys == [new] and admin.rng.happens(0.7):
         admin.follow_advice_until(lambda: len(admin.voters) >= admin.old_voters, "a standby has taken the place")
         admin.settle()
+    if new.ip == dead.ip:  # at another address, the new server is an addition
+        _require_no_more_voters(admin, admin.old_voters)
     admin.verify()
     _remove_dead(admin, dead)
 
@@ -152,6 +161,7 @@ def move(admin: Admin) -> None:
     _stop_safely(admin, host)
     _start_at(admin, host, admin.site.new_ip())
     admin.settle()
+    _require_no_more_voters(admin, admin.old_voters)
 
 
 def move_to_dead_address(admin: Admin) -> None:
@@ -244,6 +254,18 @@ def wipe(admin: Admin) -> None:
     site.network.reconnect(links)
     _undo_exempt_bootstrap(admin)
     admin.settle()
+    _require_no_more_voters(admin, admin.old_voters)
+
+
+def wipe_beside_standby(admin: Admin) -> None:
+    """Lose a voter's disk, and start that server only after a standby has taken its place."""
+    host = admin.rng.choice(admin.voters)
+    _lose_disks(admin, [host])
+    admin.follow_advice_until(lambda: len(admin.voters) >= admin.old_voters, "a standby has taken the place")
+    admin.site.start(host)
+    _undo_exempt_bootstrap(admin)
+    admin.settle()
+    _require_no_more_voters(admin, admin.old_voters)
 
 
 def _undo_exempt_bootstrap(admin: Admin) -> None:
@@ -364,6 +386,7 @@ PROCEDURES: Procedures = {
     restore: (1, lambda admin: True),
     cut_power: (2, lambda admin: True),
     wipe: (4, _can_lose_one),
+    wipe_beside_standby: (3, lambda admin: _can_lose_one(admin) and bool(admin.standbys)),
     outrun_the_others: (8, lambda admin: _can_lose_one(admin) and admin.site.hosts[0].process.settings.expect == 1),
     lose_majority: (3, lambda admin: len(admin.site.hosts) > 1),
     lose_oldest_voters: (6, lambda admin: _can_lose_one(admin) and len(admin.site.hosts) > 3),
