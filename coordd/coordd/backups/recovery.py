@@ -109,7 +109,7 @@ class Plan(msgspec.Struct, frozen=True):
 def inspect_server(config: Path) -> DirectoryContent:
     """Read the data directory of the stopped server with this configuration file, without changing
     it. Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
-    kind = GroupSettings if config.resolve().parents[1].name == DIRECTORY else ServerSettings
+    kind = GroupSettings if config.resolve().parent.parent.name == DIRECTORY else ServerSettings
     settings = load(kind, config)
     directory = settings.data_dir
     if not is_directory(directory):

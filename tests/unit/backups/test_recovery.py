@@ -10,7 +10,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.recovery import DirectoryContent, Survivor, force_new_cluster, inspect_server, plan
-from coordd.errors import ConflictError, CoorddError, InUseError, InvalidError, NotFoundError
+from coordd.errors import ConfigError, ConflictError, CoorddError, InUseError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
 from coordd.messages.query import ResolveToken, TokenRules
@@ -67,6 +67,11 @@ def stopped(tmp_path: Path) -> StoppedServer:
 
 
 # --- inspection ---
+
+
+def test_missing_configuration_in_the_root_directory_is_a_config_error() -> None:
+    with pytest.raises(ConfigError):
+        inspect_server(Path("/no-such-server.toml"))
 
 
 def test_inspection_reports_the_contents_and_changes_nothing(stopped: StoppedServer) -> None:
