@@ -61,8 +61,9 @@ def _role_warnings(new: Member, replaced: Member | None) -> tuple[str, ...]:
         return ()
     if replaced.voter and not new.promote:
         return (f"{replaced.name} remains a voter, because a server with --learner never takes a voter's place",)
-    if replaced.standby and not replaced.promote and new.promote:
-        return (f"{replaced.name} was a standby, but {new.name} becomes an additional voter: --standby was not given",)
+    if new.promote and not (replaced.voter or replaced.promote or replaced.is_departing):
+        role = "standby" if replaced.standby else "learner"
+        return (f"{replaced.name} was a {role}, but {new.name} becomes an additional voter: --{role} was not given",)
     return ()
 
 

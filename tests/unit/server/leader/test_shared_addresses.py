@@ -170,6 +170,9 @@ def test_replacement_that_changes_the_role_gets_a_warning(leader: RequestHarness
     assert "s5 was a standby, but s6 becomes an additional voter" in warning
     (warning,) = add(leader, at(sid("s7"), "10.0.0.7"), replaces="s2", learner=True).warnings
     assert "s2 remains a voter" in warning
+    enter(leader, at(sid("s8"), "10.0.0.8"))
+    (warning,) = add(leader, at(sid("s9"), "10.0.0.9"), replaces="s8").warnings
+    assert "s8 was a learner, but s9 becomes an additional voter: --learner" in warning
 
 
 # --- moves ---
