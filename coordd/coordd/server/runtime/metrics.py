@@ -32,8 +32,6 @@ class ServerMetrics:
     """How often the whole state file was read again without finding damage."""
     scrub_age_seconds: float = 0.0
     """Time since the state was last verified completely, by a scrub or when it was opened."""
-    archiver_polls: int = 0
-    """Requests of `coordctl backup follow` that this server has accepted as the leader."""
     digests_compared: int = 0
     digests_differed: int = 0
     """Number of indexes at which another server's state differed from this one's."""
@@ -77,6 +75,8 @@ class ServerMetrics:
     """Duration of the last write if the disk is slow, or 0."""
     durations: dict[str, Latency] = field(default_factory=dict)
     """The sources of the histograms, by metric. Each component adds its own."""
+    archiver_polls: int = 0
+    """Requests of `coordctl backup follow` that this server has accepted as the leader."""
 
     def values(self) -> dict[str, int | float]:
         return {name: getattr(self, name) for name in self.__slots__ if name != "durations"}
