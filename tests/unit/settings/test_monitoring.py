@@ -142,9 +142,9 @@ def test_new_target_label_is_not_missing_data(tmp_path: Path) -> None:
     promtool_test(tmp_path, [before, *scraped({}, {"instance": "h1", "cluster": "new"})], [firing(10, [])])
 
 
-def leader_series(cluster: str, values: Mapping[str, str]) -> list[dict[str, str]]:
-    """Return the input series of a cluster's only server. `values` is in promtool's notation."""
-    target = {"job": "coordd-servers", "instance": "h1", "cluster": cluster, "name": "a"}
+def leader_series(cluster: str, values: Mapping[str, str], server: str = "a") -> list[dict[str, str]]:
+    """Return the input series of one server. `values` is in promtool's notation."""
+    target = {"job": "coordd-servers", "instance": "h1", "cluster": cluster, "name": server}
     return [
         {"series": selector(name, labels | target), "values": text}
         for (name, labels), text in zip(map(parse, values), values.values(), strict=True)
@@ -198,6 +198,20 @@ def test_hourly_backups_are_overdue_after_three_hours_and_need_no_archiver(tmp_p
     checks = [firing(180, [], name), firing(190, [name | {"cluster": "a", "backups": "hourly"}], name)]
     checks.append(firing(190, [], {"alertname": "CoorddArchiverStopped"}))
     promtool_test(tmp_path, leader_series("a", values), checks)
+
+
+@pytest.mark.needs("promtool")
+def test_election_and_upgrade_do_not_raise_the_archiver_alert(tmp_path: Path) -> None:
+    """The leadership moves from a to b in minute 10. In an upgrade, b has no counter until minute 20."""
+    polls = {"elected": "0x10 60+60x29", "upgraded": "_x20 0+60x20", "stopped": "0x40"}
+    series = []
+    for cluster, later in polls.items():
+        a = {"coordd_archiver_polls_total": "0+60x10 600x29", "coordd_info role=leader": "1x9 stale"}
+        b = {"coordd_archiver_polls_total": later, "coordd_info role=leader": "_x10 1x30"}
+        series += leader_series(cluster, a) + leader_series(cluster, b, "b")
+    name = {"alertname": "CoorddArchiverStopped"}
+    checks = [firing(minute, [name | {"cluster": "stopped"}] * (minute >= 12), name) for minute in range(30)]
+    promtool_test(tmp_path, series, checks)
 
 
 def test_each_rule_has_a_case_with_the_labels_that_its_annotations_use() -> None:

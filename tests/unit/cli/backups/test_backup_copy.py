@@ -130,8 +130,9 @@ def test_no_backup_is_recorded_while_a_log_fails(cli: Cli, server: SmallCluster,
 @pytest.mark.extended
 def test_manual_expires_only_old_copies(cli: Cli, backup: Path, tmp_path: Path) -> None:
     def run_from_manual(verb: str) -> None:
-        manual = (Path(__file__).parents[4] / "docs/backup.md").read_text()
+        manual = (Path(__file__).parents[4] / "docs/backup.md").read_text().replace("\\\n", "")
         (line,) = re.findall(rf"^.*rclone --config \S+ {verb} .*$", manual, re.MULTILINE)
+        line = line.replace("--max-age 2d", "")  # as the manual advises if no backup is that recent
         subprocess.run(["sh", "-c", re.sub("/etc/coordd|~", str(tmp_path), line)], check=True)
 
     for days in (2, 29):  # the first backup is then 31 days old
