@@ -5,13 +5,13 @@ backup hosts. So all logs are read. Whatever suggests that later writes existed 
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from glob import escape
 from pathlib import Path
 from typing import NamedTuple
 
 from coordd.backups.archive_file import Meta
-from coordd.backups.log_file import Extent, extent_of, log_of
+from coordd.backups.log_file import Extent, extent_of, first_entry, log_of
 from coordd.errors import InvalidError, NotFoundError
 from coordd.processes.file_access import is_directory
 from coordd_cli.backups.clusters import cluster_of, group_in
@@ -59,12 +59,38 @@ def _warn_of_uploads(directory: Path, warn: Callable[[str], None]) -> None:
             warn(f"the interrupted upload {upload} is not used: if it is complete, rename it to {upload.stem}")
 
 
-def _require_no_later_upload(best: Coverage, coverages: list[Coverage]) -> None:
+def later_upload(best: Coverage, coverages: list[Coverage]) -> str:
+    """Return a message if an interrupted upload reaches further than `best`, or else ""."""
     for log in (coverage.log for coverage in coverages):
         if (index := extent_of(upload := Path(f"{log}{UPLOAD}")).last_index) > best.last_index:
-            raise InvalidError(
+            return (
                 f"the interrupted upload {upload} has the latest writes, up to index {index}: rename it to {log.name}"
             )
+    return ""
+
+
+def later_orphaned_logs(best: Coverage, coverages: list[Coverage], group: str) -> Iterator[tuple[Path, str]]:
+    """Yield each log that reaches further than `best` but is not among `coverages`, with a message."""
+    known = {coverage.log for coverage in coverages}
+    ends = f"writes after index {best.last_index}"
+    for log in sorted({log for parent in {log.parent for log in known} for log in parent.glob("state-*.log")} - known):
+        if log.stem.partition("@")[2] == group:
+            extent = extent_of(log)
+            if extent.start and extent.start.cluster == best.meta.cluster_id and extent.last_index > best.last_index:
+                yield log, f"{log} reaches index {extent.last_index}, but lacks its backup: {ends} are missing"
+
+
+def shifted_logs(logs: Iterable[Path]) -> dict[Path, str]:
+    """Return the logs that begin with another log's first entry under a lower index, each with a message.
+    After overlapping saves, archivers up to 0.6.0 wrote such logs, with valid checksums."""
+    firsts = {log: first for log in logs if (first := first_entry(log))}
+    highest = {(first.term, first.entry): first.index for first in sorted(firsts.values())}
+    return {
+        log: f"{log} has entries under wrong indexes, so a state that is rebuilt from it may lack writes:"
+        " move it away, and save a new backup"
+        for log, first in firsts.items()
+        if first.index < highest[first.term, first.entry]
+    }
 
 
 def highest_index(source: Path) -> int:
@@ -112,7 +138,8 @@ def latest_of(
             raise NotFoundError(f"there is no backup of the group {group}")
         raise InvalidError(f"{backups[-1]} is damaged or unreadable, and there is no intact backup")
     best = furthest(coverages)
-    _require_no_later_upload(best, coverages)
+    if upload := later_upload(best, coverages):
+        raise InvalidError(upload)
     errors = {file: f"{file} is damaged or unreadable" for file, meta in metas.items() if meta is None and not group}
     errors |= {coverage.file: coverage.extent.error for coverage in coverages if coverage.extent.error}
     for file, error in errors.items():
@@ -139,12 +166,8 @@ def _missing_writes(best: Coverage, coverages: list[Coverage], group: str) -> st
     for coverage in coverages:
         if (index := coverage.extent.mark[0]) > best.last_index:
             return f"{coverage.log} is an incomplete copy of a log that reached index {index}: {ends} are missing"
-    known = {coverage.log for coverage in coverages}
-    for log in sorted({log for parent in {log.parent for log in known} for log in parent.glob("state-*.log")} - known):
-        if log.stem.partition("@")[2] == group:
-            extent = extent_of(log)
-            if extent.start and extent.start.cluster == best.meta.cluster_id and extent.last_index > best.last_index:
-                return f"{log} reaches index {extent.last_index}, but lacks its backup: {ends} are missing"
+    if orphan := next(later_orphaned_logs(best, coverages, group), None):
+        return orphan[1]
     for coverage in coverages:
         if coverage.last_index < best.last_index and coverage is not coverages[-1]:
             continue

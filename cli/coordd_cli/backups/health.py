@@ -7,11 +7,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from coordd.backups.archive_file import Meta
-from coordd.backups.log_file import LoggedEntry, log_of, mark_of, read_entries
+from coordd.backups.log_file import LoggedEntry, first_entry, log_of, mark_of, read_entries
 from coordd.errors import CoorddError, InvalidError, NotFoundError
 from coordd.processes.file_access import exists
 from coordd_cli.backups.clusters import group_in
-from coordd_cli.backups.coverage import Coverage, backups_in, coverage_of
+from coordd_cli.backups.coverage import (
+    Coverage,
+    backups_in,
+    coverage_of,
+    furthest,
+    later_orphaned_logs,
+    later_upload,
+    shifted_logs,
+)
 from coordd_cli.backups.files import kept_in, opened, wrap_os_errors
 from coordd_cli.backups.follower_lock import lock_path
 
@@ -67,7 +75,7 @@ def check_directory(directory: Path, warn: Callable[[str], None]) -> tuple[list[
     with wrap_os_errors(f"the backups in {directory} can't be read"):
         if not (files := backups_in(directory, warn)):
             raise NotFoundError(f"there is no backup of `backup save --keep` in {directory} or its subdirectories")
-        for file in files:
+        for file in reversed(files):  # once a backup has a log, the log before it has stopped growing
             try:
                 with opened(file) as backup:
                     meta, missing = backup.first.meta, backup.missing()
@@ -79,12 +87,14 @@ def check_directory(directory: Path, warn: Callable[[str], None]) -> tuple[list[
                 problems.append(f"{file} is a partial backup: it lacks the keys of group {', '.join(missing)}")
             for group, coverage in coverages_of(file, meta).items():
                 start = coverage.extent.start
-                clusters[group, coverage.meta.cluster_id or (start.cluster if start else "")].append(coverage)
+                clusters[group, coverage.meta.cluster_id or (start.cluster if start else "")].insert(0, coverage)
         for (group, _), coverages in clusters.items():
-            problems += [*_damage(coverages), *_gaps(coverages, group), *_conflicts(coverages)]
+            problems += [*_damage(coverages), *_gaps(coverages, group), *_unusable(coverages, group)]
+            problems += shifted_logs(coverage.log for coverage in coverages).values() or _conflicts(coverages)
             if not group and (stalled := stalled_archiver(coverages[-1].file.parent, coverages[-1].meta)):
                 problems.append(stalled)
-    return [coverage for (group, _), coverages in clusters.items() if not group for coverage in coverages], problems
+    roots = (coverages for (group, _), coverages in reversed(clusters.items()) if not group)
+    return [coverage for coverages in roots for coverage in coverages], problems
 
 
 def _damage(coverages: list[Coverage]) -> Iterator[str]:
@@ -111,12 +121,22 @@ def _gaps(coverages: list[Coverage], group: str) -> Iterator[str]:
             is_advancing = _is_advancing(coverage.log)
 
 
+def _unusable(coverages: list[Coverage], group: str) -> Iterator[str]:
+    """Yield the files with later writes that a restore can't use."""
+    best = furthest(coverages)
+    if upload := later_upload(best, coverages):
+        yield upload
+    for log, message in later_orphaned_logs(best, coverages, group):
+        backup = log.with_name(log.stem.partition("@")[0])
+        if not any(exists(backup.with_suffix(suffix)) for suffix in (".snap", ".partial")):  # or it was just saved
+            yield message
+
+
 def _conflicts(coverages: list[Coverage]) -> Iterator[str]:
-    """Compare each log's first entry with the logs that overlap it. After overlapping saves, versions up to
-    0.6.0 could store entries under wrong indexes, with valid checksums."""
+    """Compare each log's first entry with the logs that overlap it."""
     firsts = defaultdict[int, list[tuple[Path, LoggedEntry]]](list)
     for coverage in coverages:
-        if first := next(_intact_entries(coverage.log), None):
+        if first := first_entry(coverage.log):
             firsts[first.index].append((coverage.log, first))
     for coverage in coverages:
         for entry in _intact_entries(coverage.log):

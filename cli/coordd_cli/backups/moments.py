@@ -30,6 +30,7 @@ from coordd_cli.backups.coverage import (
     furthest,
     latest_of,
     saved_after,
+    shifted_logs,
     warn_if_log_continues,
 )
 from coordd_cli.backups.files import name_invalid, opened, wrap_os_errors
@@ -235,7 +236,11 @@ class _Rebuild:
     ) -> Archive:
         spool = self._stack.enter_context(synced_file.temporary())
         with tempfile.TemporaryDirectory() as work, progress.phase("replaying the log"):
-            return state_at(moment, backup, archive, Path(work), spool, self._commits, group, complete_at)
+            state = state_at(moment, backup, archive, Path(work), spool, self._commits, group, complete_at)
+        shifted = shifted_logs(log_of(file, group) for file in self._backups)
+        if state.meta.index > archive.meta.index and (warning := shifted.get(log_of(backup))):
+            self._call.render.note(f"warning: {warning}")
+        return state
 
 
 def _describe(group: str) -> str:

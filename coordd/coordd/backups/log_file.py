@@ -231,6 +231,14 @@ def read_entries(path: Path) -> Iterator[LoggedEntry]:
         yield from _entries(file, path)
 
 
+def first_entry(path: Path) -> LoggedEntry | None:
+    """Return the first entry of a log, or None if the log is missing, empty or damaged."""
+    try:
+        return next(read_entries(path), None)
+    except (InvalidError, OSError):
+        return None
+
+
 def extent_of(path: Path) -> Extent:
     """Read a whole log, which may be missing, damaged or growing."""
     start, index, time, mark, error = None, 0, 0, (0, 0), ""

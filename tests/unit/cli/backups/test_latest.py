@@ -7,10 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordd.backups.archive_file import ArchiveWriter
-from coordd.backups.log_file import BackupLog, Start, log_of, mark_of
+from coordd.backups.archive_file import ArchiveWriter, Meta
+from coordd.backups.log_file import BackupLog, Start, log_of, mark_of, read_entries
 from coordd.errors import CoorddError, InvalidError
 from coordd.messages.command import KvPut
+from coordd_cli.backups.coverage import Coverage
+from coordd_cli.backups.health import check_directory, coverages_of
 from coordd_cli.backups.moments import opened_offline
 from coordd_cli.call import UsageError
 from tests.support.state.exported import export_of
@@ -55,6 +57,10 @@ def restored(source: Path, at: str = "latest", cluster: str = "") -> tuple[int, 
     return int(key.value), "\n".join(note for note in notes if "all writes up to" not in note)
 
 
+def problems(directory: Path) -> str:
+    return "\n".join(check_directory(directory, lambda _: None)[1])
+
+
 @pytest.mark.parametrize("spans", [[(0, 3), (2, 5)], [(0, 5), (2, 3)], [(0, 5), (2, 2)], [(0, 1), (3, 5)]])
 def test_furthest_log_is_used(tmp_path: Path, spans: list[tuple[int, int]]) -> None:
     first, second = archive(tmp_path, *spans)
@@ -83,6 +89,7 @@ def test_faulty_file_never_loses_writes_silently(
     except CoorddError as error:
         value, message = -1, str(error)
     assert value == 5 or file.stem in message
+    assert value == 5 or problems(tmp_path)
     if suffix == ".complete" or spans[number] == (0, 3):
         assert value == 5
 
@@ -102,9 +109,48 @@ def test_upload_that_was_not_renamed_is_not_missed(tmp_path: Path) -> None:
     upload = log_of(first).rename(f"{log_of(first)}.upload")
     with pytest.raises(InvalidError, match=f"rename it to {log_of(first).name}"):
         restored(tmp_path)
+    assert f"rename it to {log_of(first).name}" in problems(tmp_path)
     log_of(first).hardlink_to(upload)
     value, warnings = restored(tmp_path)
     assert (value, f"rename it to {second.name}" in warnings) == (3, True)
+
+
+def test_log_that_0_6_0_shifted_is_reported(tmp_path: Path) -> None:
+    """After overlapping saves, 0.6.0 began the log of the lower index with all entries of the other log."""
+    slow, fast = archive(tmp_path, (0, 5), (3, 4))
+    entries = list(read_entries(log_of(slow)))
+    log_of(slow).unlink()
+    with closing(BackupLog(log_of(slow), Start(entries[0].index - 1, entries[0].term, "c1"))) as log:
+        log.append([(entry.term, entry.entry) for entry in (entries[3], *entries[1:])], 0)
+    warning = f"{log_of(slow)} has entries under wrong indexes"
+    assert warning in problems(tmp_path)
+    assert warning in restored(tmp_path)[1]
+    assert warning in restored(tmp_path, str(entries[0].index))[1]
+    assert restored(tmp_path, str(entries[0].index - 1)) == (0, "")
+    assert restored(tmp_path, str(entries[3].index)) == (4, "")
+    assert str(log_of(fast)) + " has" not in problems(tmp_path)
+
+
+def test_check_accepts_a_copy_whose_oldest_log_lacks_its_backup(tmp_path: Path) -> None:
+    archive(tmp_path, (0, 3), (2, 5))[0].unlink()
+    assert not problems(tmp_path)
+
+
+def test_check_finds_no_gap_while_the_archiver_hands_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    logs = {log: log.read_bytes() for log in map(log_of, archive(tmp_path, (0, 3), (2, 5)))}
+    first, second = logs
+    first.write_bytes(logs[first][: len(logs[first]) // 2])
+    for file in (second, *map(mark_of, logs)):
+        file.unlink()
+
+    def read_then_hand_over(file: Path, meta: Meta) -> dict[str, Coverage]:
+        coverages = coverages_of(file, meta)
+        for log, content in logs.items():
+            log.write_bytes(content)
+        return coverages
+
+    monkeypatch.setattr("coordd_cli.backups.health.coverages_of", read_then_hand_over)
+    assert not problems(tmp_path)
 
 
 def test_damaged_log_is_refused_with_an_index_that_works(tmp_path: Path) -> None:
