@@ -179,7 +179,9 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
             f"this server is set up already, and has no {facts.root_token}: `coordctl setup cluster` is only for the"
             " first host of a new cluster; run `coordctl setup server` here"
         )
-    is_restoring = RESTORED in facts.files and facts.joined != facts.recorded_id and facts.joined
+    # A later quorum recovery changes the cluster's id again.
+    has_restored_data = RESTORED in facts.files and facts.files[RESTORED].splitlines()[1:] in ([], [facts.joined])
+    is_restoring = has_restored_data and facts.joined not in ("", facts.recorded_id)
     awaits_data = not facts.joined and (RESTORED in facts.files or facts.settings.get("expect") == 0)
     if is_restoring or (facts.is_unfinished and awaits_data):
         raise ConfigError(_RESTORING)

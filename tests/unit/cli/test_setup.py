@@ -14,10 +14,12 @@ import msgspec
 import pytest
 
 from coordd.errors import ConfigError
+from coordd.messages.client import ServerInfo, Servers
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
+from coordd.types import make_server_id
 from coordd_cli.settings import resolve
-from coordd_cli.setup import host, plan, tickets
+from coordd_cli.setup import cluster, host, plan, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, Plan
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket, decode, encode
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -142,6 +144,39 @@ def test_setup_server_cannot_finish_the_first_host_of_a_restore() -> None:
     with pytest.raises(ConfigError, match="a restore has begun"):
         plan.plan_server(SERVERS, facts)
     assert not plan.plan_server(SERVERS, replace(facts, files={**facts.files, plan.CLUSTER_ID: "c1\n"})).files
+
+
+def test_quorum_recovery_after_a_restore_is_no_unfinished_restore() -> None:
+    facts = after(plan.plan_server(SERVERS, NEW, backup_token="backup"))
+    facts = replace(facts, files={**facts.files, plan.CLUSTER_ID: "c1\n"}, joined="c2")
+    for record in ("/copy\n", "/copy\nc2\n"):
+        with pytest.raises(ConfigError, match="a restore has begun"):
+            plan.require_first_host("prod", JOIN, replace(facts, files={**facts.files, plan.RESTORED: record}))
+    plan.require_first_host("prod", JOIN, replace(facts, files={**facts.files, plan.RESTORED: "/copy\nc1\n"}))
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "options"),
+    [
+        ("alpha", "10.0.0.9", "--replaces alpha"),
+        ("beta", "10.0.0.9", "--standby --replaces beta"),
+        ("gamma", "10.0.0.2", "--standby --replaces beta"),
+        ("alpha", "10.0.0.2", "--replaces alpha"),
+        ("gamma", "10.0.0.9", ""),
+    ],
+)
+def test_replacement_of_a_standby_is_added_as_a_standby(
+    name: str, address: str, options: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "_own_key", lambda _: "KEY")
+    members = (
+        ServerInfo(make_server_id("alpha", "1"), "10.0.0.1:8310", "", "", voter=True, leader=True),
+        ServerInfo(make_server_id("beta", "1"), "10.0.0.2:8310", "", "", voter=False, leader=False, standby=True),
+    )
+    settings = {"raft_advertise": f"{address}:8310", "client_advertise": f"{address}:8311"}
+    facts = replace(NEW, server_id=make_server_id(name, "2"), settings=settings)
+    line, _ = cluster.add_peer(facts, Servers("c1", "prod", members))
+    assert line.partition("'KEY'")[2].strip() == options
 
 
 def test_new_agent_caches_the_names_of_a_daily_job() -> None:
