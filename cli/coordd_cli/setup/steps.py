@@ -176,13 +176,14 @@ def _last_files(ticket: ServerTicket, facts: Facts) -> list[File]:
 
 def _for_address(host_plan: Plan, ticket: ServerTicket, facts: Facts) -> Plan:
     """Adapt the plan of an initial server whose host lacks its listed address. Root's settings then need the
-    server's key, so `_finish_server` writes them. Raises: ConfigError if the server would not listen there."""
+    server's key, so `_finish_server` writes them. Also warn if the server may not listen there."""
     address = plan.listed_address(ticket, facts) or ""
     if len(ticket.join) > 1 and not facts.settings and cluster.is_ipv6_only_name(name := address.rpartition(":")[0]):
-        raise ConfigError(
-            f"{name} has only IPv6 addresses, but a server that is listed by name listens on IPv4: give"
-            f" `coordctl setup cluster` its address, as in {facts.name}=fd00::1"
+        warning = (
+            f"{name} has only IPv6 addresses on this host, but a server that is listed by name listens on IPv4: unless"
+            f" the others resolve it to an IPv4 address, start over and list it as in {facts.name}=fd00::1"
         )
+        host_plan = host_plan._replace(warning="; ".join(filter(None, (warning, host_plan.warning))))
     if not cluster.is_foreign(address):
         return host_plan
     warning = (

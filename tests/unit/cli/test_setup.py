@@ -19,7 +19,7 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
 from coordd.types import make_server_id
 from coordd_cli.settings import resolve
-from coordd_cli.setup import cluster, host, plan, tickets
+from coordd_cli.setup import cluster, host, plan, steps, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, Plan
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket, decode, encode
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -177,6 +177,17 @@ def test_replacement_of_a_standby_is_added_as_a_standby(
     facts = replace(NEW, server_id=make_server_id(name, "2"), settings=settings)
     line, _ = cluster.add_peer(facts, Servers("c1", "prod", members))
     assert line.partition("'KEY'")[2].strip() == options
+
+
+def test_name_without_an_ipv4_address_only_warns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other hosts may resolve the name to an IPv4 address."""
+    monkeypatch.setattr(cluster, "is_ipv6_only_name", lambda name: name == "alpha")
+    monkeypatch.setattr(cluster, "is_foreign", lambda _: False)
+    ticket = msgspec.structs.replace(SERVERS, join=("alpha", "beta"))
+    planned = plan.plan_server(ticket, NEW)
+    adapted = steps._for_address(planned, ticket, NEW)
+    assert "only IPv6" in adapted.warning
+    assert adapted.files == planned.files
 
 
 def test_new_agent_caches_the_names_of_a_daily_job() -> None:
