@@ -217,14 +217,26 @@ def test_total_loss_keeps_every_copied_write(site: Site, first_id: str) -> None:
     print(f"kept {len(kept)} of {len(acknowledged)} writes, and lost {acknowledged[-1].time - kept[-1].time:.1f} s")
 
 
+def set_identity(host: Container, machine_id: str) -> None:
+    """Let an agent prove only this machine id. The agents of all containers see one boot id, and may
+    see one machine id."""
+    host.shell(
+        f"echo {machine_id} > /etc/machine-id\n"
+        "mkdir -p /etc/systemd/system/coordd-agent.service.d\n"
+        "printf '[Service]\\nProcSubset=pid\\n' > /etc/systemd/system/coordd-agent.service.d/boot-id.conf\n"
+        "systemctl daemon-reload"
+    )
+
+
 def test_agents_are_set_up_on_rebuilt_hosts(site: Site, first_machine_id: str) -> None:
     (first, free_name), (_, print_ticket), (rebuilt, set_up) = console(*LOST_AGENTS)
     alpha, beta, token = site.hosts[first], site.hosts["beta"], next_fencing_token(site)
+    set_identity(site.hosts[rebuilt], "0123456789abcdef" * 2)
     alpha.shell(free_name)
     ticket = ticket_in(alpha.shell(print_ticket), "agent")
     assert "gamma has joined" in run(site.hosts[rebuilt], set_up, ticket)
 
-    beta.shell(f"echo {first_machine_id} > /etc/machine-id")
+    set_identity(beta, first_machine_id)
     assert "beta has joined" in run(beta, set_up, ticket)
     assert_application_continues(site, token)
 
