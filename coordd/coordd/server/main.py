@@ -269,7 +269,7 @@ def _prepare_resync(settings: ServerSettings) -> int:
 
 
 def _refuse(error: CoorddError) -> int:
-    advice = "; the disk is full, and the server can start once `df` shows available space"
+    advice = "; the disk is full, and the server can start once `df` shows available space and no quota is exceeded"
     sys.stderr.write(f"coordd: {error}{advice if isinstance(error, DiskFullError) else ''}\n")
     return _exit_code(error)
 
