@@ -109,6 +109,7 @@ def test_host_proof_or_run_id_reclaims_a_node_name(
 ) -> None:
     """The agent lost its data directory, or was registered before ACLs were enabled."""
     register_host(started, dead=dead)
+    assert started.machine.proves_host("H1", proofs) == (PROOF in proofs)
     command = AclEnrol("new", hashed("new"), "H1", "dc1", by="many", proofs=proofs)
     if admitted:
         started.done(command)

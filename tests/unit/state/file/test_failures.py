@@ -180,7 +180,7 @@ def test_random_bit_flip_is_detected_or_harmless(tmp_path: Path) -> None:
         try:
             examine(str(flipped))
         except (DamagedError, UnsupportedError) as error:
-            outcomes[type(error).__name__] += 1
+            outcomes["damaged" if isinstance(error, DamagedError) else "unsupported"] += 1
         else:
             outcomes["harmless"] += 1
             again = Machine.open(str(flipped), examined=True)
@@ -188,7 +188,7 @@ def test_random_bit_flip_is_detected_or_harmless(tmp_path: Path) -> None:
             again.close()
             for side in tmp_path.glob("flipped.db-*"):
                 side.unlink()
-    assert outcomes["DamagedError"] > 30, outcomes
+    assert outcomes["damaged"] > 30, outcomes
 
 
 @pytest.mark.slow

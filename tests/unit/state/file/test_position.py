@@ -7,7 +7,7 @@ import pytest
 from coordd.errors import DamagedError, UnsupportedError
 from coordd.messages.command import KvPut
 from coordd.messages.entry import encode_configuration
-from coordd.state.file.position import Position, read_position
+from coordd.state.file.position import Position, read_configuration, read_position
 from tests.support.state.harness import CONFIGURATION, StateHarness, checksums, execute_sql
 
 
@@ -32,6 +32,7 @@ def test_snapshot_reports_its_position_and_stays_unchanged(tmp_path: Path) -> No
     before = checksums(tmp_path)
     assert read_position(copy) == Position(3, 2, CONFIGURATION, 2)
     assert checksums(tmp_path) == before
+    assert read_configuration(copy) == CONFIGURATION
 
 
 def test_file_without_a_configuration_is_damaged(tmp_path: Path) -> None:
@@ -53,6 +54,7 @@ def test_file_with_a_malformed_meta_table_is_damaged(tmp_path: Path, damage: str
     execute_sql(copy, damage)
     with pytest.raises(DamagedError, match=r"copy\.db"):
         read_position(copy)
+    assert read_configuration(copy) is None
 
 
 @pytest.mark.parametrize("later", ["PRAGMA user_version = 99", "UPDATE meta SET feature_level = 99"])
