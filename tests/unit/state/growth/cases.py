@@ -352,6 +352,7 @@ LEADER: dict[str, Lookup] = {
     "restore_leftovers": Lookup(Machine.restore_leftovers),
     "offline_restore_time": Lookup(Machine.offline_restore_time),
     "is_restored_without_owner": Lookup(lambda machine: machine.is_restored_without_owner("node-7")),
+    "proves_host": Lookup(lambda machine: machine.proves_host("node-7", ("a proof",))),
     "lives_for": Lookup(lambda machine: machine.lives_for("node-7", uuid(7), "run-7")),
     "lock_deadlines": Lookup(Machine.lock_deadlines),
     "lost_locks": Lookup(lambda machine: machine.lost_locks(("session-7",))),
