@@ -133,6 +133,14 @@ class Reserve:
             return 0
 
     @property
+    def held(self) -> int:
+        """Return the bytes that `give_up` would free."""
+        try:
+            return self._path.stat().st_blocks * _BLOCK_BYTES
+        except OSError:
+            return 0
+
+    @property
     def lacks(self) -> int:
         """Return how many more bytes must be free before the reserve can be complete again, or 0."""
         try:
