@@ -45,6 +45,8 @@ from coordd.state.rows import Rows
 from coordd.state.services import catalog, health, prepared_queries, server_statuses
 
 Result: TypeAlias = CommandResult | Transacted | KvOutcome
+_MAX_RELEASE_BYTES = 4096
+"""Consul's release of a lock also writes a value. A full cluster accepts a value up to this size."""
 
 
 class Kind(NamedTuple):
@@ -58,7 +60,7 @@ class Kind(NamedTuple):
     needs: Needs
     frees_space: bool = False
     """Whether the command is small and deletes something. Disk space is reserved for such
-    commands."""
+    commands. `keys/deletion_cost.py` estimates those that may need more."""
     uses_keys: bool = False
     """Whether the command reads or writes keys itself. From feature level 13 on, no deferred work
     runs in its log entry, so that its revision has only the changes that it caused."""
@@ -69,12 +71,13 @@ def _needed(rows: Rows, command: Command) -> Permissions:
 
 
 _ROWS = (
+    # This one frees space if it releases a lock.
     Kind(c.KvPut, kv.put, permissions.key_write, uses_keys=True),
     Kind(c.KvDelete, kv.delete, permissions.key_write, frees_space=True, uses_keys=True),
     Kind(c.KvDeleteTree, kv.delete_tree, permissions.tree_write, frees_space=True, uses_keys=True),
     Kind(c.Register, catalog.register, permissions.register),
     Kind(c.Deregister, catalog.deregister, permissions.deregister, frees_space=True),
-    Kind(c.SetNodeStatus, health.set_node_status, INTERNAL),
+    Kind(c.SetNodeStatus, health.set_node_status, INTERNAL, frees_space=True),  # a failed node loses its sessions
     Kind(c.UpdateCoordinates, catalog.update_coordinates, permissions.nodes_write),
     Kind(c.CreateSession, sessions.create, permissions.session_create),
     Kind(c.DestroySession, sessions.destroy, permissions.session_destroy, frees_space=True),
@@ -170,6 +173,8 @@ def frees_space(command: Command) -> bool:
         return all(step.change is None or frees_space(step.change) for step in command.steps)
     if isinstance(command, keyspace.KvChange):
         return etcd_operations.only_deletes(command.operation)
+    if isinstance(command, c.KvPut):
+        return command.release is not None and len(command.value) <= _MAX_RELEASE_BYTES
     return _KINDS[type(command)].frees_space
 
 
