@@ -37,6 +37,8 @@ COMMAND_TOO_LARGE = "COMMAND_TOO_LARGE"
 FEATURE_LEVEL_TOO_LOW = "FEATURE_LEVEL_TOO_LOW"
 JOIN_PORT = "JOIN_PORT"
 """The request was sent to a server's join port."""
+NO_SPACE_TO_DELETE = "NO_SPACE_TO_DELETE"
+"""The leader's disk has no space to apply this deletion, or a later expiry after this setting."""
 UNCONFIRMED_WRITE = "UNCONFIRMED_WRITE"
 """A client or agent has given up on a write, and the text says that it may have taken effect."""
 UNKNOWN_LOGIN_METHOD = "UNKNOWN_LOGIN_METHOD"
@@ -84,6 +86,11 @@ RELEASED_TEXTS: dict[type[RequestError], dict[str, tuple[str, ...]]] = {
         Invalid.KEY_LENGTH.name: ("a key has 1 to {n} bytes and no NUL",),
         Invalid.MISSING_CHECK.name: ("missing check {quote}...",),
         Invalid.MISSING_NODE.name: ("missing node registration: ...",),
+        NO_SPACE_TO_DELETE: (
+            "no space left for this deletion: ...",
+            "no space left for the watch history: ...",
+            "no space left for these versions: ...",
+        ),
         Invalid.PREVIOUS_IN_HISTORY.name: (
             "the previous values have more than {n} MiB; read them from the history after the change",
         ),

@@ -10,7 +10,7 @@ from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, Grants
 from coordd.messages.acl_query import BindingRuleInfo
 from coordd.messages.archive import FinishRestore
 from coordd.messages.client import Body
-from coordd.messages.command import Command, CreateSession, KvDeleteTree, Register, Step
+from coordd.messages.command import Command, CreateSession, KvDeleteTree, Register, Step, Transaction
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.lock import LostLock
 from coordd.messages.query import Query, TokenRules
@@ -23,7 +23,7 @@ from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.indexes import NODE_IS_ALIVE
-from coordd.state.keys import mvcc, retention
+from coordd.state.keys import deletion_cost, mvcc, retention
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
@@ -53,6 +53,15 @@ class LeaderQueries:
         """Return what a token needs for this command, step of a transaction, query or request. Tokens
         that have expired at `date` no longer own their sessions."""
         return at_date(self._rows, _NEEDS[type(item)](self._rows, item), date)
+
+    def may_need_space(self, command: Command) -> bool:
+        return deletion_cost.may_need_space(self._rows, command)
+
+    def space_for(self, command: Command) -> int:
+        return deletion_cost.estimate(self._rows, command)
+
+    def smaller_step(self, deletion: KvDeleteTree, max_bytes: int) -> Transaction | None:
+        return deletion_cost.smaller_step(self._rows, deletion, max_bytes)
 
     def known_ids(self, command: Command) -> Command:
         """Return the command with the stored ids of services and checks (`case_folding.py`)."""

@@ -1,7 +1,8 @@
 """Recursive deletion in steps, for the library, coordctl and Consul's API. No I/O.
 
-Small steps let other writes interleave, and fit on a nearly full disk. Each later step passes the
-index of the first as `until`, so the deletion spares newer keys, and ends while others keep writing:
+Small steps let other writes interleave. The leader makes a step smaller if its disk is too full for it
+(`server/requests/deletion_space.py`). Each later step passes the index of the first as `until`, so
+the deletion spares newer keys, and ends while others keep writing:
 
     KvDeleteTree("a/", in_parts=True)             ->  Done(index=70, ok=False)
     KvDeleteTree("a/", in_parts=True, until=70)   ->  Done(index=75)

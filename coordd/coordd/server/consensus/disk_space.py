@@ -4,7 +4,9 @@ A server with a full disk reports the priority `raft.progress.FULL` in its heart
 other servers are preferred as leader (`raft.priority`).
 """
 
+import sys
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -13,8 +15,10 @@ from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.progress import FULL
 from coordd.raft.quorum import has_quorum
 from coordd.raft.replica import Replica
-from coordd.state.file.checkpoint import pending_growth
+from coordd.state.file.checkpoint import log_bytes, pending_growth
 from coordd.state.machine import Applier, StateView
+from coordd.storage.files import free_bytes
+from coordd.storage.reserve import Reserve
 from coordd.types import ServerId
 
 
@@ -34,11 +38,16 @@ def quorum_has_space(replica: Replica) -> bool:
 
 
 def successor(replica: Replica, now: float) -> ServerId | None:
-    """Return the best successor with free space, for a leader whose disk is full."""
+    """Return the best successor with free space, for a leader whose disk is full.
+
+    A transfer refuses all proposals, so the successor must have all committed entries. Otherwise it
+    might wait for a snapshot that the leader has no space for, and block the deletions that free some.
+    """
     leading = replica.leading
     if leading is None or leading.transfer is not None:
         return None
-    return replica.best_successor([p for p in replica.healthy_voters(leading, now) if p.boot and not p.full])
+    voters = replica.healthy_voters(leading, now)
+    return replica.best_successor([p for p in voters if p.boot and not p.full and p.match >= replica.log.commit])
 
 
 _MAX_SAMPLED_ENTRIES = 10_000
@@ -57,6 +66,33 @@ def pending_bytes(replica: Replica, machine: StateView) -> int:
     sampled = min(count, _MAX_SAMPLED_ENTRIES)
     size = log.size_between(log.last - sampled + 1, log.last) * count // max(1, sampled)
     return pending_growth(machine) + 2 * size
+
+
+class Room(NamedTuple):
+    """The bytes that applying one entry may use."""
+
+    now: int
+    after_checkpoint: int
+
+
+_SPARED_SHARE = 4
+"""No entry may use the last 1/_SPARED_SHARE of the reserve. The log and the vacuum need some space,
+and followers may have less than the leader."""
+
+
+def room_to_apply(reserve: Reserve, machine: StateView) -> Room:
+    """Return the space for one entry, including most of the reserve.
+
+    A checkpoint makes the WAL's space reusable. If that checkpoint must enlarge the state file, an
+    entry must not wait for it: the entry's failed attempt would take the space that the file needs.
+    """
+    try:
+        free = free_bytes(machine.path.parent)
+    except OSError:
+        free = sys.maxsize  # a write will reveal a full disk
+    growth, wal = pending_growth(machine), log_bytes(machine)
+    usable = free + reserve.held - reserve.size // _SPARED_SHARE - growth
+    return Room(usable if growth else usable + wal, usable + wal)
 
 
 _RETRY_S = 0.2

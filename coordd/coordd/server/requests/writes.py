@@ -64,6 +64,7 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.barrier import ReadBarrier
+from coordd.server.requests.deletion_space import DeletionSpace
 from coordd.server.requests.logins.bindings import Bindings
 from coordd.server.requests.logins.key_cache import KeyCache
 from coordd.server.requests.logins.verification import Logins
@@ -77,6 +78,7 @@ from coordd.server.settings import MIB
 from coordd.state.access.permissions import OPERATOR_WRITE, SOME_WRITE
 from coordd.state.access.scopes import narrowed
 from coordd.state.commands import frees_space
+from coordd.state.keys.deletion_cost import is_bulk
 from coordd.types import Index
 
 _ORDINARY: frozenset[type] = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
@@ -119,6 +121,7 @@ class Writes:
         self._replies = deps.replies
         self._authority = barrier.authority
         self._proposals = proposals
+        self._deletion_space = DeletionSpace(node, proposals)
         self._barrier = barrier
         self._duties = duties
         self._levels = levels
@@ -172,6 +175,8 @@ class Writes:
         try:
             for command, raw in commands:
                 if type(command) not in max_header or raw[0] > max_header[type(command)]:
+                    break
+                if type(command) is KvChange and is_bulk(command.operation):
                     break
                 if count and self._clock() >= until:
                     break
@@ -271,6 +276,9 @@ class Writes:
             raise InvalidError("a client registration must not have a client ID")
         if not self._is_duplicate_or_expired(body) and not OPERATOR_WRITE.permission.granted(authorizer):
             self._duties.charge_quota(changes_of(command), accessor)
+        if not self._is_duplicate_or_expired(body) and (step := self._deletion_space.admit(command)):
+            self._propose_smaller_step(step, accessor, waiter, now)
+            return None
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
@@ -281,6 +289,19 @@ class Writes:
         propose = Writes._propose_across_groups if is_coordinated else special.propose
         propose(self, _Checked(body, command, raw, waiter, now, before, accessor))
         return None
+
+    def _propose_smaller_step(self, step: Transaction, accessor: str, waiter: Waiter, now: float) -> None:
+        """Propose `step` in place of a chunk of a recursive deletion, and reply that keys remain. The
+        entry names no client, because its result is not that of the client's command."""
+
+        def reply(body: wire.ReplyBody) -> None:
+            if isinstance(body, wire.Written) and isinstance(body.result, Transacted):
+                body = wire.Written(Done(body.result.index, ok=False))
+            self._replies.send_to(waiter, body)
+
+        author = pack_author(accessor or ANONYMOUS) if self._needs_author() else b""
+        entry = _entry_without_client(self._duties.state_time(now, self._wall()), author + encode(step))
+        self._proposals.add(entry, waiter._replace(then=reply))
 
     def _propose_across_groups(self, write: _Checked) -> None:
         def decide(decision: DecideTransaction, waiter: Waiter) -> None:

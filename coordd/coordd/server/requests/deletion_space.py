@@ -1,0 +1,74 @@
+"""Keeps a deletion out of the log if the leader's disk has no space to apply it.
+
+A committed entry that can't be applied blocks all later entries and linearizable reads, including
+the commands that would free space. So the leader compares a deletion's estimated cost
+(`state/keys/deletion_cost.py`) with its own disk, which stands for the followers' disks too.
+"""
+
+from coordd.errors import BusyError, InvalidError
+from coordd.messages import reasons
+from coordd.messages.command import Command, KvDelete, KvDeleteTree, Transaction
+from coordd.messages.key_versions import EnableVersions
+from coordd.messages.keyspace import SetHistory
+from coordd.server.consensus.disk_space import Room, room_to_apply
+from coordd.server.consensus.node import Node
+from coordd.server.requests.proposals import Proposals
+from coordd.server.settings import MIB
+from coordd.types import Index
+
+_ALWAYS_ADMITTED_BYTES = 32 * 1024
+"""Deleting a small key may release a lock, so it is never refused."""
+_MAX_COST_FACTOR = 64
+"""No deletion needs more than this multiple of the state's size."""
+
+
+class DeletionSpace:
+    def __init__(self, node: Node, proposals: Proposals) -> None:
+        self._node = node
+        self._proposals = proposals
+        self._in_flight = 0
+        """The bytes that the admitted deletions need, until `_last_admitted` is applied."""
+        self._last_admitted: Index = 0
+
+    def admit(self, command: Command) -> Transaction | None:
+        """Return None if the command fits. If a chunk of a recursive deletion does not fit, return a
+        smaller step to propose in its place.
+
+        Raises: BusyError if the command may fit shortly; InvalidError if it is too large.
+        """
+        node, machine = self._node, self._node.machine
+        if not machine.may_need_space(command) or (type(command) is KvDelete and not node.lacks_space()):
+            return None
+        if node.reserve.has_free(_MAX_COST_FACTOR * machine.database_bytes):
+            return None
+        needed, step = machine.space_for(command), None
+        if needed <= _ALWAYS_ADMITTED_BYTES:
+            return None
+        if not self._proposals or machine.applied >= self._last_admitted:
+            self._in_flight = 0
+        room = room_to_apply(node.reserve, machine)
+        available = room.now - self._in_flight
+        if needed > available and isinstance(command, KvDeleteTree) and command.in_parts:
+            step = machine.smaller_step(command, available // 2)
+            needed = machine.space_for(step or command)
+        if needed > room.after_checkpoint:
+            raise _too_large(command, needed, room)
+        if isinstance(command, SetHistory | EnableVersions):
+            return None
+        if needed > available:
+            raise BusyError("no space left on the leader's disk until earlier writes are stored: try again")
+        self._in_flight += needed
+        self._last_admitted = node.raft.replica.log.last + len(self._proposals.batch) + 1
+        return step
+
+
+def _too_large(command: Command, needed: int, room: Room) -> InvalidError:
+    sizes = f"{needed / MIB:.1f} MiB, and the leader's disk has {max(0, room.after_checkpoint) / MIB:.1f} MiB"
+    if isinstance(command, SetHistory | EnableVersions):
+        feature = "the watch history" if isinstance(command, SetHistory) else "these versions"
+        text = f"no space left for {feature}: the expiry of the largest lease or session would need {sizes};"
+        advice = "add space, or delete its keys first"
+    else:
+        text = f"no space left for this deletion: it needs {sizes};"
+        advice = "delete fewer keys at a time, as `coordctl kv delete --recurse` does, or turn the watch history off"
+    return InvalidError(f"{text} {advice}", reason=reasons.NO_SPACE_TO_DELETE)

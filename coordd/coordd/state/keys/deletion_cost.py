@@ -1,0 +1,187 @@
+"""Estimates the disk space that applying a deletion needs.
+
+An entry is applied in one SQLite transaction, so every page that it writes must fit in the WAL. The
+watch history and key versions each copy the deleted values. One copy reuses the pages of the deleted
+rows, and a second one also enlarges the state file.
+
+Only the leader uses these estimates, before it proposes. No command's result depends on them, so
+they may differ between releases.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from coordd.messages import levels
+from coordd.messages.command import Command, DestroySession, KvDelete, KvDeleteTree, Step, Transaction
+from coordd.messages.key_versions import EnableVersions
+from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Operation, SetHistory
+from coordd.state.datacenters.read_only import has_mirrors
+from coordd.state.file.stored_table import SqlValue
+from coordd.state.keys import held_keys, mvcc
+from coordd.state.keys.ranges import Keys, keys_within
+from coordd.state.keys.retention import KEYS
+from coordd.state.rows import Rows
+from coordd.state.topics import prefix_range
+
+_KEY = "length(CAST(key AS BLOB))"
+_OVERFLOW = f"({_KEY} > 450) * 4096"
+"""A long key takes an overflow page in each index."""
+_REMOVAL_BYTES = f"128 + 5 * {_KEY} + min(length(value), 1024) + 2 * {_OVERFLOW}"
+"""SQL for the pages that a key's deletion changes, including its tombstone."""
+_COPY_BYTES = f"192 + 4 * {_KEY} + length(value) * 1.02 + min(length(value) / 3, 1024) + 2 * {_OVERFLOW}"
+"""SQL for one copy of a key, with its index entries and partly used pages."""
+_MAX_STEP_KEYS = 64
+_OF_SESSIONS = Keys("session <> ''", (), "session")
+
+
+def is_bulk(operation: Operation) -> bool:
+    """Return whether an etcd operation may delete more than one key. This reads no state."""
+    return _deleted_keys(operation) > 1
+
+
+def _deleted_keys(operation: Operation) -> int:
+    """Return how many keys an operation may delete. A range counts as two."""
+    if type(operation) is DeleteRange:
+        return 1 if operation.end is None else 2
+    count = 0
+    if type(operation) is Choice:
+        for nested in operation.success + operation.failure:
+            if type(nested) is DeleteRange or type(nested) is Choice:
+                count += _deleted_keys(nested)
+    return count
+
+
+def may_need_space(rows: Rows, command: Command) -> bool:
+    """Return whether `estimate` can exceed 0. This scans nothing."""
+    if rows.feature_level < levels.CHUNKED_WORK:
+        return False
+    match command:
+        case KvChange():
+            return _deleted_keys(command.operation) > 0
+        case Transaction():
+            return any(step.change is not None and may_need_space(rows, step.change) for step in command.steps)
+        case DestroySession():
+            return held_keys.count(rows, command.id) > 0
+        case SetHistory():
+            is_ignored = command.first_use and rows.key_history.get(KEYS) is not None
+            return command.enabled and not is_ignored and not mvcc.current_revision(rows)
+        case EnableVersions():
+            return command.prefix not in _enabled_prefixes(rows)
+        case KvDeleteTree():
+            return not has_mirrors(rows, command.prefix)  # the state refuses such a deletion
+    return type(command) is KvDelete
+
+
+def estimate(rows: Rows, command: Command) -> int:
+    """Return the bytes that a command needs, given that `may_need_space` is true. For a command that
+    enables the history or versions, return what the expiry of the largest session would then need,
+    or 0 if the command does not raise that need.
+
+    Each scan ends after `Limits.keys_deleted_at_once` keys, the most that one command may delete.
+    """
+    scan = _Scan(rows, bool(mvcc.current_revision(rows)), _enabled_prefixes(rows))
+    match command:
+        case SetHistory():
+            return _Scan(rows, True, scan.prefixes).of_largest_session()
+        case EnableVersions():
+            after = _Scan(rows, scan.has_history, [*scan.prefixes, command.prefix]).of_largest_session()
+            return after if after > scan.of_largest_session() else 0
+        case KvDeleteTree(in_parts=False):  # the leader proposes it in chunks
+            return scan.measure(_tree(command), group=f"(row_number() OVER () - 1) / {rows.chunk}").total
+    return scan.of_command(command)
+
+
+def smaller_step(rows: Rows, deletion: KvDeleteTree, max_bytes: int) -> Transaction | None:
+    """Return a transaction that deletes the first keys of a tree, unless they change meanwhile. It
+    needs at most `max_bytes`, or has only one key. Return None if there are no keys."""
+    where, values, order = _tree(deletion)
+    sql = f"SELECT key, modify_index FROM kv WHERE {where} ORDER BY {order} LIMIT {_MAX_STEP_KEYS}"  # noqa: S608
+    steps = tuple(Step(change=KvDelete(key, cas=index)) for key, index in rows.look(sql, values))
+    while len(steps) > 1 and estimate(rows, Transaction(steps)) > max_bytes:
+        steps = steps[: len(steps) // 2]
+    return Transaction(steps) if steps else None
+
+
+def _enabled_prefixes(rows: Rows) -> list[str]:
+    return [prefix for prefix in rows.versioned if rows.versioned_prefixes.need(prefix).enabled]
+
+
+def _tree(deletion: KvDeleteTree) -> Keys:
+    where, bounds = prefix_range("key", deletion.prefix)
+    if deletion.until:
+        return Keys(f"{where} AND modify_index <= ?", (*bounds, deletion.until), "key")
+    return Keys(where, tuple(bounds), "key")
+
+
+class _Cost(NamedTuple):
+    wal: int
+    """The WAL's bytes for the largest group of keys. The next group reuses them."""
+    growth: int
+    """The bytes by which all groups enlarge the state file."""
+
+    @property
+    def total(self) -> int:
+        return self.wal + self.growth
+
+
+class _Scan:
+    """Measures the keys of one command, which share a limit on the scanned rows."""
+
+    def __init__(self, rows: Rows, has_history: bool, prefixes: list[str]) -> None:
+        self._rows = rows
+        self.has_history = has_history
+        self.prefixes = prefixes
+        self._keys_left = rows.limits.keys_deleted_at_once
+
+    def of_largest_session(self) -> int:
+        return self.measure(_OF_SESSIONS, group="session", is_one_group=True).total
+
+    def of_command(self, command: Command | None) -> int:
+        match command:
+            case KvChange():
+                return self._of_operations([command.operation])
+            case Transaction():
+                return sum(self.of_command(step.change) for step in command.steps)
+            case KvDelete():
+                return self.measure(Keys("key = ?", (command.key,), "key")).total
+            case KvDeleteTree():
+                limit = self._rows.chunk if command.in_parts else self._rows.limits.rows_for_one_command
+                return self.measure(_tree(command), limit).total
+            case DestroySession():
+                return self.measure(Keys("session <> '' AND session = ?", (command.id,), "session")).total
+        return 0
+
+    def _of_operations(self, operations: Iterable[Operation]) -> int:
+        total = 0
+        for operation in operations:
+            if type(operation) is Choice:
+                total += max(self._of_operations(operation.success), self._of_operations(operation.failure))
+            elif type(operation) is DeleteRange:
+                total += self.measure(keys_within(self._rows, operation.key, operation.end, self._rows.kv)).total
+        return total
+
+    def measure(self, keys: Keys, limit: int = 0, *, group: str = "", is_one_group: bool = False) -> _Cost:
+        """Measure the first `limit` keys. Keys with the same SQL value of `group` are deleted by one
+        entry. With `is_one_group`, only the largest group counts."""
+        is_versioned, bounds = self._is_versioned()
+        has_version = "EXISTS (SELECT 1 FROM key_versions v WHERE v.key = kv.key)" if self._rows.versioned else "0"
+        sizes = (
+            f"SELECT session, {_REMOVAL_BYTES} AS removal, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
+            f" max(2 * {has_version}, {is_versioned}) AS versions"  # 1: the value is copied; 2: its copy is rewritten
+            f" FROM kv WHERE {keys.where} ORDER BY {keys.order} LIMIT ?"
+        )
+        history = int(self.has_history)
+        groups = (
+            f"SELECT count(*) AS count, total(removal + copy * ({history} + (versions > 0)) + 512 * (versions > 0))"  # noqa: S608
+            f" AS wal, total(copy * ({history} AND versions = 1)) AS growth"
+            + (f" FROM (SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f" FROM ({sizes})")
+        )
+        sql = f"SELECT total(count), max(wal), {'max' if is_one_group else 'total'}(growth) FROM ({groups})"  # noqa: S608
+        values = (*bounds, *keys.values, min(limit or self._keys_left, self._keys_left))
+        ((count, wal, growth),) = self._rows.look(sql, values)
+        self._keys_left -= int(count)
+        return _Cost(int(wal or 0), int(growth or 0))
+
+    def _is_versioned(self) -> tuple[str, list[SqlValue]]:
+        ranges = [prefix_range("key", prefix) for prefix in self.prefixes]
+        return " OR ".join([*(f"({where})" for where, _ in ranges), "0"]), [v for _, bounds in ranges for v in bounds]
