@@ -3,6 +3,10 @@
 A committed entry that can't be applied blocks all later entries and linearizable reads, including
 the commands that would free space. So the leader compares a deletion's estimated cost
 (`state/keys/deletion_cost.py`) with its own disk, which stands for the followers' disks too.
+
+A chunk of a recursive deletion is not refused, because no command can ask for a smaller one. The
+leader proposes a transaction that deletes the chunk's first keys, and replies that keys remain.
+Clients of all versions then send their next chunk. `kv undo` sees each such step as its own change.
 """
 
 from coordd.errors import BusyError, InvalidError
@@ -18,11 +22,13 @@ from coordd.types import Index
 
 _ALWAYS_ADMITTED_BYTES = 32 * 1024
 """Deleting a small key may release a lock, so it is never refused."""
-_MAX_COST_FACTOR = 64
-"""No deletion needs more than this multiple of the state's size."""
+_MAX_COST_FACTOR = 16
+"""No deletion needs more than this multiple of the state's size, so a disk with more space needs no estimate."""
 
 
 class DeletionSpace:
+    """Admits deletions, and counts the space of those that are not applied yet."""
+
     def __init__(self, node: Node, proposals: Proposals) -> None:
         self._node = node
         self._proposals = proposals
@@ -63,7 +69,7 @@ class DeletionSpace:
 
 
 def _too_large(command: Command, needed: int, room: Room) -> InvalidError:
-    sizes = f"{needed / MIB:.1f} MiB, and the leader's disk has {max(0, room.after_checkpoint) / MIB:.1f} MiB"
+    sizes = f"about {needed / MIB:.1f} MiB, and the leader's disk has {max(0, room.after_checkpoint) / MIB:.1f} MiB"
     if isinstance(command, SetHistory | EnableVersions):
         feature = "the watch history" if isinstance(command, SetHistory) else "these versions"
         text = f"no space left for {feature}: the expiry of the largest lease or session would need {sizes};"

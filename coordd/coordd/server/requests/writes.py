@@ -274,11 +274,12 @@ class Writes:
         special = _SPECIAL.get(type(command), _DEFAULT)
         if body.client and not special.allows_client:
             raise InvalidError("a client registration must not have a client ID")
-        if not self._is_duplicate_or_expired(body) and not OPERATOR_WRITE.permission.granted(authorizer):
-            self._duties.charge_quota(changes_of(command), accessor)
-        if not self._is_duplicate_or_expired(body) and (step := self._deletion_space.admit(command)):
-            self._propose_smaller_step(step, accessor, waiter, now)
-            return None
+        if not self._is_duplicate_or_expired(body):
+            if not OPERATOR_WRITE.permission.granted(authorizer):
+                self._duties.charge_quota(changes_of(command), accessor)
+            if step := self._deletion_space.admit(command):
+                self._propose_smaller_step(body, step, accessor, waiter, now)
+                return None
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
@@ -290,15 +291,22 @@ class Writes:
         propose(self, _Checked(body, command, raw, waiter, now, before, accessor))
         return None
 
-    def _propose_smaller_step(self, step: Transaction, accessor: str, waiter: Waiter, now: float) -> None:
-        """Propose `step` in place of a chunk of a recursive deletion, and reply that keys remain. The
-        entry names no client, because its result is not that of the client's command."""
+    def _propose_smaller_step(
+        self, write: wire.Write, step: Transaction, accessor: str, waiter: Waiter, now: float
+    ) -> None:
+        """Propose `step` in place of a chunk of a recursive deletion, and reply that keys remain.
+
+        The entry names no client, because its result is not that of the client's command. So a retry
+        deletes the next keys, as the client's next chunk would.
+        """
 
         def reply(body: wire.ReplyBody) -> None:
             if isinstance(body, wire.Written) and isinstance(body.result, Transacted):
                 body = wire.Written(Done(body.result.index, ok=False))
             self._replies.send_to(waiter, body)
 
+        if write.client:
+            self._duties.client_heard(write.client, now)
         author = pack_author(accessor or ANONYMOUS) if self._needs_author() else b""
         entry = _entry_without_client(self._duties.state_time(now, self._wall()), author + encode(step))
         self._proposals.add(entry, waiter._replace(then=reply))

@@ -5,7 +5,8 @@ watch history and key versions each copy the deleted values. One copy reuses the
 rows, and a second one also enlarges the state file.
 
 Only the leader uses these estimates, before it proposes. No command's result depends on them, so
-they may differ between releases.
+they may differ between releases. Where they are wrong, they should be too high: a refused deletion
+can be repeated in smaller parts, but an entry that does not fit blocks the cluster.
 """
 
 from collections.abc import Iterable
@@ -19,16 +20,19 @@ from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.ranges import Keys, keys_within
-from coordd.state.keys.retention import KEYS
 from coordd.state.rows import Rows
 from coordd.state.topics import prefix_range
 
+_PAGE_BYTES = 4096
 _KEY = "length(CAST(key AS BLOB))"
-_OVERFLOW = f"({_KEY} > 450) * 4096"
-"""A long key takes an overflow page in each index."""
-_REMOVAL_BYTES = f"128 + 5 * {_KEY} + min(length(value), 1024) + 2 * {_OVERFLOW}"
-"""SQL for the pages that a key's deletion changes, including its tombstone."""
-_COPY_BYTES = f"192 + 4 * {_KEY} + length(value) * 1.02 + min(length(value) / 3, 1024) + 2 * {_OVERFLOW}"
+_OVERFLOW = f"({_KEY} > 300) * {_PAGE_BYTES}"
+"""A long key takes an overflow page in an index."""
+_PAGE = f"kv.rowid / max(1, {_PAGE_BYTES} / (64 + {_KEY} + length(value)))"
+"""SQL that guesses a row's page. Rows are stored in the order of their writes, so the keys of one
+prefix may share their pages, or each be on another one."""
+_INDEX_BYTES = f"160 + 6 * {_KEY} + {_OVERFLOW}"
+"""SQL for the index entries that a key's deletion changes, including its tombstone."""
+_COPY_BYTES = f"128 + 4 * {_KEY} + length(value) * 1.01 + min(length(value) / 2, 1024) + {_OVERFLOW}"
 """SQL for one copy of a key, with its index entries and partly used pages."""
 _MAX_STEP_KEYS = 64
 _OF_SESSIONS = Keys("session <> ''", (), "session")
@@ -63,8 +67,8 @@ def may_need_space(rows: Rows, command: Command) -> bool:
         case DestroySession():
             return held_keys.count(rows, command.id) > 0
         case SetHistory():
-            is_ignored = command.first_use and rows.key_history.get(KEYS) is not None
-            return command.enabled and not is_ignored and not mvcc.current_revision(rows)
+            # An agent waits for its `first_use` to succeed, and shows nobody the error.
+            return command.enabled and not command.first_use and not mvcc.current_revision(rows)
         case EnableVersions():
             return command.prefix not in _enabled_prefixes(rows)
         case KvDeleteTree():
@@ -77,7 +81,8 @@ def estimate(rows: Rows, command: Command) -> int:
     enables the history or versions, return what the expiry of the largest session would then need,
     or 0 if the command does not raise that need.
 
-    Each scan ends after `Limits.keys_deleted_at_once` keys, the most that one command may delete.
+    A scan reads no values, and takes about 1.5 ms for 1,000 keys, a small part of the time that their
+    deletion takes. It ends after `Limits.keys_deleted_at_once` keys, the most that one command may delete.
     """
     scan = _Scan(rows, bool(mvcc.current_revision(rows)), _enabled_prefixes(rows))
     match command:
@@ -166,21 +171,22 @@ class _Scan:
         is_versioned, bounds = self._is_versioned()
         has_version = "EXISTS (SELECT 1 FROM key_versions v WHERE v.key = kv.key)" if self._rows.versioned else "0"
         sizes = (
-            f"SELECT session, {_REMOVAL_BYTES} AS removal, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
+            f"SELECT session, {_PAGE} AS page, {_INDEX_BYTES} AS indexes, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
             f" max(2 * {has_version}, {is_versioned}) AS versions"  # 1: the value is copied; 2: its copy is rewritten
             f" FROM kv WHERE {keys.where} ORDER BY {keys.order} LIMIT ?"
         )
         history = int(self.has_history)
-        groups = (
-            f"SELECT count(*) AS count, total(removal + copy * ({history} + (versions > 0)) + 512 * (versions > 0))"  # noqa: S608
-            f" AS wal, total(copy * ({history} AND versions = 1)) AS growth"
-            + (f" FROM (SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f" FROM ({sizes})")
-        )
+        pages, copies = f"{_PAGE_BYTES} * count(DISTINCT page)", f"total(copy * ({history} + (versions > 0)))"
+        wal = f"{pages} + {copies} + total(indexes + 256 * (versions > 0))"
+        # Copies enlarge the file if there are two, or if other keys keep the deleted keys' pages in use.
+        growth = f"total(copy * ({history} AND versions = 1)) + max(0, min({copies}, {pages} - total(copy)))"
+        source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"
+        groups = f"SELECT count(*) AS count, {wal} AS wal, {growth} AS growth FROM {source}"  # noqa: S608
         sql = f"SELECT total(count), max(wal), {'max' if is_one_group else 'total'}(growth) FROM ({groups})"  # noqa: S608
         values = (*bounds, *keys.values, min(limit or self._keys_left, self._keys_left))
-        ((count, wal, growth),) = self._rows.look(sql, values)
+        ((count, wal_bytes, growth_bytes),) = self._rows.look(sql, values)
         self._keys_left -= int(count)
-        return _Cost(int(wal or 0), int(growth or 0))
+        return _Cost(int(wal_bytes or 0), int(growth_bytes or 0))
 
     def _is_versioned(self) -> tuple[str, list[SqlValue]]:
         ranges = [prefix_range("key", prefix) for prefix in self.prefixes]
