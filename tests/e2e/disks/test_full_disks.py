@@ -4,8 +4,11 @@ Each server runs as an ordinary user on its own small ext4 disk, which root fill
 """
 
 import os
+import urllib.error
+import urllib.request
+from base64 import b64encode
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -15,10 +18,13 @@ import pytest
 from coordd.client import Client
 from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Consistency
-from coordd.messages.command import Deregister, KvDeleteTree, Register, ServiceDefinition
+from coordd.messages.command import CreateSession, Deregister, KvDeleteTree, KvPut, Register, ServiceDefinition
+from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
+from tests.e2e.etcd_agent import EtcdAgent
+from tests.support.agents import run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -186,6 +192,83 @@ def test_deletion_regains_space_once_the_key_history_is_off(tmp_path: Path) -> N
         wait_for(lambda: client.write(KvDeleteTree("many/", in_parts=True)).ok, "all parts to be deleted")
         client.write(SetHistory())
         wait_for(lambda: accepts_write(client), "a write")
+
+
+@pytest.mark.parametrize(("third", "versions"), [("stopped", "before the writes"), ("behind", "after the writes")])
+def test_manual_frees_full_disks_with_history_and_versions(tmp_path: Path, third: str, versions: str) -> None:
+    """Follow docs/troubleshooting.md. The third server has space, but needs a snapshot that fits nowhere."""
+    with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
+        retry(lambda: client.write(SetHistory()))
+        absent = cluster.followers()[0]
+        absent.stop()
+        if versions == "before the writes":
+            retry(lambda: client.write(EnableVersions("many/")))
+        fill_with_keys(cluster)
+        retry(lambda: client.write(EnableVersions("many/")))
+        if third == "behind":
+            absent.start(AS_NOBODY)
+            wait_for(lambda: (cluster.info(absent) or {}).get("leader"), "the third server to hear the leader")
+        run_coordctl(cluster, "operator", "history", "off")
+        run_coordctl(cluster, "kv", "versions", "on", "many/", "--max-mib", "4")
+        run_coordctl(cluster, "kv", "delete", "--recurse", "many/")
+        assert client.kv_keys("many/", consistency="consistent") == ()
+        run_coordctl(cluster, "operator", "history", "on")
+        wait_for(lambda: accepts_write(client), "a write")
+        if third == "stopped":
+            absent.start(AS_NOBODY)
+        cluster.assert_equal_states()
+
+
+def test_deletion_that_does_not_fit_blocks_nothing(tmp_path: Path) -> None:
+    """The watch history copies the deleted values, which take several times the space that is left."""
+    with small_disks(tmp_path, 3) as cluster, cluster.client() as client, closing(EtcdAgent(cluster)) as etcd:
+        etcd.wait_until_serving()
+        session = "00000000-0000-0000-0000-000000000001"
+        retry(lambda: client.write(CreateSession(session, "", ttl_ms=600_000, node_checks=())))
+        retry(lambda: client.write(KvPut("known", b"value", acquire=session)))
+        fill_with_keys(cluster)
+
+        def consul(method: str, path: str, body: bytes | None = None) -> bytes:
+            request = urllib.request.Request(f"http://127.0.0.1:{etcd.agent.http_port}/v1/{path}", body, method=method)
+            with urllib.request.urlopen(request, timeout=4 * TIMEOUT_S) as reply:
+                return bytes(reply.read()).strip()
+
+        etcd_range = {"key": b64encode(b"many/").decode(), "range_end": b64encode(b"many0").decode()}
+        for delete in (
+            partial(etcd.ask, "kv/deleterange", etcd_range),
+            partial(consul, "PUT", "txn", b'[{"KV": {"Verb": "delete-tree", "Key": "many/"}}]'),
+        ):
+            with pytest.raises(urllib.error.HTTPError) as refusal:
+                delete()
+            with refusal.value as response:
+                assert (response.code, b"no space left for this deletion" in response.read()) == (400, True)
+        assert read(cluster, cluster.leader(), "consistent") == b"value"
+        assert consul("PUT", f"kv/known?release={session}", b"value") == b"true"
+        assert consul("DELETE", "kv/many/?recurse") == b"true"
+        assert client.kv_keys("many/", consistency="consistent") == ()
+        run_coordctl(cluster, "operator", "history", "off")
+        wait_for(lambda: accepts_write(client), "a write")
+
+
+def test_session_that_fits_the_reserve_ends_on_full_disks(tmp_path: Path) -> None:
+    """By docs/production.md, these keys need a reserve of 7.3 MiB. Like an expiry, a node's removal is never refused."""
+    with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
+        session = CreateSession("s", "n", behavior="delete", node_checks=())
+        for command in (SetHistory(), Register("n", "10.0.0.1"), session):
+            retry(partial(client.write, command))
+        for number in range(300):
+            retry(partial(client.write, KvPut(f"held/{number}", bytes(16_000), acquire="s")))
+        fill_with_keys(cluster)
+        retry(lambda: client.write(Deregister("n")))
+        assert retry(lambda: client.kv_keys("held/", consistency="consistent")) == ()
+        run_coordctl(cluster, "operator", "history", "off")
+        run_coordctl(cluster, "kv", "delete", "--recurse", "many/")
+        wait_for(lambda: accepts_write(client), "a write")
+
+
+def fill_with_keys(cluster: ServerCluster) -> None:
+    with cluster.client(timeout=3.0) as client:
+        write_until_refused(client, (f"many/{number}" for number in range(1000)))
 
 
 def test_disk_full_of_services_accepts_new_ones_once_half_are_removed(tmp_path: Path) -> None:

@@ -9,17 +9,33 @@ import pytest
 
 from coordd.errors import DiskFullError
 from coordd.messages import command as c
+from coordd.messages import keyspace
 from coordd.messages.client import Error, Written
 from coordd.messages.command import KvPut
+from coordd.messages.key_versions import EnableVersions
 from coordd.raft.output import Accepted
 from coordd.server.consensus import disk_space
+from coordd.state.access.permissions import INTERNAL
+from coordd.state.commands import _KINDS, frees_space
 from coordd.storage.reserve import Reserve
 from tests.support.server.builders import expect, put, write
-from tests.support.server.harness import MakeServer, NodeHarness, get, value
+from tests.support.server.harness import MakeServer, NodeHarness, RequestHarness, get, value
 from tests.support.small_disk import small_disk
+from tests.unit.server.acl_setup import ROOT, secured
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
+from tests.unit.server.requests.examples import COMMANDS
 
 MIB = 1 << 20
+FREEING: list[c.Command] = [
+    *filter(frees_space, COMMANDS.values()),
+    c.KvPut("mine/lock", b"", release="session1"),
+    c.KvDeleteTree("other/", in_parts=True),
+    c.Transaction((c.Step(change=c.KvDelete("other/0")),)),
+    keyspace.KvChange(keyspace.DeleteRange("other/0")),
+    keyspace.SetHistory(enabled=False),
+    c.SetNodeStatus(1, (c.NodeStatus("n1", "critical"),)),
+]
+"""An example of each command that claims to free space, and of those that do so only in some forms."""
 
 
 @pytest.fixture
@@ -54,6 +70,41 @@ def test_full_disk_accepts_commands_that_free_space(make_server: MakeServer) -> 
         assert isinstance(expect(Written, server.request(write(command))).result, c.Done)
     server.node.reserve.whole = True
     assert isinstance(server.request(write(c.KvPut("b", b"1"))), Written)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mounts")
+@pytest.mark.parametrize("command", FREEING, ids=lambda command: type(command).__name__)
+def test_command_that_frees_space_is_applied_on_a_full_volume(tmp_path: Path, command: c.Command) -> None:
+    """The server's own keys have filled the volume, with the watch history and versions on."""
+    with small_disk(tmp_path / "disk", 24) as disk, closing(RequestHarness(disk / "data", 1)) as server:
+        server.become_leader()
+        secured(lambda: server)
+        server.write_all(EnableVersions(""), c.KvPut("mine/lock", b"", acquire="session1"), token=ROOT)
+        node, fixture = server.node, CompactionFixture(server, compact_after_bytes=3 * MIB)
+        node.reserve = Reserve(server.directory, 64 * MIB)
+        node.renew_reserve(server.now)
+        while not node.lacks_space():
+            server.commit(put(f"other/{node.machine.row_counts['kv'] - 4}", bytes(200_000)))
+            server.store.checkpoint()
+        run_maintenance(fixture, 1)
+        assert node.lacks_space()
+        before = server.last_index
+        if _KINDS[type(command)].needs is INTERNAL:
+            server.clients.writes.propose(command, server.now)
+            server.run()
+        else:
+            expect(Written, server.request(write(command), token=ROOT))
+        run_maintenance(fixture, 1)
+        assert before < server.last_index == node.machine.applied
+        assert node.commit_state(server.now)
+
+
+def test_full_disk_accepts_a_release_only_with_a_small_value(make_server: MakeServer) -> None:
+    server = make_server(1)
+    server.node.reserve.whole = False
+    replies = [server.request(write(c.KvPut("a", bytes(size), release="s"))) for size in (4096, 4097)]
+    assert [type(reply) for reply in replies] == [Written, Error]
 
 
 def test_full_disk_still_expires_sessions(make_server: MakeServer) -> None:

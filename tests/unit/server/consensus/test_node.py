@@ -378,6 +378,20 @@ def test_leader_with_a_full_disk_transfers_to_a_server_with_space(make_node: Mak
     assert "TimeoutNow" in tick_with_full_disk(harness)
 
 
+def test_leader_with_a_full_disk_does_not_transfer_to_a_server_that_is_behind(make_node: MakeNode) -> None:
+    """A transfer would refuse the deletions that make space for that server's snapshot."""
+    harness = make_node(3, lead=True)
+    current, behind = harness.peers
+    harness.links.unreachable.add(behind)
+    harness.commit(put("a"))
+    harness.links.unreachable.clear()
+    heartbeat(harness, current)
+    tick_with_full_disk(harness)
+    leading = harness.node.raft.replica.leading
+    assert leading is not None
+    assert leading.transfer is None
+
+
 def test_leader_with_a_full_disk_stays_if_no_server_has_more_space(make_node: MakeNode) -> None:
     """It keeps sending heartbeats, since no server could serve reads otherwise."""
     harness = make_node(3, lead=True)

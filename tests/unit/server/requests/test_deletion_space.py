@@ -1,0 +1,130 @@
+"""The leader keeps deletions that don't fit on its disk out of the log."""
+
+import pytest
+
+from coordd.messages import command as c
+from coordd.messages import key_versions as m
+from coordd.messages import reasons
+from coordd.messages.client import Error, Written
+from coordd.messages.keyspace import Choice, DeleteRange, KvChange, SetHistory
+from coordd.messages.query import Keys, KvList
+from coordd.server.consensus.disk_space import Room
+from coordd.server.requests import deletion_space
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, code
+from tests.support.state.harness import result_of
+from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
+
+VALUE, CLIENT = 50_000, 77
+KEYS = tuple(f"mine/k{number}" for number in range(8))
+CHUNK = c.KvDeleteTree("mine/k", in_parts=True)
+
+
+@pytest.fixture
+def leader(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> RequestHarness:
+    """Return a leader with the watch history on, which has space to copy five of the eight `KEYS`."""
+    server = secured(make_server)
+    server.write_all(c.RegisterClient("agent", CLIENT), token=ROOT)
+    server.write_all(*(c.KvPut(key, bytes(VALUE), acquire="session1") for key in KEYS), token=ROOT)
+    monkeypatch.setattr(server.node.reserve, "has_free", lambda size: False)
+    set_room(monkeypatch, 5.9, 5.9)
+    return server
+
+
+def set_room(monkeypatch: pytest.MonkeyPatch, now: float, after_checkpoint: float) -> None:
+    room = Room(int(now * VALUE), int(after_checkpoint * VALUE))
+    monkeypatch.setattr(deletion_space, "room_to_apply", lambda reserve, machine: room)
+
+
+def keys(server: RequestHarness) -> tuple[str, ...]:
+    return result_of(server.node.machine, Keys, KvList("mine/k", keys_only=True)).keys
+
+
+def delete_range(first: int, end: int) -> KvChange:
+    return KvChange(DeleteRange(f"mine/k{first}", f"mine/k{end}"))
+
+
+def send_chunk(server: RequestHarness, number: int, until: int = 0) -> c.Done:
+    chunk = c.KvDeleteTree(CHUNK.prefix, in_parts=True, until=until)
+    reply = server.request(write(chunk, client=CLIENT, number=number, lowest=number), token=USER)
+    return expect(c.Done, expect(Written, reply).result)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        delete_range(0, 8),
+        KvChange(Choice(success=tuple(map(DeleteRange, KEYS)))),
+        c.KvDeleteTree("mine/"),
+        c.Transaction((c.Step(change=c.KvDeleteTree("mine/")),)),
+        c.DestroySession("session1"),
+        m.EnableVersions("mine/"),
+    ],
+    ids=lambda command: type(command).__name__,
+)
+def test_command_that_does_not_fit_is_not_logged(leader: RequestHarness, command: c.Command) -> None:
+    before = leader.last_index
+    assert code(leader.request(write(command), token=NOBODY)) in ("denied", "Written"), "sizes stay hidden"
+    error = expect(Error, leader.request(write(command), token=ROOT))
+    assert reasons.derive(error.code, error.text) == reasons.NO_SPACE_TO_DELETE
+    assert leader.last_index == before
+
+
+def test_history_stays_off_if_an_expiry_would_not_fit(leader: RequestHarness) -> None:
+    leader.write_all(SetHistory(enabled=False), token=ROOT)
+    error = expect(Error, leader.request(write(SetHistory()), token=ROOT))
+    assert reasons.derive(error.code, error.text) == reasons.NO_SPACE_TO_DELETE
+    leader.write_all(c.KvDeleteTree("mine/"), SetHistory(), token=ROOT)
+
+
+def test_deletions_in_flight_share_the_space(leader: RequestHarness) -> None:
+    first, second = (leader.enqueue(write(delete_range(start, start + 4)), token=USER) for start in (0, 4))
+    leader.run()
+    assert (leader.codes(first), leader.codes(second)) == (["Written"], ["busy"])
+    leader.write_all(delete_range(4, 8), token=USER)
+
+
+def test_deletion_that_fits_after_a_checkpoint_can_be_retried(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_room(monkeypatch, 1, 10)
+    assert code(leader.request(write(delete_range(0, 8)), token=USER)) == "busy"
+
+
+def test_only_small_keys_are_deleted_without_any_space(leader: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_room(monkeypatch, 0, 0)
+    leader.node.reserve.whole = False
+    leader.write_all(c.KvDelete("mine/a"), token=USER)
+    assert [code(leader.request(write(each), token=USER)) for each in (c.KvDelete(KEYS[0]), CHUNK)] == ["invalid"] * 2
+
+
+def test_recursive_deletion_continues_in_smaller_steps_and_spares_newer_keys(leader: RequestHarness) -> None:
+    first = send_chunk(leader, 1)
+    assert (first, keys(leader)) == (c.Done(leader.last_index, ok=False), KEYS[2:])
+    leader.write_all(c.KvPut(KEYS[0], b"newer"), token=USER)
+    assert not send_chunk(leader, 2, first.index).ok
+    assert send_chunk(leader, 3, first.index).ok
+    assert keys(leader) == KEYS[:1]
+
+
+def test_smaller_step_spares_a_key_whose_write_is_in_flight(leader: RequestHarness) -> None:
+    until = leader.last_index
+    leader.enqueue(write(c.KvPut(KEYS[0], b"newer")), token=USER)
+    assert not send_chunk(leader, 1, until).ok
+    assert KEYS[0] in keys(leader)
+
+
+def test_repeated_chunk_deletes_nothing_once_the_deletion_has_ended(leader: RequestHarness) -> None:
+    """The reply to the first chunk is lost twice, and one more copy of that chunk arrives late."""
+    assert [send_chunk(leader, 1).ok for _ in range(3)] == [False, False, True]
+    leader.write_all(*(c.KvPut(key, bytes(VALUE)) for key in KEYS), token=USER)
+    assert send_chunk(leader, 1).ok
+    assert keys(leader) == KEYS
+
+
+def test_smaller_step_records_its_author(leader: RequestHarness) -> None:
+    leader.write_all(*(c.KvPut(key, bytes(VALUE), release="session1") for key in KEYS), token=ROOT)
+    leader.write_all(m.EnableVersions("mine/"), token=ROOT)
+    step = send_chunk(leader, 1)
+    versions = result_of(leader.node.machine, m.KeyVersions, m.ListVersions(recurse=True, index=step.index)).versions
+    assert (step.ok, {version.accessor for version in versions}) == (False, {"user"})
