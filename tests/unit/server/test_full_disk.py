@@ -84,11 +84,12 @@ def test_command_that_frees_space_is_applied_on_a_full_volume(tmp_path: Path, co
         node, fixture = server.node, CompactionFixture(server, compact_after_bytes=3 * MIB)
         node.reserve = Reserve(server.directory, 64 * MIB)
         node.renew_reserve(server.now)
+        keys = (f"other/{number}" for number in range(1000))
         while not node.lacks_space():
-            server.commit(put(f"other/{node.machine.row_counts['kv'] - 4}", bytes(200_000)))
+            server.commit(put(next(keys), bytes(200_000)))
             server.store.checkpoint()
-        run_maintenance(fixture, 1)
-        assert node.lacks_space()
+            if node.lacks_space():
+                run_maintenance(fixture, 2)  # a checkpoint ends the first refusals
         before = server.last_index
         if _KINDS[type(command)].needs is INTERNAL:
             server.clients.writes.propose(command, server.now)
