@@ -180,7 +180,7 @@ class _Scan:
         wal = f"{pages} + {copies} + total(indexes + 256 * (versions > 0))"
         # Copies enlarge the file if there are two, or if other keys keep the deleted keys' pages in use.
         growth = f"total(copy * ({history} AND versions = 1)) + max(0, min({copies}, {pages} - total(copy)))"
-        source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"
+        source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"  # noqa: S608
         groups = f"SELECT count(*) AS count, {wal} AS wal, {growth} AS growth FROM {source}"  # noqa: S608
         sql = f"SELECT total(count), max(wal), {'max' if is_one_group else 'total'}(growth) FROM ({groups})"  # noqa: S608
         values = (*bounds, *keys.values, min(limit or self._keys_left, self._keys_left))
