@@ -161,7 +161,8 @@ SUBJECTS = (
         "full, failing and lying disks",
         8,
         core("processes/files.py processes/free_space.py processes/sqlite_errors.py")
-        + core("storage state/file server/maintenance server/snapshots"),
+        + core("storage state/file server/maintenance server/snapshots")
+        + core("server/consensus/disk_space.py server/requests/deletion_space.py state/keys/deletion_cost.py"),
     ),
     subject("groups", "Raft groups", 5, GROUPS),
     subject(
