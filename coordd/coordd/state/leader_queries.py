@@ -57,7 +57,7 @@ class LeaderQueries:
     def may_need_space(self, command: Command) -> bool:
         return deletion_cost.may_need_space(self._rows, command)
 
-    def space_for(self, command: Command) -> int:
+    def space_for(self, command: Command) -> deletion_cost.Cost:
         return deletion_cost.estimate(self._rows, command)
 
     def smaller_step(self, deletion: KvDeleteTree, max_bytes: int) -> Transaction | None:

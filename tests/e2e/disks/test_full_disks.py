@@ -24,7 +24,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.e2e.etcd_agent import EtcdAgent
-from tests.support.agents import run_coordctl
+from tests.support.agents import coordctl_output, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -208,6 +208,9 @@ def test_manual_frees_full_disks_with_history_and_versions(tmp_path: Path, third
         if third == "behind":
             absent.start(AS_NOBODY)
             wait_for(lambda: (cluster.info(absent) or {}).get("leader"), "the third server to hear the leader")
+        if versions == "after the writes":  # the history and the versions would each copy the values
+            refusal = coordctl_output(cluster, "kv", "delete", "--recurse", "many/", status=1)
+            assert "turn the watch history off" in refusal
         run_coordctl(cluster, "operator", "history", "off")
         run_coordctl(cluster, "kv", "versions", "on", "many/", "--max-mib", "4")
         run_coordctl(cluster, "kv", "delete", "--recurse", "many/")

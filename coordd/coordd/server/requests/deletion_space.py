@@ -14,7 +14,7 @@ from coordd.messages import reasons
 from coordd.messages.command import Command, KvDelete, KvDeleteTree, Transaction
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
-from coordd.server.consensus.disk_space import Room, room_to_apply
+from coordd.server.consensus.disk_space import Room, pending_bytes, room_to_apply
 from coordd.server.consensus.node import Node
 from coordd.server.requests.proposals import Proposals
 from coordd.server.settings import MIB
@@ -47,16 +47,19 @@ class DeletionSpace:
             return None
         if node.reserve.has_free(_MAX_COST_FACTOR * machine.database_bytes):
             return None
-        needed, step = machine.space_for(command), None
+        (needed, growth), step = machine.space_for(command), None
         if needed <= _ALWAYS_ADMITTED_BYTES:
             return None
+        if growth > _ALWAYS_ADMITTED_BYTES and not self._may_grow(growth):
+            text = "no space left for this deletion: the watch history and key versions would each keep a copy"
+            raise InvalidError(f"{text}; turn the watch history off first", reason=reasons.NO_SPACE_TO_DELETE)
         if not self._proposals or machine.applied >= self._last_admitted:
             self._in_flight = 0
         room = room_to_apply(node.reserve, machine)
         available = room.now - self._in_flight
         if needed > available and isinstance(command, KvDeleteTree) and command.in_parts:
             step = machine.smaller_step(command, available // 2)
-            needed = machine.space_for(step or command)
+            needed = machine.space_for(step or command).total
         if needed > room.after_checkpoint:
             raise _too_large(command, needed, room)
         if isinstance(command, SetHistory | EnableVersions):
@@ -67,6 +70,13 @@ class DeletionSpace:
         self._last_admitted = node.raft.replica.log.last + len(self._proposals.batch) + 1
         return step
 
+    def _may_grow(self, growth: int) -> bool:
+        """Return whether the state may grow by this many bytes, as by a put. Growth must not use the
+        reserve: a server whose state file can't grow can't checkpoint, and so can't reuse its WAL."""
+        node = self._node
+        pending = pending_bytes(node.raft.replica, node.machine)
+        return not node.lacks_space() and node.reserve.has_free(node.reserve.size // 2 + pending + growth)
+
 
 def _too_large(command: Command, needed: int, room: Room) -> InvalidError:
     sizes = f"about {needed / MIB:.1f} MiB, and the leader's disk has {max(0, room.after_checkpoint) / MIB:.1f} MiB"
@@ -76,5 +86,5 @@ def _too_large(command: Command, needed: int, room: Room) -> InvalidError:
         advice = "add space, or delete its keys first"
     else:
         text = f"no space left for this deletion: it needs {sizes};"
-        advice = "delete fewer keys at a time, as `coordctl kv delete --recurse` does, or turn the watch history off"
+        advice = "delete fewer keys at a time, or turn the watch history off"
     return InvalidError(f"{text} {advice}", reason=reasons.NO_SPACE_TO_DELETE)

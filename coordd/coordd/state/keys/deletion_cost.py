@@ -38,6 +38,14 @@ _MAX_STEP_KEYS = 64
 _OF_SESSIONS = Keys("session <> ''", (), "session")
 
 
+class Cost(NamedTuple):
+    """The bytes that a command needs."""
+
+    total: int = 0
+    growth: int = 0
+    """The part of `total` that the state keeps, because both the history and versions copy a value."""
+
+
 def is_bulk(operation: Operation) -> bool:
     """Return whether an etcd operation may delete more than one key. This reads no state."""
     return _deleted_keys(operation) > 1
@@ -76,8 +84,8 @@ def may_need_space(rows: Rows, command: Command) -> bool:
     return type(command) is KvDelete
 
 
-def estimate(rows: Rows, command: Command) -> int:
-    """Return the bytes that a command needs, given that `may_need_space` is true. For a command that
+def estimate(rows: Rows, command: Command) -> Cost:
+    """Return the cost of a command, given that `may_need_space` is true. For a command that
     enables the history or versions, return what the expiry of the largest session would then need,
     or 0 if the command does not raise that need.
 
@@ -87,12 +95,12 @@ def estimate(rows: Rows, command: Command) -> int:
     scan = _Scan(rows, bool(mvcc.current_revision(rows)), _enabled_prefixes(rows))
     match command:
         case SetHistory():
-            return _Scan(rows, True, scan.prefixes).of_largest_session()
+            return Cost(_Scan(rows, True, scan.prefixes).of_largest_session())
         case EnableVersions():
             after = _Scan(rows, scan.has_history, [*scan.prefixes, command.prefix]).of_largest_session()
-            return after if after > scan.of_largest_session() else 0
+            return Cost(after if after > scan.of_largest_session() else 0)
         case KvDeleteTree(in_parts=False):  # the leader proposes it in chunks
-            return scan.measure(_tree(command), group=f"(row_number() OVER () - 1) / {rows.chunk}").total
+            return scan.measure(_tree(command), group=f"(row_number() OVER () - 1) / {rows.chunk}")
     return scan.of_command(command)
 
 
@@ -102,7 +110,7 @@ def smaller_step(rows: Rows, deletion: KvDeleteTree, max_bytes: int) -> Transact
     where, values, order = _tree(deletion)
     sql = f"SELECT key, modify_index FROM kv WHERE {where} ORDER BY {order} LIMIT {_MAX_STEP_KEYS}"  # noqa: S608
     steps = tuple(Step(change=KvDelete(key, cas=index)) for key, index in rows.look(sql, values))
-    while len(steps) > 1 and estimate(rows, Transaction(steps)) > max_bytes:
+    while len(steps) > 1 and estimate(rows, Transaction(steps)).total > max_bytes:
         steps = steps[: len(steps) // 2]
     return Transaction(steps) if steps else None
 
@@ -118,15 +126,8 @@ def _tree(deletion: KvDeleteTree) -> Keys:
     return Keys(where, tuple(bounds), "key")
 
 
-class _Cost(NamedTuple):
-    wal: int
-    """The WAL's bytes for the largest group of keys. The next group reuses them."""
-    growth: int
-    """The bytes by which all groups enlarge the state file."""
-
-    @property
-    def total(self) -> int:
-        return self.wal + self.growth
+def _sum(costs: list[Cost]) -> Cost:
+    return Cost(sum(cost.total for cost in costs), sum(cost.growth for cost in costs))
 
 
 class _Scan:
@@ -141,33 +142,33 @@ class _Scan:
     def of_largest_session(self) -> int:
         return self.measure(_OF_SESSIONS, group="session", is_one_group=True).total
 
-    def of_command(self, command: Command | None) -> int:
+    def of_command(self, command: Command | None) -> Cost:
         match command:
             case KvChange():
                 return self._of_operations([command.operation])
             case Transaction():
-                return sum(self.of_command(step.change) for step in command.steps)
+                return _sum([self.of_command(step.change) for step in command.steps])
             case KvDelete():
-                return self.measure(Keys("key = ?", (command.key,), "key")).total
+                return self.measure(Keys("key = ?", (command.key,), "key"))
             case KvDeleteTree():
                 limit = self._rows.chunk if command.in_parts else self._rows.limits.rows_for_one_command
-                return self.measure(_tree(command), limit).total
+                return self.measure(_tree(command), limit)
             case DestroySession():
-                return self.measure(Keys("session <> '' AND session = ?", (command.id,), "session")).total
-        return 0
+                return self.measure(Keys("session <> '' AND session = ?", (command.id,), "session"))
+        return Cost()
 
-    def _of_operations(self, operations: Iterable[Operation]) -> int:
-        total = 0
+    def _of_operations(self, operations: Iterable[Operation]) -> Cost:
+        costs = []
         for operation in operations:
             if type(operation) is Choice:
-                total += max(self._of_operations(operation.success), self._of_operations(operation.failure))
+                costs.append(max(self._of_operations(operation.success), self._of_operations(operation.failure)))
             elif type(operation) is DeleteRange:
-                total += self.measure(keys_within(self._rows, operation.key, operation.end, self._rows.kv)).total
-        return total
+                costs.append(self.measure(keys_within(self._rows, operation.key, operation.end, self._rows.kv)))
+        return _sum(costs)
 
-    def measure(self, keys: Keys, limit: int = 0, *, group: str = "", is_one_group: bool = False) -> _Cost:
+    def measure(self, keys: Keys, limit: int = 0, *, group: str = "", is_one_group: bool = False) -> Cost:
         """Measure the first `limit` keys. Keys with the same SQL value of `group` are deleted by one
-        entry. With `is_one_group`, only the largest group counts."""
+        entry, and the next entry reuses its WAL. With `is_one_group`, only the largest group counts."""
         is_versioned, bounds = self._is_versioned()
         has_version = "EXISTS (SELECT 1 FROM key_versions v WHERE v.key = kv.key)" if self._rows.versioned else "0"
         sizes = (
@@ -177,16 +178,17 @@ class _Scan:
         )
         history = int(self.has_history)
         pages, copies = f"{_PAGE_BYTES} * count(DISTINCT page)", f"total(copy * ({history} + (versions > 0)))"
-        wal = f"{pages} + {copies} + total(indexes + 256 * (versions > 0))"
-        # Copies enlarge the file if there are two, or if other keys keep the deleted keys' pages in use.
-        growth = f"total(copy * ({history} AND versions = 1)) + max(0, min({copies}, {pages} - total(copy)))"
+        # A copy can't reuse the page of a deleted row while other keys remain on it.
+        new_pages = f"max(0, min({copies}, {pages} - total(copy)))"
+        wal = f"{pages} + {copies} + {new_pages} + total(indexes + 256 * (versions > 0))"
+        growth = f"total(copy * ({history} AND versions = 1))"
         source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"  # noqa: S608
         groups = f"SELECT count(*) AS count, {wal} AS wal, {growth} AS growth FROM {source}"  # noqa: S608
         sql = f"SELECT total(count), max(wal), {'max' if is_one_group else 'total'}(growth) FROM ({groups})"  # noqa: S608
         values = (*bounds, *keys.values, min(limit or self._keys_left, self._keys_left))
         ((count, wal_bytes, growth_bytes),) = self._rows.look(sql, values)
         self._keys_left -= int(count)
-        return _Cost(int(wal_bytes or 0), int(growth_bytes or 0))
+        return Cost(int((wal_bytes or 0) + (growth_bytes or 0)), int(growth_bytes or 0))
 
     def _is_versioned(self) -> tuple[str, list[SqlValue]]:
         ranges = [prefix_range("key", prefix) for prefix in self.prefixes]

@@ -44,6 +44,11 @@ def delete_range(first: int, end: int) -> KvChange:
     return KvChange(DeleteRange(f"mine/k{first}", f"mine/k{end}"))
 
 
+def enable_versions(server: RequestHarness) -> None:
+    server.write_all(*(c.KvPut(key, bytes(VALUE), release="session1") for key in KEYS), token=ROOT)
+    server.write_all(m.EnableVersions("mine/"), token=ROOT)
+
+
 def send_chunk(server: RequestHarness, number: int, until: int = 0) -> c.Done:
     chunk = c.KvDeleteTree(CHUNK.prefix, in_parts=True, until=until)
     reply = server.request(write(chunk, client=CLIENT, number=number, lowest=number), token=USER)
@@ -122,9 +127,22 @@ def test_repeated_chunk_deletes_nothing_once_the_deletion_has_ended(leader: Requ
     assert keys(leader) == KEYS
 
 
+@pytest.mark.parametrize("is_full", [False, True])
+def test_deletion_that_enlarges_the_state_may_not_use_the_reserve(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch, is_full: bool
+) -> None:
+    """Keys without a first version are copied twice, until the history is off."""
+    enable_versions(leader)
+    monkeypatch.setattr(leader.node.reserve, "has_free", lambda size: is_full and size < 100 * VALUE)
+    leader.node.reserve.whole = not is_full
+    error = expect(Error, leader.request(write(CHUNK), token=USER))
+    assert reasons.derive(error.code, error.text) == reasons.NO_SPACE_TO_DELETE
+    leader.write_all(SetHistory(enabled=False), CHUNK, token=ROOT)
+
+
 def test_smaller_step_records_its_author(leader: RequestHarness) -> None:
-    leader.write_all(*(c.KvPut(key, bytes(VALUE), release="session1") for key in KEYS), token=ROOT)
-    leader.write_all(m.EnableVersions("mine/"), token=ROOT)
+    enable_versions(leader)
+    leader.write_all(SetHistory(enabled=False), token=ROOT)
     step = send_chunk(leader, 1)
     versions = result_of(leader.node.machine, m.KeyVersions, m.ListVersions(recurse=True, index=step.index)).versions
     assert (step.ok, {version.accessor for version in versions}) == (False, {"user"})

@@ -36,7 +36,7 @@ def with_keys(*, has_history: bool = True, limits: Limits | None = None) -> Stat
 
 def copies(state: StateHarness, command: c.Command) -> int:
     """Return the estimate as a number of values."""
-    return state.machine.space_for(command) // VALUE if state.machine.may_need_space(command) else 0
+    return state.machine.space_for(command).total // VALUE if state.machine.may_need_space(command) else 0
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_estimate_is_near_the_real_need(
         machine.commit()
         machine._connection.executescript("PRAGMA incremental_vacuum; PRAGMA wal_checkpoint(TRUNCATE)")
         deletion = transaction(c.KvDeleteTree("0/"))
-        estimate = machine.space_for(deletion)
+        estimate = machine.space_for(deletion).total
         state.run(deletion)
         machine.commit()
         assert machine.row_counts["kv"] == count * others
