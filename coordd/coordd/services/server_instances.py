@@ -47,14 +47,16 @@ Lookup: TypeAlias = Generator[Query, object, HealthEntry]
 
 
 def look_up(server: ServerInfo) -> Lookup:
-    """Find the server's node: the one with its name, or else one with its address and an agent."""
+    """Find the server's node: its own host, or else a node with its address and an agent."""
     if entry := _on_node(server, (yield NodeCatalog(server_name(server.id).lower()))):
         return entry
     listed = yield ListNodes(address=host_of(server))
     nodes = listed.nodes if isinstance(listed, Nodes) else ()
     # Older servers ignore the filter.
-    for name in [node.node for node in nodes if node.address == host_of(server)][:_MAX_CANDIDATES]:
-        if entry := _on_node(server, (yield NodeCatalog(name.lower()))):
+    candidates = [node for node in nodes if node.address == host_of(server)]
+    candidates.sort(key=lambda node: not is_host_of(server, node.node, node.address))
+    for node in candidates[:_MAX_CANDIDATES]:
+        if entry := _on_node(server, (yield NodeCatalog(node.node.lower()))):
             return entry
     return server_entry(server)
 
@@ -71,8 +73,19 @@ def instance_of(server: ServerInfo, read: Callable[[Query], object]) -> HealthEn
         value = read(query)
 
 
+def is_host_of(server: ServerInfo, node: str, address: str) -> bool:
+    """Return whether the node with this name and address is the server's own host.
+
+    A server's default name is the first label of its host's name, whereas an agent keeps the whole name. Hosts in
+    different domains may share that label, so it matches only together with the address.
+    """
+    name, node = server_name(server.id).lower(), node.lower()
+    return name == node or (name == node.partition(".")[0] and address == host_of(server))
+
+
 def runs_on(server: ServerInfo, entry: CatalogEntry) -> bool:
-    if entry.node.node.lower() == server_name(server.id).lower():
+    """Return whether the server's instance may be listed on this node: its own host, or any agent at its address."""
+    if is_host_of(server, entry.node.node, entry.node.address):
         return True
     return entry.node.address == host_of(server) and any(check.check.id == NODE_CHECK for check in entry.checks)
 

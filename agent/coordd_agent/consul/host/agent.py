@@ -22,7 +22,7 @@ from coordd.messages.query import Checks, ListChecks, ListNodes, NodeInfo, Nodes
 from coordd.messages.server_health import FAILED_S, Problem
 from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import NODE_CHECK
-from coordd.services.server_instances import CONSUL_VERSION, PROTOCOL
+from coordd.services.server_instances import CONSUL_VERSION, PROTOCOL, is_host_of
 from coordd.settings.config import split_address, split_host_port
 from coordd.types import server_name
 from coordd.version import version
@@ -83,7 +83,8 @@ async def _leader(request: Request) -> ServerInfo | None:
 
 async def _self(request: Request) -> Answer[AgentSelf]:
     agent, leader = request.agent, await _leader(request)
-    server = next((each_server for each_server in agent.servers if server_name(each_server.id) == agent.node), None)
+    server = next((server for server in agent.servers if is_host_of(server, agent.node, agent.address)), None)
+    leads = server is not None and leader is not None and server.id == leader.id
     config: AgentConfig = {
         "Datacenter": agent.datacenter,
         "PrimaryDatacenter": agent.datacenter,
@@ -105,10 +106,12 @@ async def _self(request: Request) -> Answer[AgentSelf]:
         "consul": {
             "server": "true" if server else "false",
             "known_servers": str(len(agent.servers)),
-            "leader": "true" if server and leader and server.id == leader.id else "false",
+            "leader": "true" if leads else "false",
             "leader_addr": leader.raft_address if leader else "",
         },
     }
+    if server is not None:
+        stats["raft"] = {"state": "Leader" if leads else "Follower"}
     return Answer(
         {
             "Config": config,
@@ -196,8 +199,17 @@ def _state(server: ServerInfo) -> int:
     return _FAILED if server.status == "critical" else _ALIVE
 
 
+def _node_of(server: ServerInfo, nodes: dict[str, tuple[NodeInfo, int]]) -> str | None:
+    """Return the name of the server's host among these nodes, or None. The exact name has precedence."""
+    if (name := server_name(server.id)) in nodes:
+        return name
+    label = name.lower()
+    candidates = (node for other, (node, _) in nodes.items() if other.lower().startswith(label))
+    return next((node.node for node in candidates if is_host_of(server, node.node, node.address)), None)
+
+
 async def _members(request: Request) -> Answer[list[Member]]:
-    """Return all agents and servers. An agent and a server with the same name are one member,
+    """Return all agents and servers. A server and the agent of its host are one member,
     which has failed if either has."""
     authorizer = await request.cluster.authorizer()
     servers = {server_name(server.id): server for server in await _servers(request)}
@@ -208,9 +220,10 @@ async def _members(request: Request) -> Answer[list[Member]]:
         raise HttpError(500, "Network segments are not supported in this version of Consul")
     nodes, hidden = ({}, False) if wan else await _nodes(request)
     await request.cluster.budget.acquire_for(nodes, size := ROW_BYTES * len(nodes), request.token)
+    hosted = {_node_of(server, nodes): name for name, server in servers.items()}
     members = []
     for name, (node, state) in nodes.items():
-        own = servers.pop(name, None)
+        own = servers.pop(hosted[name]) if name in hosted else None
         members.append(_member(request, name, node.address, _state(own) if own and state == _ALIVE else state, own))
     for name, server in servers.items():
         if may_see_node(authorizer, name):
@@ -237,7 +250,7 @@ async def _join(request: Request) -> Answer[bytes]:
 
 async def _force_leave(request: Request) -> Answer[bytes]:
     """Remove a dead server from the Raft configuration, and a node whose agent has failed. A live
-    agent would reappear with its next heartbeat."""
+    agent would reappear with its next heartbeat. A server is never removed under its host's longer name."""
     name = request.arguments["node"]
     known = (await _nodes(request))[0].get(name)
     servers = [server for server in await _servers(request) if server_name(server.id).lower() == name.lower()]

@@ -15,6 +15,7 @@ from coordd.messages.command import (
     AclPutPolicy,
     AclPutToken,
     CheckDefinition,
+    Deregister,
     NodeStatus,
     Register,
     ServiceDefinition,
@@ -389,6 +390,42 @@ async def test_members_are_agents_and_servers(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/agent/members?wan")).json == (await consul.get("/v1/agent/members?segment=_all")).json
     assert (await consul.get("/v1/agent/members?segment=a")).status == 500
     assert (await consul.get("/v1/agent/members?segment=a&wan=1")).status == 400
+
+
+@pytest.mark.parametrize(
+    ("node", "address", "is_host"),
+    [
+        ("here", "10.0.0.9", True),
+        ("HERE", "10.0.0.9", True),
+        ("here.example.test", "10.0.0.1", True),
+        ("here.example.test", "10.0.0.9", False),
+        ("other.example.test", "10.0.0.1", False),
+    ],
+)
+async def test_only_the_leaders_host_reports_that_it_leads(
+    consul: ConsulApi, node: str, address: str, is_host: bool
+) -> None:
+    consul.agent.node, consul.agent.address = node, address
+    info = (await consul.get("/v1/agent/self")).json
+    assert (info["Config"]["Server"], info["Stats"]["consul"]["leader"]) == (is_host, str(is_host).lower())
+    assert info["Stats"].get("raft") == ({"state": "Leader"} if is_host else None)
+
+
+async def test_host_with_a_dot_is_one_member_and_force_leave_needs_the_exact_name(consul: ConsulApi) -> None:
+    async def roles() -> dict[str, str]:
+        return {member["Name"]: member["Tags"]["role"] for member in (await consul.get("/v1/agent/members")).json}
+
+    state = consul.cluster.state
+    for node, address in (("a", "10.0.0.1"), ("here.a.test", "10.0.0.9"), ("here.b.test", "10.0.0.1")):
+        state.done(Register(node, address))
+        state.done(SetNodeStatus(state.term, (NodeStatus(node, "critical", ""),)))
+    others = {"a": "node", "here.a.test": "node"}
+    assert await roles() == others | {"here": "consul", "here.b.test": "node"}
+    state.done(Deregister("here"))
+    assert await roles() == others | {"here.b.test": "consul"}
+    assert [row["Node"] for row in (await consul.get("/v1/catalog/service/consul")).json] == ["here.b.test"]
+    assert (await consul.put("/v1/agent/force-leave/here.b.test")).status == 200
+    assert await roles() == others | {"here": "consul"}
 
 
 async def test_force_leave_removes_only_a_failed_node(consul: ConsulApi) -> None:
