@@ -15,7 +15,8 @@ from coordd.messages.query import CheckInfo, HealthEntry, KvPair, NodeInfo, Quer
 from coordd.messages.results import status_of
 from coordd.services.server_instances import SERVERS
 from coordd_cli.consul.go_template import TemplateError
-from coordd_cli.consul.go_values import Record, Strings, to_text
+from coordd_cli.consul.go_values import HealthChecks, Record, Strings, to_text
+from coordd_cli.consul.key_paths import clean_key
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery
 from coordd_cli.watching.topology import JoinedDatacenters, ServerInstances
 
@@ -121,9 +122,18 @@ class _Cluster:
         services = ({SERVERS: ()} if self._servers(datacenter) else {}) | dict(answer.services if answer else ())
         return [Record(Name=name, Tags=sorted(tags)) for name, tags in sorted(services.items())]
 
+    def _read_keys(self, query: type[q.KvGet | q.KvList], argument: str) -> tuple[str, Any]:
+        """Return the path that was read, and its answer. As over HTTP, `a//b` means `a/b` unless
+        the exact path has keys."""
+        path, datacenter = _split_datacenter(argument)
+        answer = self._ask_in(datacenter, query(path))
+        cleaned = clean_key(path)
+        if answer is None or answer.pairs or cleaned == path or (not cleaned and query is q.KvGet):
+            return path, answer
+        return cleaned, self._ask_in(datacenter, query(cleaned))
+
     def _pair(self, key: str) -> Any:
-        path, datacenter = _split_datacenter(key)
-        return self._ask_in(datacenter, q.KvGet(path))
+        return self._read_keys(q.KvGet, key)[1]
 
     def _value(self, key: str) -> str | None:
         answer = self._pair(key)
@@ -144,12 +154,11 @@ class _Cluster:
         return self._value(key) or default
 
     def pairs(self, prefix: str) -> Any:
-        path, datacenter = _split_datacenter(prefix)
-        return self._ask_in(datacenter, q.KvList(path))
+        return self._read_keys(q.KvList, prefix)[1]
 
     def tree(self, prefix: str = "") -> list[Record]:
         """Return all keys with the prefix, except directory placeholders."""
-        path, answer = _split_datacenter(prefix)[0], self.pairs(prefix)
+        path, answer = self._read_keys(q.KvList, prefix)
         return [_pair(pair, path) for pair in (answer.pairs if answer else ()) if not pair.key.endswith("/")]
 
     def ls(self, prefix: str = "") -> list[Record]:
@@ -207,7 +216,7 @@ def _service_of_node(service: ServiceDefinition) -> Record:
 
 
 def _instance(entry: HealthEntry) -> Record:
-    service, node = entry.service.service, entry.node
+    service, node, status = entry.service.service, entry.node, status_of(entry.checks)
     return Record(
         Node=node.node,
         NodeID=node.node_id,
@@ -222,8 +231,8 @@ def _instance(entry: HealthEntry) -> Record:
         ID=service.id,
         Name=service.name,
         Tags=sorted(service.tags),
-        Checks=_checks(entry.checks),
-        Status=status_of(entry.checks),
+        Checks=HealthChecks(_checks(entry.checks), status),
+        Status=status,
         Port=service.port,
         Weights=Record(Passing=service.weight_passing, Warning=service.weight_warning),
     )

@@ -28,7 +28,7 @@ from coordd_cli.consul.go_template import (
     Text,
     Value,
 )
-from coordd_cli.consul.go_values import Record, Strings, shown, sorted_by_key
+from coordd_cli.consul.go_values import HealthChecks, Record, Strings, shown, sorted_by_key
 from coordd_cli.template_limits import Output
 
 _Scopes = list[dict[str, Any]]
@@ -244,6 +244,8 @@ def _field(value: Any, name: str) -> Any:
         return value.get(name, "")
     if isinstance(value, Mapping):
         return value.get(name)
+    if isinstance(value, HealthChecks) and name == "AggregatedStatus":
+        return value.aggregated_status
     if isinstance(value, tuple | list) and name.startswith("Contains"):
         return _CONTAINS[name](value)
     raise LookupError(f"{shown(value)[:40]} has no field {name}")

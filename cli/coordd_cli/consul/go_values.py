@@ -27,6 +27,14 @@ class Strings(dict[str, str]):
     """A Go map of strings. A missing key has the value ""."""
 
 
+class HealthChecks(list[Record]):
+    """The checks of an instance: a Go slice with the method `AggregatedStatus`."""
+
+    def __init__(self, checks: Iterable[Record], aggregated_status: str) -> None:
+        super().__init__(checks)
+        self.aggregated_status = aggregated_status
+
+
 class JsonNumber(int):
     """A whole number from JSON. Go programs treat it as a float, which matters when it is divided."""
 

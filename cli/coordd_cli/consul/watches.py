@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from coordd.processes.advice import arguments_of, shell_command
+from coordd_cli.consul.key_paths import clean_key
 
 _KINDS = {
     "key": ("kv", "key", ""),
@@ -47,7 +48,8 @@ def translate_watch(watch: Any) -> Watch:
     if (kind := str(watch.get("type"))) not in _KINDS:
         return Watch(f"watches of type {kind} are not supported; use blocking queries (`index` and `wait`)")
     here, name, suffix = _KINDS[kind]
-    named = [str(watch[name]) + suffix] if watch.get(name) else []
+    subject = str(watch.get(name) or "")
+    named = [(clean_key(subject) if here == "kv" else subject) + suffix] if subject else []
     handler = watch.get("args") or arguments_of(str(watch.get("handler") or "COMMAND"))
     command = shell_command("coordctl watch {} {} -- {}", here, named, list(handler))
     used = {"type", name, "args" if watch.get("args") else "handler"}

@@ -45,6 +45,8 @@ KEYS = {
     "app/flag": b"true",
     "app-old/x": b"4",
     "conf": b'{"a": [1, 2], "b": {"c": "d"}}',
+    "odd//x": b"exact",
+    "odd/x": b"cleaned",
 }
 
 
@@ -61,6 +63,8 @@ def lookup(query: q.Query | RemoteQuery) -> Any:
             return q.Health((instance(N2, "passing", 8080, "v1"),))
         case RemoteQuery("dc2", q.KvGet(key="app/limit")):
             return q.KvPairs((q.KvPair("app/limit", b"20", 0, 1, 1, 0, 1),))
+        case RemoteQuery("dc2", q.KvGet()):
+            return q.KvPairs(())
         case RemoteQuery("dc2", q.KvList(prefix="app/")):
             return q.KvPairs((q.KvPair("app/there", b"1", 0, 1, 1, 0, 1),))
         case RemoteQuery("dc2", q.ListServices()):
@@ -102,6 +106,12 @@ def text_of(template: str) -> str:
         ('{{range service "web" "any"}}{{.Node}}={{.Status}} {{end}}', "n1=passing n2=critical n2=passing "),
         ('{{ range service "web|critical" }}{{ .Port }}{{ end }}', "90"),
         ('{{ range service "main.web@dc1~_agent" }}{{ .ID }}{{ end }}', "web"),
+        ('{{ range service "web" "any" }}{{ .Checks.AggregatedStatus }} {{ end }}', "passing critical passing "),
+        # paths that the HTTP API redirects
+        ('{{ keyOrDefault "app//limit" "1" }} {{ key "//app/./a/../limit" }} {{ keyExists "app//no" }}', "10 10 false"),
+        ('{{ range safeLs "app//a/" }}{{ .Key }}={{ .Path }} {{ end }}', "x=app/a/x y=app/a/y "),
+        ('{{ len (tree "app//") }} {{ key "app//limit@dc2" }} {{ keyExists "//" }}', "5 20 false"),
+        ('{{ key "odd//x" }} {{ range ls "odd//" }}{{ .Value }}{{ end }}', "exact exact"),
         # another datacenter
         ('{{ range service "v1.web@dc2~_agent|passing" }}{{ .Port }} {{ end }}', "8080 "),
         (

@@ -1,0 +1,28 @@
+"""Templates and translated watches read the keys that Consul's clients reach over HTTP."""
+
+import itertools
+
+import pytest
+
+from coordd_agent.httpserver.paths import clean
+from coordd_cli.consul.key_paths import clean_key
+from coordd_cli.consul.watches import translate_watch
+
+
+def test_cleaned_key_is_the_target_of_the_http_redirect() -> None:
+    for parts in itertools.product(("", ".", "..", "a", ".b"), repeat=4):
+        key = "/".join(parts)
+        assert "/" + clean_key(key) == clean(f"/{key}"), key
+
+
+@pytest.mark.parametrize(
+    ("watch", "arguments"),
+    [
+        ({"type": "keyprefix", "prefix": "/app/"}, "kv 'app/*'"),
+        ({"type": "keyprefix", "prefix": "/"}, "kv '*'"),
+        ({"type": "key", "key": "/app//limit"}, "kv app/limit"),
+        ({"type": "service", "service": "/web"}, "service /web"),
+    ],
+)
+def test_translated_watch_names_the_keys_that_consul_watches(watch: dict[str, str], arguments: str) -> None:
+    assert f"coordctl watch {arguments} -- " in translate_watch(watch).replacement
