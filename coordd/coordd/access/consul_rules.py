@@ -7,7 +7,8 @@ becomes `{"key_prefix": {"app/": "write"}, "operator": "read"}`.
 
 As in Consul, unknown words are accepted and have no effect, so that policies for a newer Consul can
 be used. `Translated.ignored` lists such words. Words and levels may be in upper or lower case. A
-block may be an object or a list of objects. If a name has several rules, the strongest counts.
+block may be an object or a list of objects. If a name has several rules, the strongest counts. If
+one rule has `policy` twice, the last counts.
 """
 
 import json
@@ -28,7 +29,7 @@ from coordd.access.rules import (
     parse_stored_rules,
 )
 from coordd.errors import InvalidError
-from coordd.settings.hcl import read_hcl, read_json
+from coordd.settings.hcl import Repeated, read_hcl, read_json
 
 _FAILED = "Failed to parse ACL rules: "
 _RULE_FIELDS = ("policy", "intentions")
@@ -103,7 +104,11 @@ def _document(text: str) -> dict[str, Any]:
         return {}
     as_json = text.lstrip().startswith("{")
     try:
-        return dict(read_json(text, _collect_duplicates) if as_json else read_hcl(text, symbols=limits.POLICY_SYMBOLS))
+        return dict(
+            read_json(text, _collect_duplicates)
+            if as_json
+            else read_hcl(text, symbols=limits.POLICY_SYMBOLS, repeatable=_RULE_FIELDS)
+        )
     except ValueError as error:
         raise InvalidError(f"{_FAILED}{error}") from error
 
@@ -115,10 +120,13 @@ def _collect_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     by_name: dict[str, list[Any]] = {}
     for name, value in pairs:
         by_name.setdefault(name, []).append(value)
-    return {
-        name: [block for value in values for block in _blocks(value)] if values[1:] else values[0]
-        for name, values in by_name.items()
-    }
+    return {name: _joined(name, values) if values[1:] else values[0] for name, values in by_name.items()}
+
+
+def _joined(name: str, values: list[Any]) -> list[Any]:
+    if name in _RULE_FIELDS and all(isinstance(value, str) for value in values):
+        return Repeated(values)
+    return [block for value in values for block in _blocks(value)]
 
 
 def _blocks(value: Any) -> list[Any]:
@@ -136,10 +144,10 @@ def _named_rules(part: str, value: object) -> Iterator[tuple[str, object]]:
 
 def _ignored_fields(rule: object) -> Iterator[str]:
     seen = set()
-    for field in rule if isinstance(rule, dict) else ():
+    for field, value in rule.items() if isinstance(rule, dict) else ():
         if field.lower() not in _RULE_FIELDS:  # a misplaced brace nests a rule in another
             yield field
-        elif field.lower() in seen:
+        elif field.lower() in seen or isinstance(value, Repeated):
             yield f"repeated {field}"
         seen.add(field.lower())
 
@@ -152,6 +160,7 @@ def _field(rule: object, name: str) -> object:
 
 
 def _level(what: str, given: object) -> Level:
+    given = given[-1] if isinstance(given, Repeated) else given
     fitting = LEVELS if what.removesuffix("_prefix") == "key" else PLAIN_LEVELS
     for level in fitting:
         if isinstance(given, str) and given.lower() == level:

@@ -18,7 +18,7 @@ grammar or to parse a large policy. This parser takes linear time for any input.
 import json
 import re
 import textwrap
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
 
 from coordd import limits
@@ -45,14 +45,21 @@ _ESCAPED = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v
 _WORDS = {"true": True, "false": False, "null": None}
 
 
-def read_hcl(text: str, *, join_lists: bool = False, symbols: Limit | None = None) -> dict[str, Any]:
+class Repeated(list[str]):
+    """The strings that were assigned to one name, in their order."""
+
+
+def read_hcl(
+    text: str, *, join_lists: bool = False, symbols: Limit | None = None, repeatable: Container[str] = ()
+) -> dict[str, Any]:
     """Parse HCL or JSON. Repeated blocks become a list. With `join_lists`, repeated lists in HCL are
     concatenated, as in Consul's configuration files. `symbols` limits the number of tokens in HCL.
-    Raises: ValueError, with line and column."""
+    In HCL, a name in `repeatable` may have several strings, which become `Repeated`. Raises:
+    ValueError, with line and column."""
     if text.lstrip().startswith("{"):
         written_as_json: dict[str, Any] = read_json(text)
         return written_as_json
-    return _Parser(text, join_lists, symbols).body("end")
+    return _Parser(text, join_lists, symbols, repeatable).body("end")
 
 
 def read_json(text: str, merge: Callable[[list[tuple[str, Any]]], dict[str, Any]] | None = None) -> Any:
@@ -198,7 +205,8 @@ def _describe_hcl_error(rest: str) -> str:
 class _Parser:
     """A recursive descent parser that looks one token ahead."""
 
-    def __init__(self, text: str, join_lists: bool, symbols: Limit | None) -> None:
+    def __init__(self, text: str, join_lists: bool, symbols: Limit | None, repeatable: Container[str] = ()) -> None:
+        self._repeatable = repeatable
         self._text = text
         self._join_lists = join_lists
         self._symbols, self._count = symbols, 0
@@ -250,6 +258,8 @@ class _Parser:
 
     def _merge(self, repetition: _Token, values: list[Any]) -> list[Any]:
         """Merge the values of a repeated name. Raises: ValueError with the line of `repetition`."""
+        if repetition.value in self._repeatable and all(isinstance(value, str) for value in values):
+            return Repeated(values)
         if self._join_lists and all(isinstance(value, list) for value in values):
             return [item for value in values for item in value]
         try:

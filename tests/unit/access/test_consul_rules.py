@@ -25,6 +25,16 @@ def test_every_rule_syntax_is_translated(text: str, rules: object) -> None:
     assert json.loads(translate_rules(text).rules) == rules
 
 
+@pytest.mark.parametrize(("first", "last"), [("deny", "write"), ("write", "deny"), ("read", "read")])
+def test_last_policy_of_a_rule_applies_and_the_repetition_is_reported(first: str, last: str) -> None:
+    """Consul 1.8.7 applies the last one too."""
+    for text in (
+        f'key "a" {{ policy = "{first}"\n policy = "{last}" }}',
+        f'{{"key": {{"a": {{"policy": "{first}", "policy": "{last}"}}}}}}',
+    ):
+        assert translate_rules(text) == (json.dumps({"key": {"a": last}}), ("repeated policy inside key",))
+
+
 def test_duplicate_json_members_both_apply() -> None:
     """Dropping one of the duplicates could silently remove a deny rule."""
     text = '{"key_prefix": {"s/": {"policy": "deny"}}, "key_prefix": {"": {"policy": "write"}}}'
