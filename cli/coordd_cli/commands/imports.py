@@ -4,6 +4,8 @@ Consul."""
 import codecs
 import os
 import socket
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -11,10 +13,10 @@ import typer
 
 from coordd import limits
 from coordd.access.token_file import secret_in
-from coordd.errors import DeniedError
+from coordd.errors import ConfigError, DeniedError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
-from coordd.settings.config import decode_text, is_ip
+from coordd.settings.config import decode_text, is_ip, read_toml
 from coordd_cli import progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
@@ -22,7 +24,7 @@ from coordd_cli.render import shortened
 
 if TYPE_CHECKING:
     from coordd_cli.consul.config_files import ConsulConfig
-    from coordd_cli.consul.conversion import Converted
+    from coordd_cli.consul.conversion import Converted, Remark
     from coordd_cli.consul.risks import AgentTokens
     from coordd_cli.consul.source_state import OldState
 
@@ -30,6 +32,8 @@ app = noun()
 
 DIRECTORY = Path("/etc/coordd")
 KEY_FILE = "server.key"
+_MAX_ROWS_PER_KIND = 100
+"""The most held keys, or objects of one kind that only coordd has, in a report for people."""
 
 
 @app.command("consul")
@@ -71,7 +75,8 @@ def consul(
     cluster, and the agent connects to that server. Existing files are not changed.
 
     --from imports keys, policies, roles, tokens with their secrets, prepared queries and external nodes into the
-    running cluster. Entries with the same name or id are overwritten.
+    running cluster. Entries with the same name or id are overwritten. Nothing is deleted: the report lists
+    what only coordd has.
     """
     if not places and not source:
         raise UsageError("name the directory that Consul's agent reads, such as /etc/consul.d, or --from")
@@ -83,7 +88,48 @@ def consul(
         report |= _import_files(call, places, out, address, _known_encoding(encoding), old, dry_run)
     if old is not None:
         report |= _import_state(call, old, _secret(source_token), out, dry_run)
+        warnings = _state_warnings(old, None if places else _existing(out / "agent.toml"))
+        report["warnings"] = [*report.get("warnings", ()), *({"warning": warning} for warning in warnings)]
     _show(call, report)
+    if summary := _summary(report):
+        call.render.note(f"warning: {summary}")
+
+
+def _summary(report: dict[str, list[dict[str, Any]]]) -> str:
+    """Return the failures that the exit code does not show, or ""."""
+    refused = ", ".join(f"{row['kind']}: {row['refused']}" for row in report.get("state", ()) if row["refused"])
+    problems = [f'objects were refused ({refused}): see "{_TITLES["refused"]}"'] if refused else []
+    if report.get("leaves_dns"):
+        problems.append(f'the new agent would not start, or would lack services: see "{_TITLES["leaves_dns"]}"')
+    return "; ".join(problems)
+
+
+def _existing(file: Path) -> dict[str, Any] | None:
+    """Return the settings in a file, or None if it is missing or can't be read."""
+    try:
+        return read_toml(file) if is_file(file) else None
+    except ConfigError:
+        return None
+
+
+def _state_warnings(old: "OldState", agent: dict[str, Any] | None) -> Iterator[str]:
+    if old.has_acl and not old.acl_default:
+        yield "Consul's default policy is unknown, as with any snapshot, so it is not imported; coordd's default is deny"
+    if agent is not None:
+        yield from _datacenter_warning(old, agent)
+
+
+def _datacenter_warning(old: "OldState", agent: dict[str, Any]) -> Iterator[str]:
+    dns = agent.get("dns")
+    datacenter = str(dns.get("datacenter", "dc1") if isinstance(dns, dict) else "dc1")
+    if old.datacenter and old.datacenter.lower() != datacenter.lower():
+        yield (
+            f"Consul's datacenter is {old.datacenter}, but agent.toml has {datacenter}, so DNS names with"
+            f" {old.datacenter} would not resolve; {_ALL_SOURCES}"
+        )
+
+
+_ALL_SOURCES = "pass every path that `systemctl cat consul` shows, and a file with its flags, such as -datacenter"
 
 
 def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
@@ -119,22 +165,23 @@ def _import_state(
     call: Call, old: "OldState", secret: str, out: Path, dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.consul.dropped_fields import dropped_fields
+    from coordd_cli.consul.losses import Loss, held_keys, not_imported
     from coordd_cli.consul.transfer import target, transfer
 
     counts: dict[str, dict[str, Any]] = {}
     refused: list[dict[str, Any]] = []
+    extra: list[Loss] = []
     with progress.phase("connecting"):
-        for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
+        for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run, extra=extra):
             row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
             row[item.state] += 1
             if item.state == "refused":
                 refused.append({"kind": item.kind, "name": item.name, "reason": item.reason})
-    left = [
-        {"kind": kind, "name": f"all {count}", "reason": "they are not imported"} for kind, count in old.left.items()
-    ]
     return {
         "state": list(counts.values()),
-        "refused": refused + [item for item in left if item["name"] != "all 0"],
+        "refused": refused + [loss._asdict() for loss in not_imported(old)],
+        "held_keys": [loss._asdict() for loss in held_keys(old)],
+        "only_here": [loss._asdict() for loss in extra],
         "dropped": [
             row._asdict() | ({} if call.render.json else {"names": shortened(" ".join(row.names))})
             for row in dropped_fields(old)
@@ -171,14 +218,22 @@ def _import_files(
     if not dry_run:
         make_directory(out / str(converted.agent["services_dir"]))
     wanted = new_files(out, converted, config.definitions)
-    registered = old.registered if old is not None else {}
+    node = str(config.settings.get("node_name") or socket.gethostname())
+    registered = (old.registered or old.agent_services.get(node, {})) if old is not None else {}
     leaving, warnings = validated(wanted, out, validate_file)
     leaving += risks(converted.agent, config.definitions, _permissions(converted, old), registered)
+    warnings += converted.warnings
+    if not config.settings:
+        warnings.append(f"no setting of Consul was found, so the new files have defaults; {_ALL_SOURCES}")
+    if old is not None:
+        warnings += _datacenter_warning(old, _existing(out / "agent.toml") or converted.agent)
+        warnings += _undefined_checks(old, node, config)
+    remarks = _written_remarks(converted, out)
     files = [{"file": str(file.path), "state": write_file(file, dry_run=dry_run)} for file in wanted]
     for sentence in config.left_out:
         call.render.note(sentence)
     return {
-        "settings": [remark._asdict() for remark in converted.remarks],
+        "settings": [remark._asdict() for remark in remarks],
         "files": files,
         "warnings": [{"warning": warning} for warning in warnings],
         "leaves_dns": [risk._asdict() for risk in leaving],
@@ -187,6 +242,27 @@ def _import_files(
             for step in next_steps(converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places)
         ],
     }
+
+
+def _undefined_checks(old: "OldState", node: str, config: "ConsulConfig") -> Iterator[str]:
+    from coordd_cli.consul.losses import is_maintenance
+
+    defined = {check for definitions in config.definitions for check in definitions.check_ids()}
+    for check in old.agent_checks:
+        if check["Node"] == node and check["CheckID"] not in defined and not is_maintenance(check):
+            yield f"no file defines the check {check['CheckID']}: it must be registered over HTTP again"
+
+
+def _written_remarks(converted: "Converted", out: Path) -> list["Remark"]:
+    """Return the remarks, corrected for the files that exist and are therefore left alone."""
+    from coordd_cli.consul.conversion import against_existing
+
+    remarks = converted.remarks
+    for name, wanted in (("agent.toml", converted.agent), ("server.toml", converted.server)):
+        if wanted is not None and exists(out / name):
+            existing = _existing(out / name) or {}
+            remarks = [against_existing(remark, name, wanted, existing) for remark in remarks]
+    return remarks
 
 
 def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens | None":
@@ -246,11 +322,13 @@ _TITLES = {
     "meant differently": "Meant differently",
     "not there": "Not there, and what to do",
     "files": "Files",
-    "warnings": "Warnings about the new files",
+    "warnings": "Warnings",
     "leaves_dns": "This would leave DNS",
     "next": "What to do next",
     "state": "State",
     "refused": "Not taken over",
+    "held_keys": "Keys that a session holds",
+    "only_here": "Only in coordd",
     "dropped": "Dropped fields",
 }
 
@@ -260,9 +338,22 @@ def _show(call: Call, report: dict[str, list[dict[str, Any]]]) -> None:
         call.render.record(report)
         return
     parts: dict[str, list[dict[str, Any]]] = {}
-    for row in report.pop("settings", []):
+    for row in report.get("settings", []):
         parts.setdefault(row["part"], []).append({key: value for key, value in row.items() if key != "part"})
     for part, rows in {**parts, **report}.items():
-        if rows:
+        if rows and part != "settings":
             print(f"\n{_TITLES[part]}")
-            call.render.rows(rows, list(rows[0]))
+            call.render.rows(_abridged(rows) if part in ("held_keys", "only_here") else rows, list(rows[0]))
+
+
+def _abridged(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    shown, counts = [], Counter[str]()
+    for row in rows:
+        counts[row["kind"]] += 1
+        if counts[row["kind"]] <= _MAX_ROWS_PER_KIND:
+            shown.append(row)
+    return shown + [
+        {"kind": kind, "name": f"{count - _MAX_ROWS_PER_KIND} more", "reason": "--output json lists all"}
+        for kind, count in counts.items()
+        if count > _MAX_ROWS_PER_KIND
+    ]

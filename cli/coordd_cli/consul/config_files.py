@@ -57,6 +57,19 @@ class Definitions(NamedTuple):
                 token = str(service.get("token") or "")
                 yield Instance(str(service.get("id") or name), name, token, programs)
 
+    def check_ids(self) -> Iterator[str]:
+        """Yield the ids that Consul gives to the checks of this file."""
+        for part, value in self.content.items():
+            for block in map(_plain, _several(value)):
+                if part.startswith("check"):
+                    yield str(block.get("id") or block.get("checkid") or block.get("name"))
+                    continue
+                checks = [_plain(each) for key in ("checks", "check") for each in _several(block.get(key)) if each]
+                default = f"service:{block.get('id') or block.get('name')}"
+                for number, check in enumerate(checks, 1):
+                    numbered = f"{default}:{number}" if len(checks) > 1 else default
+                    yield str(check.get("id") or check.get("checkid") or numbered)
+
     def written(self, token: str) -> str:
         """Return the text for the agent's `services_dir`, with `token` for services without one."""
         if self.text and not (token and any(instance.name and not instance.token for instance in self.instances())):

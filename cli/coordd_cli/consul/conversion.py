@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from coordd.settings.config import is_ip
-from coordd_cli.consul.settings import SETTINGS, Adapted, Setting, setting_for
+from coordd_cli.consul.settings import KEY_LIST_POLICY, SETTINGS, VERIFY_INCOMING, Adapted, Setting, setting_for
 from coordd_cli.consul.watches import OTHER_INPUT, translate_watch
 
 TAKEN, DIFFERS, MISSING = "taken over", "meant differently", "not there"
@@ -63,6 +63,8 @@ class Converted(NamedTuple):
     service_token: str
     """Token for services whose definition has none. Empty if that is the agent's own."""
     remarks: list[Remark]
+    warnings: tuple[str, ...] = ()
+    """Protections that Consul had, and that the new files lack."""
 
 
 class _Given:
@@ -84,6 +86,10 @@ class _Given:
         value = self.get(*names)
         return "" if value is None else str(value)
 
+    def first(self, *names: str) -> str:
+        """Return the first of these names that is set, or ""."""
+        return next((name for name in names if self.get(name) is not None), "")
+
     def names(self) -> Iterator[str]:
         """Yield the names of all settings that are set, divided as in `SETTINGS`."""
         yield from _names(self._settings, "")
@@ -92,10 +98,16 @@ class _Given:
 def _names(settings: Mapping[str, Any], before: str) -> Iterator[str]:
     for key, value in settings.items():
         name = before + key
-        if isinstance(value, Mapping) and any(known.startswith(name + ".") for row in SETTINGS for known in row.names):
+        if isinstance(value, Mapping) and _is_reported_by_field(name):
             yield from _names(value, name + ".")
         elif value not in _EMPTY:
             yield name
+
+
+def _is_reported_by_field(table: str) -> bool:
+    if (row := setting_for(table)) and row.is_harmless:
+        return True
+    return any(known.startswith(table + ".") for row in SETTINGS for known in row.names)
 
 
 def convert(settings: Mapping[str, Any], host: Host) -> Converted:
@@ -106,28 +118,62 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     remarks = [remark for name in source.names() for remark in _take(name, source, files)]
     has_server = source.text("server").lower() == "true"
     secrets, service_token = _tokens(source, files["agent"])
-    _complete_agent(source, host, files["agent"], secrets, remarks)
+    more: list[Remark] = []
+    _complete_agent(source, host, files["agent"], secrets, more)
     if has_server:
         _complete_server(host, files)
+        more += _shortened_name(host, files)
     else:
         remarks = [_without_server(remark) if remark.here.startswith("server.toml") else remark for remark in remarks]
     for address, key in host.servers or [(files["server"].get("client_address", ""), host.public_key)]:
         if key:
             files["agent"].setdefault("servers", []).append({"address": address, "public_key": key})
+    explained = {remark.setting for remark in more if not remark.here and not remark.note.startswith("dropped: ")}
     remarks = [_checked(remark, source, files) for remark in remarks]
+    remarks = [remark for remark in remarks if remark.part != TAKEN or remark.setting not in explained] + more
     remarks.sort(key=lambda remark: (TAKEN, DIFFERS, MISSING).index(remark.part))
-    return Converted(files["agent"], files["server"] if has_server else None, secrets, service_token, remarks)
+    server = files["server"] if has_server else None
+    warnings = tuple(_lost_protections(source, files["agent"]))
+    return Converted(files["agent"], server, secrets, service_token, remarks, warnings)
+
+
+def against_existing(remark: Remark, file: str, wanted: Mapping[str, Any], existing: Mapping[str, Any]) -> Remark:
+    """Return the remark, or another one if its value is not in a file that the import left alone."""
+    named, _, key = remark.here.partition(": ")
+    if remark.part == MISSING or named != file or _Given(wanted).get(key) == _Given(existing).get(key):
+        return remark
+    return Remark(MISSING, remark.setting, note=f"not written: {file} exists already, and its `{key}` differs")
+
+
+def _shortened_name(host: Host, files: Mapping[str, dict[str, Any]]) -> Iterator[Remark]:
+    node, server = files["agent"].get("node") or host.name, files["server"]["name"]
+    if node != server:
+        note = f"the server is named {server}, also in /v1/operator/raft/configuration; the node stays {node}"
+        yield Remark(DIFFERS, "node_name", "server.toml: name", note)
+
+
+def _lost_protections(given: _Given, agent: Mapping[str, Any]) -> Iterator[str]:
+    tls = agent["http"].get("tls")
+    overridden = next((name for name in VERIFY_INCOMING if _is_set(given, name)), "")
+    if tls and overridden and "client_ca_file" not in tls:
+        yield (
+            f"HTTPS will accept clients without a certificate: {given.first(*VERIFY_INCOMING)} overrides {overridden},"
+            " as in Consul 1.12 and later. Older versions require a certificate if either is true; to require one,"
+            " set `http.tls.client_ca_file` in agent.toml"
+        )
+    if _is_set(given, "acl.enable_key_list_policy", "acl_enable_key_list_policy"):
+        yield f"enable_key_list_policy is dropped, so {KEY_LIST_POLICY}"
 
 
 def _without_server(remark: Remark) -> Remark:
-    return Remark(MISSING, remark.setting, note=f"nothing to do: this host has no server ({remark.here})")
+    return Remark(MISSING, remark.setting, note=f"this host has no server ({remark.here})")
 
 
 def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iterator[Remark]:
     """Convert one setting, add it to its file, and yield its report rows."""
     row = setting_for(name)
     if row is None:
-        yield Remark(MISSING, name, note="it is not a documented Consul setting")
+        yield Remark(MISSING, name, note="unknown to the import, and dropped: check whether you depend on it")
         return
     if name == "watches":
         yield from (remark for item in enumerate(given.get(name)) for remark in _watch_remarks(*item))
@@ -151,7 +197,7 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
 
 def _overriding(name: str, row: Setting, given: _Given) -> str:
     """Return the setting whose different value is imported instead of this one's, or ""."""
-    is_single_value = row.convert is not None or row.here.endswith(("cert_file", "tls.key_file", "token_file"))
+    is_single_value = row.convert is not None or row.here.endswith("_file")
     rivals = next((names for names in (_OWN_ADDRESS, _WAN_ADDRESS) if name in names), None)
     for rival in rivals or (row.names if is_single_value else ()):
         if given.get(rival) is not None:
@@ -177,22 +223,36 @@ def _watch_remarks(number: int, given: Any) -> Iterator[Remark]:
 
 
 def _checked(remark: Remark, given: _Given, files: Mapping[str, dict[str, Any]]) -> Remark:
-    """Return the remark, or another one if it says "taken over" of a setting that no file has."""
-    file, _, key = remark.here.partition(".toml: ")
-    is_off = given.text(remark.setting).lower() in ("false", "0", "-1")
-    is_shared = remark.setting == "client_addr"  # DNS uses it even if HTTP is off
-    if remark.part != TAKEN or is_off or is_shared or _Given(files[file]).get(key) is not None:
+    """Return the remark with a key that its setting was written to, or with no key if there is none."""
+    if remark.part == MISSING:
         return remark
-    if (used := _used_by_checks(remark.setting, given)) and _Given(files["agent"]).get(used) is not None:
-        return remark._replace(here=f"agent.toml: {used}")
-    return Remark(MISSING, remark.setting, note=f"dropped: with the other settings, {remark.here} is not used")
+    file, _, key = remark.here.partition(".toml: ")
+    for used in _candidate_keys(remark.setting, key, given):
+        if _Given(files[file]).get(used) is not None:
+            return remark if used == key else remark._replace(here=f"{file}.toml: {used}")
+    if given.text(remark.setting).lower() in ("false", "0", "-1"):
+        return Remark(TAKEN, remark.setting, note="it is off, which needs no setting here")
+    advice = f" ({remark.note})" if remark.note else ""
+    return Remark(MISSING, remark.setting, note=f"dropped: with the other settings, {remark.here} is not used{advice}")
+
+
+def _candidate_keys(setting: str, key: str, given: _Given) -> list[str]:
+    """Return the keys that take this setting's value if they are written. `key` is that of its row."""
+    if setting == "client_addr":
+        listeners = {"http": "http.address", "dns": "dns.address", "https": "http.tls.address"}
+        return [address for name, address in listeners.items() if given.get(f"addresses.{name}") is None]
+    if setting == "enable_agent_tls_for_checks":
+        return [key, "checks.tls_ca_file"]
+    if setting.endswith("ca_path") and given.get("tls.https.ca_file", "tls.defaults.ca_file", "ca_file"):
+        return []
+    return [key, _used_by_checks(setting, given)]
 
 
 def _used_by_checks(setting: str, given: _Given) -> str:
     """Return the key of [checks] that takes this setting's value if checks use the agent's TLS, or ""."""
     name = setting.rpartition(".")[2]
-    first = next((table + name for table in _AGENT_TLS if given.get(table + name) is not None), "")
-    return f"checks.tls_{name}" if first == setting else ""
+    first = given.first(*(table + name for table in _AGENT_TLS))
+    return f"checks.tls_{name.replace('ca_path', 'ca_file')}" if first == setting else ""
 
 
 # --- settings that are decided together -----------------------------------------------------------------------------------
@@ -211,9 +271,9 @@ def _complete_agent(
     own = given.text(*_OWN_ADDRESS)
     if own in _WILDCARDS and own == given.text("bind_addr"):
         own = ""
-    agent["address"] = find(own, "advertise_addr") or host.find_address("")
+    agent["address"] = find(own, given.first(*_OWN_ADDRESS)) or host.find_address("")
     if wide := given.text(*_WAN_ADDRESS):
-        agent.setdefault("tagged_addresses", {})["wan"] = find(wide, "advertise_addr_wan") or agent["address"]
+        agent.setdefault("tagged_addresses", {})["wan"] = find(wide, given.first(*_WAN_ADDRESS)) or agent["address"]
     dns = agent.setdefault("dns", {})
     dns.setdefault("domain", "consul")
     dns.setdefault("alt_domain", "coord")
@@ -221,13 +281,14 @@ def _complete_agent(
     if "recursors" in dns:
         dns["recursors"] = [address for text in dns["recursors"] if (address := _recursor(text, find))]
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
-        addresses = _ADDRESSES.findall(given.text(f"addresses.{name}", "client_addr")) or ["127.0.0.1"]
+        setting = given.first(f"addresses.{name}", "client_addr")
+        addresses = _ADDRESSES.findall(given.text(setting)) or ["127.0.0.1"]
         hosts = [address for address in addresses if not address.startswith("unix:")]
         chosen = given.get(f"ports.{name}")
         number = port if chosen is None else int(chosen)  # 0 is off, as -1 is
         here = f"agent.toml: {key}.address"
         if number > 0 and hosts:
-            first, *others = _listening([find(host, f"addresses.{name}") or "127.0.0.1" for host in hosts], number)
+            first, *others = _listening([find(host, setting) or "127.0.0.1" for host in hosts], number)
             put(agent, f"{key}.address", first)
             if others:
                 put(agent, f"{key}.more_addresses", others)
@@ -237,7 +298,7 @@ def _complete_agent(
                 note = "the unit may not listen there yet: docs/dns.md says what it needs (CAP_NET_BIND_SERVICE)"
                 remarks.append(Remark(DIFFERS, f"ports.{name}", here, note))
         elif name == "dns":
-            remarks.append(Remark(DIFFERS, "ports.dns", here, "DNS is always answered, by default at 127.0.0.1:8600"))
+            remarks.append(Remark(DIFFERS, "ports.dns", note="DNS is always answered, by default at 127.0.0.1:8600"))
         elif name == "http":
             put(agent, "http.address", "")
             if number > 0:
@@ -245,8 +306,8 @@ def _complete_agent(
                 remarks.append(Remark(DIFFERS, "addresses.http", here, note))
     open_to = [agent["http"]["address"], *agent["http"].get("more_addresses", ())]
     if any(address and not address.startswith(("127.", "[::1]")) for address in open_to):
-        note = "list the names that other hosts use for this one there, such as consul.example.com"
-        remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.hosts", note))
+        note = "add the names that other hosts use for this one to `http.hosts`, such as consul.example.com"
+        remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.address", note))
     if agent.get("http", {}).get("tls"):
         _tls(given, host, agent["http"]["tls"], files)
     if checks := _checks(given, host, files):
@@ -288,15 +349,17 @@ def _is_on(given: _Given, *names: str) -> bool:
     return given.text(*names).lower() == "true"
 
 
+def _is_set(given: _Given, *names: str) -> bool:
+    """Return whether a protection is on. Consul also reads 1 and "t" as true."""
+    return given.text(*names).lower() not in ("", "false", "f", "0")
+
+
 def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) -> None:
     def of(name: str) -> str:
         return given.text(f"tls.https.{name}", f"tls.defaults.{name}", name)
 
     tls |= {name: of(name) for name in ("cert_file", "key_file") if of(name)}
-    verify = given.text(
-        "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
-    )
-    if verify.lower() not in ("", "false", "f", "0"):  # Consul also reads 1 and "t" as true
+    if _is_set(given, *VERIFY_INCOMING):
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
         if not of("ca_file") and (certificates := host.read_directory(of("ca_path"))):
             files[_AUTHORITIES] = certificates

@@ -19,7 +19,7 @@ class Adapted(NamedTuple):
 class Setting(NamedTuple):
     consul: str
     """Names of the setting in Consul, separated by blanks. Older names come last. The name of a
-    table also stands for all settings in it."""
+    table also stands for all settings in it, unless the note says "nothing to do"."""
     here: str = ""
     """File and key here, such as `agent.dns.domain`. Empty if there is no such setting."""
     note: str = ""
@@ -30,6 +30,11 @@ class Setting(NamedTuple):
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(self.consul.split())
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the note says that dropping the setting needs no action."""
+        return self.note.startswith("nothing to do")
 
 
 def _same(value: Any) -> Any:
@@ -50,11 +55,11 @@ def _not(value: Any) -> bool:
 
 
 def _strings(value: Any) -> dict[str, str]:
-    return {str(key): str(item) for key, item in dict(value).items()}
+    return {str(key): "" if item is None else str(item) for key, item in dict(value).items()}
 
 
 def _list(value: Any) -> list[str]:
-    return [str(item) for item in (value if isinstance(value, list) else [value])]
+    return [str(item) for item in (value if isinstance(value, list) else [value]) if item is not None]
 
 
 def _number(value: Any) -> int:
@@ -104,6 +109,16 @@ _DATACENTERS = "other datacenters are joined by `coordctl datacenter join`"
 _NO_GOSSIP = "nothing to do: there is no gossip"
 _OWN_KEYS = "nothing to do: traffic is always encrypted, and each server and agent has its own key pair"
 _AUTOMATIC = "nothing to do: the cluster determines it automatically"
+KEY_LIST_POLICY = (
+    "a token that may `read` a prefix may also list its keys and values: if key names are secret, grant single keys"
+)
+VERIFY_INCOMING = (
+    "tls.https.verify_incoming",
+    "verify_incoming_https",
+    "tls.defaults.verify_incoming",
+    "verify_incoming",
+)
+"""The settings that require client certificates for HTTPS, in the order of precedence of Consul 1.12 and later."""
 
 SETTINGS: tuple[Setting, ...] = (
     # the node
@@ -139,10 +154,14 @@ SETTINGS: tuple[Setting, ...] = (
     Setting(
         "ports.server", "server.raft_address", "ports 8310 and 8311 of the server's address, to be open in firewalls"
     ),
-    Setting("unix_sockets", "agent.local_socket", "for coordctl only; `user`, `group` and `mode` are dropped"),
-    Setting("ports.grpc ports.grpc_tls addresses.grpc addresses.grpc_tls xds", note=_NO_MESH),
-    Setting("ports.serf_lan ports.serf_wan serf_lan serf_wan gossip_lan gossip_wan", note=_NO_GOSSIP),
-    Setting("serf_lan_allowed_cidrs serf_wan_allowed_cidrs", note=_NO_GOSSIP),
+    Setting("unix_sockets", note="the HTTP API has no Unix socket; `local_socket` is for coordctl only"),
+    Setting("ports.grpc ports.grpc_tls addresses.grpc addresses.grpc_tls tls.grpc xds", note=_NO_MESH),
+    Setting("ports.serf_lan ports.serf_wan serf_lan serf_wan", note=_NO_GOSSIP),
+    Setting("gossip_lan gossip_wan", note="there is no gossip: the servers detect a failed agent by its heartbeats"),
+    Setting(
+        "serf_lan_allowed_cidrs serf_wan_allowed_cidrs",
+        note="there is no gossip: restrict ports 8310 and 8311 with a firewall",
+    ),
     # DNS
     Setting("domain", "agent.dns.domain", convert=lambda value: str(value).rstrip(".")),
     Setting("alt_domain", "agent.dns.alt_domain", convert=lambda value: str(value).rstrip(".")),
@@ -183,13 +202,13 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting(
         "limits performance default_query_time session_ttl_min",
-        note="nothing to do: `[limits]` of a server, and `http.requests_per_s` of an agent, limit client requests",
+        note="`[limits]` of a server, and `http.requests_per_s` of an agent, limit client requests",
     ),
     # TLS
     Setting("tls.https.cert_file tls.defaults.cert_file cert_file", "agent.http.tls.cert_file"),
     Setting("tls.https.key_file tls.defaults.key_file key_file", "agent.http.tls.key_file"),
     Setting(
-        "tls.https.verify_incoming tls.defaults.verify_incoming verify_incoming_https verify_incoming",
+        " ".join(VERIFY_INCOMING),
         "agent.http.tls.client_ca_file",
         "the authorities of `ca_file`, if clients need a certificate",
     ),
@@ -199,8 +218,24 @@ SETTINGS: tuple[Setting, ...] = (
         "agent.http.tls.client_ca_file",
         "if clients need one: the directory's files are concatenated",
     ),
-    Setting("tls.https tls.defaults tls_min_version tls_cipher_suites", note="nothing to do: TLS 1.2 or later"),
-    Setting("tls.internal_rpc tls.grpc auto_encrypt auto_config auto_reload_config", note=_OWN_KEYS),
+    Setting(
+        "tls.https.tls_min_version tls.defaults.tls_min_version tls_min_version tls.https.tls_cipher_suites"
+        " tls.defaults.tls_cipher_suites tls_cipher_suites tls_prefer_server_cipher_suites",
+        note="HTTPS accepts TLS 1.2 and later; to restrict versions or ciphers, put a proxy in front of it",
+    ),
+    Setting(
+        "auto_encrypt auto_config",
+        note="the servers issue no certificates or tokens to agents: HTTPS needs `http.tls.cert_file` and"
+        " `http.tls.key_file`, and access control needs `token_file`",
+    ),
+    Setting("auto_reload_config", note="after a change, run `systemctl reload coordd-agent`"),
+    Setting(
+        "tls.internal_rpc.ca_file tls.internal_rpc.ca_path tls.internal_rpc.cert_file tls.internal_rpc.key_file"
+        " tls.internal_rpc.tls_min_version tls.internal_rpc.tls_cipher_suites tls.internal_rpc.verify_incoming"
+        " tls.internal_rpc.verify_outgoing tls.internal_rpc.verify_server_hostname tls.defaults.verify_outgoing"
+        " tls.defaults.verify_server_hostname",
+        note=_OWN_KEYS,
+    ),
     Setting("verify_outgoing verify_incoming_rpc verify_server_hostname server_name", note=_OWN_KEYS),
     # access control
     Setting("acl.tokens.agent acl_agent_token", "agent.token_file", "in a file of its own"),
@@ -220,9 +255,18 @@ SETTINGS: tuple[Setting, ...] = (
         note="tokens that Consul keeps in its `data_dir` are taken over like those of its files. "
         "The agent never saves a token that was set over HTTP: a reload or restart drops it",
     ),
+    Setting("acl.enable_key_list_policy acl_enable_key_list_policy", note=KEY_LIST_POLICY),
+    Setting("acl.policy_ttl acl.role_ttl acl.token_ttl acl_ttl", note="nothing to do: agents learn of changes at once"),
     Setting(
-        "acl acl_datacenter acl_down_policy acl_agent_master_token acl_replication_token acl_ttl enable_acl_replication",
-        note="nothing to do: agents learn of changes at once, and use cached rules without a leader",
+        "acl.down_policy acl_down_policy", note="without a leader, agents use cached rules, as with `extend-cache`"
+    ),
+    Setting(
+        "acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token",
+        note="this token is not imported: give the programs that use it a token of the cluster",
+    ),
+    Setting(
+        "acl.enable_token_replication acl.tokens.replication acl_datacenter acl_replication_token enable_acl_replication",
+        note="each datacenter keeps its own tokens: import with --from in each",
     ),
     # checks
     Setting("enable_script_checks", "agent.checks.scripts"),
@@ -249,7 +293,8 @@ SETTINGS: tuple[Setting, ...] = (
     # storage
     Setting("raft_snapshot_threshold", "server.raft.compact_after_entries", convert=_within(10, 10_000_000)),
     Setting("raft_trailing_logs", "server.raft.trailing_entries", convert=_within(0, 10_000_000)),
-    Setting("raft_protocol raft_snapshot_interval raft_logstore raft_boltdb protocol", note=_AUTOMATIC),
+    Setting("raft_protocol raft_snapshot_interval protocol", note=_AUTOMATIC),
+    Setting("raft_logstore raft_boltdb", note="the Raft log is always stored in SQLite"),
     Setting("snapshot_agent", note="`coordctl backup follow DIR`, or the unit coordd-backup.timer"),
     # what has no counterpart
     Setting("watches", note="a unit of its own with `coordctl watch`"),
@@ -263,10 +308,10 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("partition segment segments license_path", note="it belongs to Consul Enterprise"),
     Setting(
         "disable_update_check disable_anonymous_signature disable_remote_exec disable_coordinates enable_debug pid_file"
-        " disable_http_unprintable_char_filter server_rejoin_age_max cache rpc use_streaming_backend experiments reporting"
-        " cloud",
+        " disable_http_unprintable_char_filter server_rejoin_age_max use_streaming_backend",
         note="nothing to do",
     ),
+    Setting("cache rpc experiments reporting cloud", note="coordd has no such settings"),
 )
 
 
@@ -283,9 +328,11 @@ _BY_NAME: Mapping[str, Setting] = {name: setting for setting in SETTINGS for nam
 
 
 def setting_for(name: str) -> Setting | None:
-    """Return the row for a setting, or for the table that contains it."""
-    while name:
-        if row := _BY_NAME.get(name):
+    """Return the row for a setting, or for the table that contains it. A row that says "nothing to
+    do" applies only to the names that it lists."""
+    if row := _BY_NAME.get(name):
+        return row
+    while name := name.rpartition(".")[0]:
+        if (row := _BY_NAME.get(name)) and not row.is_harmless:
             return row
-        name = name.rpartition(".")[0]
     return None

@@ -25,9 +25,9 @@ from coordd_cli.consul.source_state import Document, Key, OldState
 
 _STATE, _SUMS = "state.bin", "SHA256SUMS"
 _REGISTER, _KEY, _QUERY, _TOKEN, _POLICY, _ROLE = 0, 2, 7, 17, 19, 23
-_LEGACY_TOKEN = 4
+_SESSION, _LEGACY_TOKEN, _AUTOPILOT = 3, 4, 9
 _LEFT = {
-    3: "sessions",
+    _SESSION: "sessions",
     _LEGACY_TOKEN: "tokens in the form before Consul 1.4",
     12: "intentions",
     22: "settings of the service mesh",
@@ -80,9 +80,8 @@ def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
     try:
         for kind, record in decoder.records():
             _add(kind, record, state, nodes)
-        state.nodes = [
-            node for node in nodes.values() if all(check["CheckID"] != NODE_CHECK for check in node["Checks"])
-        ]
+        for node in nodes.values():
+            _add_node(node, state)
     except LimitError:
         raise
     except (struct.error, AttributeError, KeyError, TypeError, ValueError, OverflowError) as error:
@@ -90,6 +89,19 @@ def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
             f"{path}: its state can't be read, by {type(error).__name__} {error}; try --from http://…"
         ) from error
     return state
+
+
+def _add_node(node: Document, state: OldState) -> None:
+    checks = [check for check in node["Checks"] if check["CheckID"] != NODE_CHECK]
+    if len(checks) == len(node["Checks"]):
+        state.nodes.append(node)
+        return
+    state.agent_checks += checks
+    state.agent_services[node["Node"]] = {
+        service["ID"]: service["Service"]
+        for service in node["Services"]
+        if not service.get("Kind") and service["ID"] != "consul"
+    }
 
 
 def _add(kind: int, record: Document, state: OldState, nodes: dict[str, Document]) -> None:
@@ -102,13 +114,17 @@ def _add(kind: int, record: Document, state: OldState, nodes: dict[str, Document
         node["Services"] += [record["Service"]] if record["Service"] else []
         node["Checks"] += [record["Check"]] if record["Check"] else []
     elif kind == _KEY:
-        state.keys.append(Key(record["Key"], _raw(record["Value"] or ""), record["Flags"]))
+        state.add_key(Key(record["Key"], _raw(record["Value"] or ""), record["Flags"]), record)
+    elif kind == _AUTOPILOT:
+        state.autopilot = dict(record)
     elif kind == _TOKEN:
         state.tokens.append({**record, "ExpirationTime": _time(record.get("ExpirationTime"))})
     elif kind in (_QUERY, _POLICY, _ROLE):
         {_QUERY: state.queries, _POLICY: state.policies, _ROLE: state.roles}[kind].append(record)
     elif kind in _LEFT:
         state.left[_LEFT[kind]] = state.left.get(_LEFT[kind], 0) + 1
+    if kind == _SESSION:
+        state.sessions[record["ID"]] = record
 
 
 def _raw(text: str) -> bytes:

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 
 from coordd import limits
 from coordd.client.http_client import Tls
-from coordd.errors import ConfigError, DeniedError, TransportError
+from coordd.errors import ConfigError, CoorddError, DeniedError, TransportError
 from coordd.limits.nesting import LimitError, check_json
 from coordd.limits.reader import TooLargeError, read_stream
 from coordd.services.check_kinds import NODE_CHECK
@@ -52,6 +52,21 @@ class OldState:
     """Names of the contacted agent's services, by id. A snapshot file does not contain them."""
     left: dict[str, int] = field(default_factory=dict)
     """Number of objects of each kind that are not imported."""
+    agent_checks: list[Document] = field(default_factory=list)
+    """Checks of the nodes with an agent, including maintenance, but without `serfHealth`."""
+    agent_services: dict[str, dict[str, str]] = field(default_factory=dict)
+    """Like `registered`, for each node with an agent. Only a snapshot file has them."""
+    sessions: dict[str, Document] = field(default_factory=dict)
+    held_keys: dict[str, str] = field(default_factory=dict)
+    """Id of the session that holds each locked key."""
+    has_key_list_policy: bool = False
+    autopilot: Document | None = field(default_factory=dict, compare=False)
+    """Autopilot's settings, or None if they can't be read."""
+
+    def add_key(self, key: Key, record: Document) -> None:
+        self.keys.append(key)
+        if session := record.get("Session"):
+            self.held_keys[key.name] = session
 
 
 class _Consul:
@@ -116,28 +131,34 @@ def from_http(address: str, token: str, tls: Tls) -> OldState:
 def _read(consul: _Consul) -> OldState:
     about = consul.get("agent/self")
     state = OldState(str(about["Config"]["Datacenter"]))
-    state.keys = [
-        Key(_key_name(consul, pair), base64.b64decode(pair["Value"] or ""), pair["Flags"])
-        for pair in consul.get("kv/?recurse") or []
-    ]
+    for pair in consul.get("kv/?recurse") or []:
+        state.add_key(Key(_key_name(consul, pair), base64.b64decode(pair["Value"] or ""), pair["Flags"]), pair)
     without_acl = () if _deep(about, "DebugConfig", "ACLsEnabled") else (_NO_ACL, _NOT_FOUND)
     if (policies := consul.get("acl/policies", without_acl)) is not None:
         _read_acl(consul, policies, state)
         state.acl_default = str(_deep(about, "DebugConfig", "ACLResolverSettings", "ACLDefaultPolicy") or "")
         state.acl_default = state.acl_default or str(_deep(about, "DebugConfig", "ACLDefaultPolicy") or "")
+        state.has_key_list_policy = bool(_deep(about, "DebugConfig", "ACLEnableKeyListPolicy"))
     state.queries = consul.get("query") or []
-    state.left["sessions"] = len(consul.get("session/list") or [])
+    state.sessions = {session["ID"]: session for session in consul.get("session/list") or []}
+    state.left["sessions"] = len(state.sessions)
     services = consul.get("agent/services").items()
     state.registered = {
         name: service["Service"] for name, service in services if not service.get("Kind")
     }  # without proxies of the service mesh
-    with_agent = {check["Node"] for check in consul.get("health/state/any") if check["CheckID"] == NODE_CHECK}
+    checks = consul.get("health/state/any")
+    with_agent = {check["Node"] for check in checks if check["CheckID"] == NODE_CHECK}
+    state.agent_checks = [check for check in checks if check["Node"] in with_agent and check["CheckID"] != NODE_CHECK]
     for node in consul.get("catalog/nodes"):
         if node["Node"] not in with_agent:
             name = quote(node["Node"], safe="")
             services = list(((consul.get(f"catalog/node/{name}") or {}).get("Services") or {}).values())
             checks = consul.get(f"health/node/{name}") or []
             state.nodes.append({**node, "NodeMeta": node.get("Meta"), "Services": services, "Checks": checks})
+    try:
+        state.autopilot = dict(consul.get("operator/autopilot/configuration") or {})
+    except CoorddError:  # only the report needs the settings, so they must not fail the import
+        state.autopilot = None
     return state
 
 

@@ -44,6 +44,8 @@ class Change(NamedTuple):
     """`new`, `changed`, `the same` or `refused`."""
     command: Command | None = None
     reason: str = ""
+    exists: bool = False
+    """Whether this cluster has a different version of the object."""
 
 
 def changes(kind: str, old: OldState, present: Present) -> Iterator[Change]:
@@ -53,9 +55,10 @@ def changes(kind: str, old: OldState, present: Present) -> Iterator[Change]:
         if before is _SAME:
             yield Change(kind, name, "the same")
         elif isinstance(command, str):
-            yield Change(kind, name, "refused", reason=command)
+            reason = f"{command}; an earlier version stays in effect" if before else command
+            yield Change(kind, name, "refused", reason=reason, exists=bool(before))
         else:
-            yield Change(kind, name, "changed" if before else "new", command)
+            yield Change(kind, name, "changed" if before else "new", command, exists=bool(before))
 
 
 _SAME = object()
@@ -93,7 +96,7 @@ def _policies(old: OldState, present: Present) -> _Rows:
         try:
             rules = rules_of(policy["Rules"])
         except InvalidError as error:
-            yield policy["Name"], error.text, None
+            yield policy["Name"], error.text, present.policies.get(policy["ID"])
             continue
         datacenters = tuple(policy.get("Datacenters") or ())
         command = AclSetPolicy(

@@ -16,31 +16,38 @@ from coordd.errors import (
     BusyError,
     ConfigError,
     ConflictError,
+    CoorddError,
     DeniedError,
     NoLeaderError,
     RequestError,
     TimedOutError,
     TransportError,
 )
-from coordd.messages.acl import AclConfigure
+from coordd.messages.acl import AclConfigure, AclSetRole, AclSetToken
 from coordd.messages.acl_query import ListRoles, OwnToken, Roles
 from coordd.messages.command import Done
 from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries, PutPreparedQuery
 from coordd.messages.query import (
     Catalog,
+    Checks,
     KvList,
     KvPairs,
+    ListChecks,
+    ListNodes,
     ListTokens,
     NodeCatalog,
+    Nodes,
     ResolveToken,
     TokenRules,
     Tokens,
 )
 from coordd.messages.reasons import UNREADABLE_COMMAND
 from coordd.processes.file_access import exists
+from coordd.services.check_kinds import NODE_CHECK
 from coordd.settings.config import read_toml
 from coordd_cli import progress
 from coordd_cli.connect import Link
+from coordd_cli.consul.losses import Loss, only_here
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import Document, Key, OldState
 from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
@@ -69,23 +76,54 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
     return replace(resolved, settings=replace(resolved.settings, servers=(server,)))
 
 
-def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -> Iterator[Change]:
-    """Write the state, and yield the outcome for each object. `secret` is Consul's token. It updates
-    the caller's `progress.phase`. Raises: CoorddError."""
+def transfer(
+    old: OldState, resolved: Resolved, secret: str, *, dry_run: bool, extra: list[Loss] | None = None
+) -> Iterator[Change]:
+    """Write the state, and yield the outcome for each object. `secret` is Consul's token. The objects
+    that only this cluster has are appended to `extra`. It updates the caller's `progress.phase`.
+    Raises: CoorddError."""
+    outcomes = _transfer(old, resolved, secret, dry_run, extra)
+    return _with_predicted_refusals(outcomes) if dry_run else outcomes
+
+
+def _with_predicted_refusals(planned: Iterator[Change]) -> Iterator[Change]:
+    """Refuse the roles and tokens that need a refused policy or role, as the servers would."""
+    missing_policies, missing_roles = set[str](), set[str]()
+    for change in planned:
+        command = change.command
+        if change.kind == "policies" and change.state == "refused" and not change.exists:
+            missing_policies.add(change.name)
+        if isinstance(command, AclSetRole | AclSetToken) and command.grants is not None:
+            needed = [f"policy {name}" for name in command.grants.policies if name in missing_policies]
+            if isinstance(command, AclSetToken):
+                needed += [f"role {role}" for role in command.roles or () if role in missing_roles]
+            elif needed and not change.exists:
+                missing_roles.add(command.id)
+            if needed:
+                yield change._replace(state="refused", command=None, reason=f"its {needed[0]} is refused")
+                continue
+        yield change
+
+
+def _transfer(
+    old: OldState, resolved: Resolved, secret: str, dry_run: bool, extra: list[Loss] | None
+) -> Iterator[Change]:
     manager = OldPermissions(old).manager(secret) if old.has_acl else None
+    present = Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={})
     try:
         link, own = _open(old, resolved, manager, dry_run)
     except (TransportError, TimedOutError, NoLeaderError):
         if not dry_run:
             raise
         for kind in KINDS:  # the cluster does not run yet
-            yield from changes(kind, old, Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={}))
+            yield from changes(kind, old, present)
         return
     try:
         is_anonymous_refused = False
         for kind in KINDS:
             progress.update(f"comparing {kind}")
-            planned = list(changes(kind, old, _present(link, old, own)))
+            present = _present(link, old, own)
+            planned = list(changes(kind, old, present))
             if not dry_run:
                 progress.update(f"importing {kind}")
             for change in planned if dry_run else _write(link, planned):
@@ -98,8 +136,19 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -
             yield Change("tokens", "default policy", "refused", reason=reason)
         elif old.acl_default == "allow" and not dry_run:
             link.write(AclConfigure("allow"), Done)
+        if extra is not None:
+            extra += _only_here(link, old, present)
     finally:
         link.close()
+
+
+def _only_here(link: Link, old: OldState, present: Present) -> list[Loss]:
+    try:
+        nodes = {node.node for node in link.read(ListNodes(), Nodes).nodes}
+        checks = link.read(ListChecks(ids=(NODE_CHECK,)), Checks).checks
+    except CoorddError as error:  # only the report needs the nodes, so they must not fail the import
+        return [*only_here(old, present, ()), Loss("external nodes", "unknown", f"they can't be listed: {error}")]
+    return list(only_here(old, present, nodes - {row.node for row in checks if row.check.id == NODE_CHECK}))
 
 
 def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: bool) -> tuple[Link, str]:

@@ -17,6 +17,7 @@ from coordd_cli.consul import source_state
 from tests.compat.differential.programs import MANAGEMENT, consul
 
 RECORDING = Path(__file__).parents[1] / "consul_fixtures" / "responses.json"
+SNAPSHOT = RECORDING.with_name("in-use.snapshot")
 _ABSENT = "00000000-0000-4000-8000-00000000dead"
 _AGENT_READ = 'agent_prefix "" { policy = "read" }\n'
 
@@ -82,13 +83,33 @@ def _with_acl(port: int) -> dict[str, Any]:
     }
 
 
+def _in_use(port: int) -> dict[str, Any]:
+    """Record a Consul with state that the import can't write, and save its snapshot too."""
+    _put(port, "agent/service/register", {"ID": "w1", "Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
+    _put(port, "agent/check/register", {"Name": "drained", "ServiceID": "w1", "TTL": "1h"})
+    for key, behavior in (("workers/1", "delete"), ("leader", "release")):
+        _put(port, f"kv/{key}?acquire={_put(port, 'session/create', {'Behavior': behavior})['ID']}", b"")
+    _put(port, "agent/maintenance?enable=true&reason=new+disk", None)
+    _put(port, "agent/service/maintenance/w1?enable=true&reason=deploy", None)
+    autopilot = _request(port, "GET", "operator/autopilot/configuration")[1]
+    _put(
+        port,
+        "operator/autopilot/configuration",
+        autopilot | {"CleanupDeadServers": False, "ServerStabilizationTime": "1m30s"},
+    )
+    with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
+        connection.request("GET", "/v1/snapshot")
+        SNAPSHOT.write_bytes(connection.getresponse().read())
+    return {"in use": _record(port, "")}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--port", type=int, default=27500, help="the first of Consul's ports")
     options = parser.parse_args()
     recordings: dict[str, Any] = {}
-    for access, record in ((False, _without_acl), (True, _with_acl)):
-        with consul(options.port, access=access) as (port, _):
+    for access, record in ((False, _without_acl), (True, _with_acl), (False, _in_use)):
+        with consul(options.port, access=access, on_disk=record is _in_use) as (port, _):
             recordings |= record(port)
     blocks = (
         f"{json.dumps(name)}: {{\n"

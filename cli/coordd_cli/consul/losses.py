@@ -1,0 +1,132 @@
+"""List what differs between Consul's state and this cluster's after an import, and what to do. Pure.
+
+`state_changes.py` reports the objects that are refused, and `dropped_fields.py` the dropped fields.
+"""
+
+import json
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from coordd.access.builtin import ANONYMOUS, builtin
+from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from coordd.messages.durations import format_duration
+from coordd.processes.advice import shell_command
+from coordd_cli.consul.settings import KEY_LIST_POLICY
+from coordd_cli.consul.source_state import Document, OldState
+from coordd_cli.consul.state_changes import Present
+
+_AUTOPILOT_DEFAULTS: Document = {
+    "CleanupDeadServers": True,
+    "LastContactThreshold": "200ms",
+    "MaxTrailingLogs": 250,
+    "MinQuorum": 0,
+    "ServerStabilizationTime": "10s",
+    "DisableUpgradeMigration": False,
+}
+_AUTOPILOT_TAGS = ("RedundancyZoneTag", "UpgradeVersionTag")
+
+
+class Loss(NamedTuple):
+    """A row of the report."""
+
+    kind: str
+    name: str
+    reason: str
+
+
+def not_imported(old: OldState) -> Iterator[Loss]:
+    """Yield the parts of Consul's state that the import does not write."""
+    yield from (Loss(kind, f"all {count}", "they are not imported") for kind, count in old.left.items() if count)
+    for check in old.agent_checks:
+        if is_maintenance(check):
+            yield _maintenance(check)
+        elif check["Status"] == "critical":
+            reason = "unless a file defines this check, register it again, or what it keeps out of DNS returns"
+            yield Loss("critical checks", f"{check['CheckID']} on {check['Node']}", reason)
+    yield from _autopilot(old.autopilot)
+    if old.has_key_list_policy:
+        yield Loss("access control", "enable_key_list_policy", KEY_LIST_POLICY)
+
+
+def is_maintenance(check: Document) -> bool:
+    return check["CheckID"] == NODE_MAINTENANCE or str(check["CheckID"]).startswith(SERVICE_MAINTENANCE)
+
+
+def _maintenance(check: Document) -> Loss:
+    node, service, notes = check["Node"], check["ServiceID"], check.get("Notes") or ""
+    command = (
+        shell_command("coordctl maint --service {} --reason {} --enable", service, notes)
+        if service
+        else shell_command("coordctl maint --reason {} --enable", notes)
+    )
+    name = f"{service} on {node}" if service else node
+    return Loss("maintenance", name, f"it returns to DNS when the agent starts; run on {node}: {command}")
+
+
+def _autopilot(settings: Document | None) -> Iterator[Loss]:
+    if settings is None:
+        reason = "they can't be read: compare them with `consul operator autopilot get-config`"
+        yield Loss("autopilot", "all settings", reason)
+        return
+    changed: dict[str, Any] = {}
+    for name, default in _AUTOPILOT_DEFAULTS.items():
+        value = settings.get(name, default)
+        if isinstance(default, str) and isinstance(value, int):  # a snapshot has nanoseconds
+            value = format_duration(value)
+        if value != default:
+            changed[name] = value
+    if changed:
+        reason = f"to keep these settings, PUT {json.dumps(changed)} to /v1/operator/autopilot/configuration"
+        yield Loss("autopilot", " ".join(changed), reason)
+    for name in filter(settings.get, _AUTOPILOT_TAGS):
+        yield Loss("autopilot", name, "there are no such tags: each server reports its own version and `zone`")
+
+
+def held_keys(old: OldState) -> Iterator[Loss]:
+    """Yield the keys that a session holds. They are imported without it."""
+    for key, session_id in old.held_keys.items():
+        name = key.encode(errors="surrogateescape").decode(errors="replace")
+        session = old.sessions.get(session_id, {})
+        holder = f"its holder on {session['Node']}" if session else "its holder"
+        if session.get("Behavior") == "delete":
+            delete = shell_command("coordctl kv delete {}", name)
+            reason = f"Consul deletes it with its session, but here it stays: stop {holder}, then run: {delete}"
+            yield Loss("ephemeral keys", name, reason)
+        else:
+            yield Loss("locked keys", name, f"it is unlocked here: stop {holder} before a program locks it in coordd")
+
+
+def only_here(old: OldState, present: Present, external_nodes: Collection[str]) -> Iterator[Loss]:
+    """Yield the objects that this cluster has and Consul lacks. `external_nodes` has the names of
+    this cluster's nodes without an agent."""
+    for accessor in _absent(present.tokens, [ANONYMOUS, *(token["AccessorID"] for token in old.tokens)]):
+        name = f"{accessor} {present.tokens[accessor].description}".strip()
+        delete = shell_command("coordctl acl token delete {}", accessor)
+        yield Loss("tokens", name, f"it is valid here; if it was revoked in Consul, run: {delete}")
+    for id_ in _absent(present.roles, (role["ID"] for role in old.roles)):
+        yield _deletable("roles", present.roles[id_].name, f"send DELETE /v1/acl/role/{id_}")
+    for id_ in _absent(present.policies, (policy["ID"] for policy in old.policies)):
+        if not builtin(id_):
+            name = present.policies[id_].name
+            yield _deletable("policies", name, "run: " + shell_command("coordctl acl policy delete {}", name))
+    for id_ in _absent(present.queries, (query["ID"] for query in old.queries)):
+        yield _deletable("prepared queries", present.queries[id_].name or id_, f"send DELETE /v1/query/{id_}")
+    for name in _absent(external_nodes, (node["Node"] for node in old.nodes)):
+        yield _deletable("external nodes", name, "run: " + shell_command("coordctl nodes deregister {}", name))
+    for node in old.nodes:
+        if entry := present.nodes.get(node["Node"]):
+            services = _absent([row.service.id for row in entry.services], (each["ID"] for each in node["Services"]))
+            checks = _absent([row.check.id for row in entry.checks], (each["CheckID"] for each in node["Checks"]))
+            for kind, ids in (("external services", services), ("external checks", checks)):
+                for id_ in ids:
+                    yield _deletable(kind, f"{id_} on {node['Node']}", "use PUT /v1/catalog/deregister")
+    for name in _absent(present.keys, (key.name for key in old.keys)):
+        yield _deletable("keys", name, "run: " + shell_command("coordctl kv delete {}", name))
+
+
+def _absent(here: Iterable[str], in_consul: Iterable[str]) -> list[str]:
+    return sorted(set(here) - set(in_consul))
+
+
+def _deletable(kind: str, name: str, remedy: str) -> Loss:
+    return Loss(kind, name, f"if it was deleted in Consul, {remedy}")

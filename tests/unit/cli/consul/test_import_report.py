@@ -1,0 +1,231 @@
+"""The report of `coordctl import consul` names every loss, and claims only what the import wrote."""
+
+import json
+import random
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordd_cli.consul.conversion import DIFFERS, MISSING, Converted, Host, convert
+from coordd_cli.consul.snapshot_file import from_file
+from coordd_cli.consul.source_state import Key
+from coordd_cli.consul.transfer import transfer
+from coordd_cli.settings import resolve
+from tests.unit.cli.consul.consul_settings import PAGE
+from tests.unit.cli.consul.test_import_consul import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, consul
+from tests.unit.cli.small_cluster import SmallCluster, coordctl
+
+_SECTION = (
+    PAGE.read_text(encoding="utf-8")
+    .partition("\n## Settings\n")[2]
+    .partition("\n### The import's")[0]
+    .partition("\n## ")[0]
+)
+DOCUMENTED = [
+    name for cell in re.findall(r"^\| (`.*?) \|", _SECTION, re.MULTILINE) for name in re.findall("`(.*?)`", cell)
+]
+HTTPS = {"ports.https": 8501, "cert_file": "/a.pem", "key_file": "/a.key", "ca_file": "/ca.pem"}
+
+
+def converted(dotted: dict[str, Any], **host: Any) -> Converted:
+    settings: dict[str, Any] = {}
+    for name, value in dotted.items():
+        *tables, last = name.split(".")
+        table = settings
+        for part in tables:
+            table = table.setdefault(part, {})
+        table[last] = value
+    return convert(settings, Host("h1", lambda text: text or "10.0.0.5", **host))
+
+
+def report_of(environment: dict[str, str], *arguments: object) -> dict[str, Any]:
+    """Run the import, and return its report, with its standard error under `stderr`."""
+    done = coordctl("import", "consul", *map(str, arguments), "-o", "json", environment=environment)
+    assert done.returncode == 0, done.stderr
+    return {**json.loads(done.stdout), "stderr": done.stderr}
+
+
+@pytest.mark.parametrize("server", [True, False])
+def test_unknown_setting_is_reported_without_reassurance_in_every_table(server: bool) -> None:
+    tables = {name.rsplit(".", depth)[0] for name in DOCUMENTED for depth in range(3)}
+    assert {"acl", "acl.tokens", "tls.https", "limits"} <= tables
+    for table in sorted(tables - {"server", "watches"}):
+        if re.fullmatch(r"ports\.(http|https|dns)", table):
+            continue  # the import fails, because a table is not a port
+        name = f"{table}.from_the_future"
+        remarks = converted({"server": server, name: True}).remarks
+        assert [remark for remark in remarks if f"{name}.".startswith(f"{remark.setting}.")], name
+        assert not [remark for remark in remarks if "nothing to do" in remark.note], name
+
+
+def _values(name: str) -> list[Any]:
+    if name.startswith("ports."):
+        return [-1, 0, 53, 8501]
+    if "addr" in name and name != "tagged_addresses":
+        return ["0.0.0.0", "10.0.0.7", "unix:///run/c.sock"]
+    return [True, False, 3, "5s", "/a", {"a": "5s"}]
+
+
+def test_every_reported_key_is_written() -> None:
+    names = [
+        name
+        for name in DOCUMENTED
+        if name != "watches" and not any(other.startswith(f"{name}.") for other in DOCUMENTED)
+    ]
+    reported = set()
+    for seed in range(300):
+        rng = random.Random(seed)
+        given = {name: rng.choice(_values(name)) for name in rng.sample(names, rng.choice([2, 20, 100]))}
+        servers = rng.choice([(), (("10.0.0.1:8311", KEY),)])
+        result = converted(given | {"server": rng.random() < 0.5}, public_key=rng.choice(["", KEY]), servers=servers)
+        for remark in result.remarks:
+            if remark.part != MISSING and remark.here:
+                file, key = remark.here.split(".toml: ")
+                table: Any = getattr(result, file)
+                for part in key.split("."):
+                    assert part in table, (seed, remark)
+                    table = table[part]
+                reported.add(remark.here)
+    assert len(reported) > 40
+
+
+@pytest.mark.parametrize(
+    ("given", "is_required", "warns"),
+    [
+        ({"verify_incoming": True, "verify_incoming_https": False}, False, True),
+        ({"tls.defaults.verify_incoming": True, "verify_incoming_https": False}, False, True),
+        ({"tls.defaults.verify_incoming": False, "verify_incoming_https": True}, True, False),
+        ({"tls.https.verify_incoming": True, "verify_incoming_https": False}, True, False),
+        ({"verify_incoming": False}, False, False),
+    ],
+)
+def test_client_certificates_follow_newer_consul(given: dict[str, bool], is_required: bool, warns: bool) -> None:
+    result = converted(HTTPS | given)
+    assert ("client_ca_file" in result.agent["http"]["tls"]) == is_required
+    assert ["without a certificate" in warning for warning in result.warnings] == [True] * warns
+
+
+@pytest.mark.parametrize("name", ["acl.enable_key_list_policy", "acl_enable_key_list_policy"])
+def test_key_list_policy_is_a_warning(name: str) -> None:
+    assert ["may also list" in warning for warning in converted({name: True}).warnings] == [True]
+    assert converted({name: False}).warnings == ()
+
+
+def test_dropped_protections_are_not_called_harmless() -> None:
+    given = {"auto_encrypt.tls": True, "tls_min_version": "tls13", "acl.down_policy": "deny"}
+    assert not [remark for remark in converted(given).remarks if "nothing to do" in remark.note]
+
+
+def test_shortened_server_name_is_reported() -> None:
+    remarks = converted({"server": True, "node_name": "h1.example.test"}).remarks
+    assert [remark.part for remark in remarks if "named h1," in remark.note] == [DIFFERS]
+
+
+def test_null_in_node_meta_is_empty_as_in_consul() -> None:
+    assert converted({"node_meta": {"rack": None}}).agent["meta"] == {"rack": ""}
+
+
+@pytest.fixture(params=["http", "snapshot"])
+def in_use(request: pytest.FixtureRequest) -> Iterator[str]:
+    """Yield the `--from` of a Consul with maintenance, held keys and changed autopilot settings."""
+    if request.param == "snapshot":
+        yield str(TEAM / "in-use.snapshot")
+        return
+    with consul(RECORDED["in use"]) as address:
+        yield address
+
+
+@pytest.mark.processes
+def test_state_of_a_cluster_in_use_is_reported(
+    in_use: str, server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    node = RECORDED["in use"]["catalog/nodes"][1][0]["Node"]
+    service = {"id": "w1", "name": "web", "check": {"ttl": "1h"}}
+    (tmp_path / "a.json").write_text(json.dumps({"node_name": node, "datacenter": "west", "service": service}))
+    report = report_of(environment, *server.option, tmp_path, "--from", in_use, "--dry-run", "--out", tmp_path / "out")
+    reasons = {(row["kind"], row["name"]): row["reason"] for row in report["refused"]}
+    for name, options in (
+        (node, ["--reason", "new disk"]),
+        (f"w1 on {node}", ["--service", "w1", "--reason", "deploy"]),
+    ):
+        command = reasons.pop(("maintenance", name)).partition(f"run on {node}: ")[2]
+        assert shlex.split(command) == ["coordctl", "maint", *options, "--enable"]
+    autopilot = reasons.pop(("autopilot", "CleanupDeadServers ServerStabilizationTime"))
+    assert '{"CleanupDeadServers": false, "ServerStabilizationTime": "1m30s"}' in autopilot
+    assert set(reasons) == {("sessions", "all 2"), ("critical checks", f"drained on {node}")}
+    assert {row["name"]: row["kind"] for row in report["held_keys"]} == {
+        "leader": "locked keys",
+        "workers/1": "ephemeral keys",
+    }
+    datacenter, check = (row["warning"] for row in report["warnings"])
+    assert "datacenter is dc1, but agent.toml has west" in datacenter
+    assert "no file defines the check drained" in check
+
+
+@pytest.mark.processes
+def test_unreadable_autopilot_settings_do_not_fail_the_import(
+    server: SmallCluster, environment: dict[str, str]
+) -> None:
+    with consul(RECORDED["empty"] | {"operator/autopilot/configuration": (403, "Permission denied")}) as address:
+        report = report_of(environment, *server.option, "--from", address)
+    assert [(row["kind"], row["name"]) for row in report["refused"]] == [("autopilot", "all settings")]
+
+
+@pytest.mark.processes
+def test_repeated_import_lists_what_consul_has_deleted_and_deletes_nothing(
+    server: SmallCluster, environment: dict[str, str]
+) -> None:
+    old = from_file(SNAPSHOT)
+    old.keys.append(Key("queue/1", b"", 0))
+    old.policies.append({"ID": "p", "Name": "gone", "Description": "", "Rules": ""})
+    old.roles.append({"ID": "r", "Name": "gone", "Description": ""})
+    old.tokens.append({"AccessorID": "revoked", "SecretID": "s", "Description": ""})
+    old.queries.append({"ID": "q", "Name": "gone", "Service": {"Service": "web"}})
+    old.nodes[0]["Services"].append({"ID": "gone", "Service": "gone"})
+    old.nodes.append({"Node": "gone", "Address": "10.0.0.9", "Services": [], "Checks": []})
+    resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
+    assert [change for change in transfer(old, resolved, "", dry_run=False) if change.state == "refused"] == []
+    for options in ((), ("--dry-run",)):
+        report = report_of(environment, *server.option, "--from", SNAPSHOT, *options)
+        assert {(row["kind"], row["name"]) for row in report["only_here"]} == {
+            ("keys", "queue/1"),
+            ("tokens", "revoked"),
+            ("external services", "gone on ext1"),
+            *((kind, "gone") for kind in ("policies", "roles", "prepared queries", "external nodes")),
+        }
+
+
+@pytest.mark.processes
+def test_refusals_are_predicted_and_cause_a_warning(server: SmallCluster, environment: dict[str, str]) -> None:
+    ((path, policy),) = [
+        (path, body) for path, (_, body) in WITH_ACL.items() if "/policy/" in path and body["Name"] == "agent"
+    ]
+    manager = next(
+        body for path, (_, body) in WITH_ACL.items() if "/token/" in path and "Master" in body["Description"]
+    )
+    with consul(WITH_ACL | {path: (200, policy | {"Rules": "key {"})}) as address:
+        for options in (("--dry-run",), ()):
+            with_token = environment | {"CONSUL_HTTP_TOKEN": manager["SecretID"]}
+            report = report_of(with_token, *server.option, "--from", address, *options)
+            assert "warning: objects were refused (policies: 1, tokens: 1)" in report["stderr"]
+
+
+@pytest.mark.processes
+def test_paths_without_settings_are_a_warning(environment: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "web.json").write_text('{"service": {"name": "web"}}')
+    (row,) = report_of(environment, tmp_path, "--out", tmp_path / "out", "--server", SERVER)["warnings"]
+    assert "no setting of Consul was found" in row["warning"]
+
+
+@pytest.mark.processes
+def test_setting_is_not_reported_as_written_to_a_file_that_is_left_alone(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    for datacenter in ("east", "west"):
+        (tmp_path / "a.json").write_text(json.dumps({"node_name": "h1", "datacenter": datacenter}))
+        rows = report_of(environment, tmp_path, "--out", tmp_path / "out", "--server", SERVER)["settings"]
+        assert [row["setting"] for row in rows if row["part"] == MISSING] == ["datacenter"] * (datacenter == "west")
