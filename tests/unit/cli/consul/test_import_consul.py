@@ -4,10 +4,7 @@ import io
 import json
 import shlex
 import tarfile
-import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 from unittest.mock import Mock
@@ -40,14 +37,12 @@ from coordd_cli.settings import resolve
 from tests.support.interfaces import run_in_network
 from tests.support.policies import hcl_policy
 from tests.unit.cli.consul import consul_settings
+from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, WITHOUT_ACL, consul
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 from tests.unit.cli.support import Cli
 
-TEAM = Path(__file__).parents[3] / "compat" / "consul_fixtures"
 DIRECTORIES = [str(TEAM / "consul.d"), str(TEAM / "services")]
-KEY = "C?SDg=U^5YgHYO2yyVD=iE2WI3uY^?>fIOxeE+0x"
 Run: TypeAlias = Callable[..., dict[str, Any]]
-SERVER = f"10.0.0.1:8311@{KEY}"
 
 
 @pytest.fixture
@@ -485,7 +480,6 @@ def test_setting_is_looked_up_by_its_longest_prefix(name: str) -> None:
 # --- the state ------------------------------------------------------------------------------------------------------------
 
 MANAGEMENT, TEAM_TOKEN = "b3a1f0c2-5d64-4e0f-9c4e-2f1a7d9e6b10", "6f2a1c55-0d3e-4f6b-8a67-90f4f5a1c001"
-SNAPSHOT = TEAM / "state.snap"
 
 
 @pytest.mark.processes
@@ -645,37 +639,6 @@ def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
     unreadable = InvalidError("unreadable command", reason=UNREADABLE_COMMAND)
     older_server = Mock(outcomes=lambda commands: (unreadable if put.as_targets else None for put in commands))
     assert [change.state for change in _write(older_server, [taken])] == [taken.state]
-
-
-RECORDED = json.loads((TEAM / "responses.json").read_bytes())
-"""The status and body that Consul 1.8.7 sent for each path, in several situations."""
-WITHOUT_ACL, WITH_ACL = RECORDED["without ACLs"], RECORDED["management token"]
-
-
-@contextmanager
-def consul(responses: Mapping[str, Any]) -> Iterator[str]:
-    """Replay these responses, and yield the address."""
-
-    class Handler(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-        disable_nagle_algorithm = True
-
-        def do_GET(self) -> None:
-            status, body = responses[self.path.removeprefix("/v1/")]
-            content = (json.dumps(body) if status == 200 else body).encode()
-            self.send_response(status)
-            self.send_header("Content-Length", str(len(content)))
-            self.end_headers()
-            self.wfile.write(content)
-
-        def log_message(self, *_: Any) -> None: ...
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        try:
-            yield f"127.0.0.1:{server.server_address[1]}"
-        finally:
-            server.shutdown()
 
 
 def read(responses: Mapping[str, Any]) -> OldState:

@@ -16,7 +16,7 @@ from coordd_cli.consul.source_state import Key
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import resolve
 from tests.unit.cli.consul.consul_settings import PAGE
-from tests.unit.cli.consul.test_import_consul import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, consul
+from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, consul
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 
 _SECTION = (
