@@ -1,8 +1,9 @@
 """Estimates the disk space that applying a deletion needs.
 
 An entry is applied in one SQLite transaction, so every page that it writes must fit in the WAL. The
-watch history and key versions each copy the deleted values. One copy reuses the pages of the deleted
-rows, and a second one also enlarges the state file.
+watch history and key versions each copy the deleted values. In a bulk deletion, one copy reuses the
+pages of the deleted rows, and a second one also enlarges the state file. Other deletions write the
+copy before they free the row. A session that releases its keys rewrites their rows, and frees nothing.
 
 Only the leader uses these estimates, before it proposes. No command's result depends on them, so
 they may differ between releases. Where they are wrong, they should be too high: a refused deletion
@@ -15,8 +16,9 @@ from typing import NamedTuple
 from coordd.messages import levels
 from coordd.messages.command import Command, DestroySession, KvDelete, KvDeleteTree, Step, Transaction
 from coordd.messages.key_versions import EnableVersions
-from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Operation, SetHistory
+from coordd.messages.keyspace import LEASE, Choice, DeleteRange, KvChange, Operation, SetHistory
 from coordd.state.datacenters.read_only import has_mirrors
+from coordd.state.file import layout
 from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.ranges import Keys, keys_within
@@ -34,6 +36,13 @@ _INDEX_BYTES = f"160 + 6 * {_KEY} + {_OVERFLOW}"
 """SQL for the index entries that a key's deletion changes, including its tombstone."""
 _COPY_BYTES = f"128 + 4 * {_KEY} + length(value) * 1.01 + min(length(value) / 2, 1024) + {_OVERFLOW}"
 """SQL for one copy of a key, with its index entries and partly used pages."""
+_FILE_PAGES = "(SELECT page_count FROM pragma_page_count)"
+_IN_BULK, _SINGLY, _RELEASED = "0", "1", "2"
+"""SQL for how a key is removed."""
+_BY_SESSION = (
+    f"CASE WHEN (SELECT behavior FROM sessions s WHERE s.id = kv.session) <> 'delete' THEN {_RELEASED}"  # noqa: S608
+    f" WHEN session GLOB '{LEASE}*' THEN {_IN_BULK} ELSE {_SINGLY} END"
+)
 _MAX_STEP_KEYS = 64
 _OF_SESSIONS = Keys("session <> ''", (), "session")
 
@@ -138,9 +147,10 @@ class _Scan:
         self.has_history = has_history
         self.prefixes = prefixes
         self._keys_left = rows.limits.keys_deleted_at_once
+        self._page = "key" if layout.is_outdated(rows.connection) else _PAGE  # the old layout has no rowids
 
     def of_largest_session(self) -> int:
-        return self.measure(_OF_SESSIONS, group="session", is_one_group=True).total
+        return self.measure(_OF_SESSIONS, removal=_BY_SESSION, group="session", is_one_group=True).total
 
     def of_command(self, command: Command | None) -> Cost:
         match command:
@@ -149,12 +159,14 @@ class _Scan:
             case Transaction():
                 return _sum([self.of_command(step.change) for step in command.steps])
             case KvDelete():
-                return self.measure(Keys("key = ?", (command.key,), "key"))
+                return self.measure(Keys("key = ?", (command.key,), "key"), removal=_SINGLY)
             case KvDeleteTree():
                 limit = self._rows.chunk if command.in_parts else self._rows.limits.rows_for_one_command
                 return self.measure(_tree(command), limit)
             case DestroySession():
-                return self.measure(Keys("session <> '' AND session = ?", (command.id,), "session"))
+                return self.measure(
+                    Keys("session <> '' AND session = ?", (command.id,), "session"), removal=_BY_SESSION
+                )
         return Cost()
 
     def _of_operations(self, operations: Iterable[Operation]) -> Cost:
@@ -166,21 +178,28 @@ class _Scan:
                 costs.append(self.measure(keys_within(self._rows, operation.key, operation.end, self._rows.kv)))
         return _sum(costs)
 
-    def measure(self, keys: Keys, limit: int = 0, *, group: str = "", is_one_group: bool = False) -> Cost:
+    def measure(
+        self, keys: Keys, limit: int = 0, *, removal: str = _IN_BULK, group: str = "", is_one_group: bool = False
+    ) -> Cost:
         """Measure the first `limit` keys. Keys with the same SQL value of `group` are deleted by one
         entry, and the next entry reuses its WAL. With `is_one_group`, only the largest group counts."""
         is_versioned, bounds = self._is_versioned()
         has_version = "EXISTS (SELECT 1 FROM key_versions v WHERE v.key = kv.key)" if self._rows.versioned else "0"
         sizes = (
-            f"SELECT session, {_PAGE} AS page, {_INDEX_BYTES} AS indexes, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
-            f" max(2 * {has_version}, {is_versioned}) AS versions"  # 1: the value is copied; 2: its copy is rewritten
+            f"SELECT session, {self._page} AS page, {_INDEX_BYTES} AS indexes, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
+            f" {removal} AS removal,"
+            # 1: the value is copied; 2: its copy is rewritten. A release changes no value.
+            f" ({removal} <> {_RELEASED}) * max(2 * {has_version}, {is_versioned}) AS versions"
             f" FROM kv WHERE {keys.where} ORDER BY {keys.order} LIMIT ?"
         )
         history = int(self.has_history)
-        pages, copies = f"{_PAGE_BYTES} * count(DISTINCT page)", f"total(copy * ({history} + (versions > 0)))"
+        pages = f"{_PAGE_BYTES} * min(count(DISTINCT page), {_FILE_PAGES})"  # deletions leave gaps in the rowids
+        copies = f"total(copy * ({history} + (versions > 0)))"
+        early_copies = f"total(copy * (removal <> {_IN_BULK} AND ({history} OR versions > 0)))"
+        rewrites = f"total(copy * (removal = {_RELEASED}))"
         # A copy can't reuse the page of a deleted row while other keys remain on it.
-        new_pages = f"max(0, min({copies}, {pages} - total(copy)))"
-        wal = f"{pages} + {copies} + {new_pages} + total(indexes + 256 * (versions > 0))"
+        new_pages = f"max({early_copies}, min({copies}, {pages} - total(copy)))"
+        wal = f"{pages} + {copies} + {new_pages} + {rewrites} + total(indexes + 256 * (versions > 0))"
         growth = f"total(copy * ({history} AND versions = 1))"
         source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"  # noqa: S608
         groups = f"SELECT count(*) AS count, {wal} AS wal, {growth} AS growth FROM {source}"  # noqa: S608

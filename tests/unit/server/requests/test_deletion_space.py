@@ -25,7 +25,8 @@ def leader(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> RequestH
     """Return a leader with the watch history on, which has space to copy five of the eight `KEYS`."""
     server = secured(make_server)
     server.write_all(c.RegisterClient("agent", CLIENT), token=ROOT)
-    server.write_all(*(c.KvPut(key, bytes(VALUE), acquire="session1") for key in KEYS), token=ROOT)
+    server.write_all(c.CreateSession("holder", "n1", behavior="delete", node_checks=()), token=ROOT)
+    server.write_all(*(c.KvPut(key, bytes(VALUE), acquire="holder") for key in KEYS), token=ROOT)
     monkeypatch.setattr(server.node.reserve, "has_free", lambda size: False)
     set_room(monkeypatch, 5.9, 5.9)
     return server
@@ -45,7 +46,7 @@ def delete_range(first: int, end: int) -> KvChange:
 
 
 def enable_versions(server: RequestHarness) -> None:
-    server.write_all(*(c.KvPut(key, bytes(VALUE), release="session1") for key in KEYS), token=ROOT)
+    server.write_all(*(c.KvPut(key, bytes(VALUE), release="holder") for key in KEYS), token=ROOT)
     server.write_all(m.EnableVersions("mine/"), token=ROOT)
 
 
@@ -62,7 +63,7 @@ def send_chunk(server: RequestHarness, number: int, until: int = 0) -> c.Done:
         KvChange(Choice(success=tuple(map(DeleteRange, KEYS)))),
         c.KvDeleteTree("mine/"),
         c.Transaction((c.Step(change=c.KvDeleteTree("mine/")),)),
-        c.DestroySession("session1"),
+        c.DestroySession("holder"),
         m.EnableVersions("mine/"),
     ],
     ids=lambda command: type(command).__name__,
@@ -105,10 +106,9 @@ def test_only_small_keys_are_deleted_without_any_space(leader: RequestHarness, m
 
 def test_recursive_deletion_continues_in_smaller_steps_and_spares_newer_keys(leader: RequestHarness) -> None:
     first = send_chunk(leader, 1)
-    assert (first, keys(leader)) == (c.Done(leader.last_index, ok=False), KEYS[2:])
+    assert (first, keys(leader)) == (c.Done(leader.last_index, ok=False), KEYS[1:])
     leader.write_all(c.KvPut(KEYS[0], b"newer"), token=USER)
-    assert not send_chunk(leader, 2, first.index).ok
-    assert send_chunk(leader, 3, first.index).ok
+    assert [send_chunk(leader, number, first.index).ok for number in (2, 3, 4)] == [False, False, True]
     assert keys(leader) == KEYS[:1]
 
 
@@ -120,8 +120,8 @@ def test_smaller_step_spares_a_key_whose_write_is_in_flight(leader: RequestHarne
 
 
 def test_repeated_chunk_deletes_nothing_once_the_deletion_has_ended(leader: RequestHarness) -> None:
-    """The reply to the first chunk is lost twice, and one more copy of that chunk arrives late."""
-    assert [send_chunk(leader, 1).ok for _ in range(3)] == [False, False, True]
+    """The reply to the first chunk is lost three times, and one more copy of that chunk arrives late."""
+    assert [send_chunk(leader, 1).ok for _ in range(4)] == [False, False, False, True]
     leader.write_all(*(c.KvPut(key, bytes(VALUE)) for key in KEYS), token=USER)
     assert send_chunk(leader, 1).ok
     assert keys(leader) == KEYS

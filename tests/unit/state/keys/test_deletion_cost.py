@@ -9,13 +9,15 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.key_versions import DisableVersions, EnableVersions
-from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Operation, Put, SetHistory
+from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Operation, Put, SetHistory, lease_session
 from coordd.state.file.checkpoint import log_bytes, pending_growth
 from coordd.state.keys.deletion_cost import is_bulk
 from coordd.state.limits import Limits
 from tests.support.state.harness import StateHarness
+from tests.support.state.layouts import create_old_file, open_unconverted
 
 VALUE = 100_000
+SESSION, LEASE = "00000000-0000-0000-0000-000000000001", lease_session("1")
 ONE, RANGE = DeleteRange("a/0"), DeleteRange("a/", "a0")
 
 
@@ -24,9 +26,9 @@ def transaction(*changes: c.Command | None) -> c.Transaction:
 
 
 def with_keys(*, has_history: bool = True, limits: Limits | None = None) -> StateHarness:
-    """Return a state with the keys a/0 to a/9. The session `s` holds three, and `t` holds two."""
+    """Return a state with the keys a/0 to a/9. The session `s` will delete three, and `t` release two."""
     state = StateHarness(limits=limits, level=levels.SUPPORTED)
-    holders = dict(enumerate([state.session("s")] * 3 + [state.session("t")] * 2))
+    holders = dict(enumerate([state.session("s", behavior="delete")] * 3 + [state.session("t")] * 2))
     for number in range(10):
         state.done(c.KvPut(f"a/{number}", bytes(VALUE), acquire=holders.get(number)))
     if has_history:
@@ -37,6 +39,17 @@ def with_keys(*, has_history: bool = True, limits: Limits | None = None) -> Stat
 def copies(state: StateHarness, command: c.Command) -> int:
     """Return the estimate as a number of values."""
     return state.machine.space_for(command).total // VALUE if state.machine.may_need_space(command) else 0
+
+
+def used_share(state: StateHarness, command: c.Command) -> float:
+    """Apply a command, and return the space that it took as a fraction of its estimate."""
+    machine = state.machine
+    machine.commit()
+    machine._connection.executescript("PRAGMA incremental_vacuum; PRAGMA wal_checkpoint(TRUNCATE)")
+    estimate = machine.space_for(command).total
+    state.run(command)
+    machine.commit()
+    return (log_bytes(machine) + pending_growth(machine)) / estimate
 
 
 @pytest.mark.slow
@@ -60,33 +73,59 @@ def test_estimate_is_near_the_real_need(
         if versions == "after the writes":
             state.done(EnableVersions("0/"))
         state.done(SetHistory(enabled=has_history))
-        machine.commit()
-        machine._connection.executescript("PRAGMA incremental_vacuum; PRAGMA wal_checkpoint(TRUNCATE)")
-        deletion = transaction(c.KvDeleteTree("0/"))
-        estimate = machine.space_for(deletion).total
-        state.run(deletion)
-        machine.commit()
+        assert 0.4 < used_share(state, transaction(c.KvDeleteTree("0/"))) < 1.1
         assert machine.row_counts["kv"] == count * others
-        assert 0.4 < (log_bytes(machine) + pending_growth(machine)) / estimate < 1.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_versions", [False, True])
+@pytest.mark.parametrize("has_history", [False, True])
+@pytest.mark.parametrize("ending", ["release", "delete", "lease", "transaction"])
+def test_estimate_for_held_keys_is_near_the_real_need(
+    tmp_path: Path, ending: str, has_history: bool, has_versions: bool
+) -> None:
+    session, keys = LEASE if ending == "lease" else SESSION, [f"a/{number}" for number in range(40)]
+    behavior = "release" if ending == "release" else "delete"
+    with closing(StateHarness(str(tmp_path / "state.db"), level=levels.SUPPORTED)) as state:
+        state.done(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=0, behavior=behavior, node_checks=()))
+        for key in keys:
+            state.done(c.KvPut(key, random.Random(key).randbytes(VALUE), acquire=session))
+        if has_versions:
+            state.done(EnableVersions("a/"))
+        state.done(SetHistory(enabled=has_history))
+        command = transaction(*map(c.KvDelete, keys)) if ending == "transaction" else c.DestroySession(session)
+        assert 0.3 < used_share(state, command) < 1.25  # a lease copies up to 1 MiB before it frees a row
+
+
+@pytest.mark.parametrize("value_bytes", [10, 1100, 16_000])
+def test_estimate_covers_a_file_with_the_old_layout(tmp_path: Path, value_bytes: int) -> None:
+    create_old_file(tmp_path / "state.db")
+    with closing(StateHarness()) as state:
+        state.machine.close()
+        state.machine = open_unconverted(tmp_path / "state.db")
+        state.raise_level(levels.SUPPORTED)
+        state.run(transaction(*(c.KvPut(f"a/{number}", bytes(value_bytes)) for number in range(100))))
+        state.done(SetHistory())
+        assert used_share(state, KvChange(RANGE)) < 1.1
 
 
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
         (c.KvPut("a/0", b""), 0),
-        (c.KvDelete("a/0"), 1),
+        (c.KvDelete("a/0"), 2),
         (c.KvDelete("missing"), 0),
         (c.KvDeleteTree("a/"), 10),
         (c.KvDeleteTree("a/", in_parts=True), 10),
-        (c.DestroySession("s"), 3),
+        (c.DestroySession("s"), 6),
         (c.DestroySession("missing"), 0),
         (KvChange(Put("a/0", b"")), 0),
         (KvChange(RANGE), 10),
         (KvChange(Choice(success=(ONE, Put("b", b"")), failure=(Choice(success=(RANGE,)),))), 10),
-        (transaction(None, c.KvPut("b", b""), c.KvDelete("a/9"), c.DestroySession("t")), 3),
+        (transaction(None, c.KvPut("b", b""), c.KvDelete("a/9"), c.DestroySession("t")), 8),
         (SetHistory(), 0),
         (EnableVersions("b/"), 0),
-        (EnableVersions("a/"), 9),
+        (EnableVersions("a/"), 12),
     ],
     ids=str,
 )
@@ -97,7 +136,7 @@ def test_history_copies_each_deleted_value(command: c.Command, expected: int) ->
 def test_enabling_the_history_counts_the_largest_session() -> None:
     state = with_keys(has_history=False)
     commands = SetHistory(), SetHistory(first_use=True), SetHistory(enabled=False), KvChange(RANGE)
-    assert [copies(state, command) for command in commands] == [3, 0, 0, 0]
+    assert [copies(state, command) for command in commands] == [6, 0, 0, 0]
 
 
 def test_only_enabled_versions_copy_values() -> None:
@@ -107,6 +146,16 @@ def test_only_enabled_versions_copy_values() -> None:
     assert (copies(state, KvChange(RANGE)), copies(state, EnableVersions("a/", max_bytes=1 << 22))) == (10, 0)
     state.done(DisableVersions("a/"))
     assert copies(state, KvChange(RANGE)) == 0
+
+
+def test_estimate_counts_no_more_pages_than_the_file_has() -> None:
+    """The gaps between the rowids are what many deleted keys leave."""
+    state = StateHarness(level=levels.SUPPORTED)
+    for first in range(0, 2000, 100):
+        state.run(transaction(*(c.KvPut(f"a/{number}", b"") for number in range(first, first + 100))))
+    state.machine.commit()
+    state.machine._connection.execute("UPDATE kv SET rowid = rowid * 10000")
+    assert state.machine.space_for(KvChange(RANGE)).total < 2 * state.machine.database_bytes
 
 
 def test_chunks_reuse_their_space() -> None:
@@ -131,7 +180,7 @@ def test_bulk_operation_may_delete_several_keys(operation: Operation, expected: 
     assert is_bulk(operation) is expected
 
 
-@pytest.mark.parametrize(("max_bytes", "keys"), [(0, 1), (3 * VALUE, 2), (100 * VALUE, 9)])
+@pytest.mark.parametrize(("max_bytes", "keys"), [(0, 1), (5 * VALUE, 2), (100 * VALUE, 9)])
 def test_smaller_step_deletes_the_first_old_keys_that_fit(max_bytes: int, keys: int) -> None:
     state = with_keys()
     deletion = c.KvDeleteTree("a/", in_parts=True, until=state.index)
