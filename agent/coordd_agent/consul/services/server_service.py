@@ -32,9 +32,7 @@ async def failing_checks(request: Request, query: ListChecks) -> list[CheckInfo]
     """Return the checks of unhealthy servers that belong in the result of `query`."""
     if query.status == "passing" or query.service.lower() not in ("", SERVERS):
         return []
-    servers = request.agent.servers
-    if query.node and not any(_is_unhealthy(s) or server_name(s.id).lower() == query.node.lower() for s in servers):
-        return []
+    # A server may run on a node of any name, so a blocking query of any node must depend on the statuses.
     if not (unhealthy := list(filter(_is_unhealthy, await _current_servers(request)))):
         return []
     return [

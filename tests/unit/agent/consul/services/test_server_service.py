@@ -51,8 +51,16 @@ async def test_failed_server_is_failed_in_every_view(consul: ConsulApi, has_agen
     assert (trouble["Name"], trouble["Serving"]) == ("consul", 0)
 
 
-@pytest.mark.parametrize("path", ["service/consul", "state/critical", "node/here", "service/consul?cached"])
+@pytest.mark.parametrize(
+    "path",
+    ["service/consul", "state/critical", "node/here", "node/here.example.test", "node/other", "service/consul?cached"],
+)
 async def test_blocking_query_wakes_before_the_agents_list_follows(consul: ConsulApi, path: str) -> None:
+    state, node = consul.cluster.state, path.partition("node/")[2]
+    if node not in ("", "here"):  # the server's host has another name than the server
+        state.done(Deregister("here"))
+        state.done(Register(node, "10.0.0.1"))
+        state.done(SetNodeStatus(state.term, (NodeStatus(node, "passing", ""),)))
     target = f"/v1/health/{path}"
     before = await consul.get(target)
     waiting = asyncio.create_task(consul.get(f"{target}{'&' if '?' in path else '?'}index={before.index}&wait=1m"))
