@@ -8,7 +8,7 @@ becomes `{"key_prefix": {"app/": "write"}, "operator": "read"}`.
 As in Consul, unknown words are accepted and have no effect, so that policies for a newer Consul can
 be used. `Translated.ignored` lists such words. Words and levels may be in upper or lower case. A
 block may be an object or a list of objects. If a name has several rules, the strongest counts. If
-one rule has `policy` twice, the last counts.
+one rule has `policy` twice, the last counts; of `policy` and `Policy`, the first spelling counts.
 """
 
 import json
