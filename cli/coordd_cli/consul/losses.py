@@ -86,10 +86,16 @@ def held_keys(old: OldState) -> Iterator[Loss]:
     """Yield the keys that a session holds. They are imported without it."""
     for key, session_id in old.held_keys.items():
         name = key.encode(errors="surrogateescape").decode(errors="replace")
-        session = old.sessions.get(session_id, {})
-        holder = f"its holder on {session['Node']}" if session else "its holder"
+        delete = shell_command("coordctl kv delete {}", name)
+        if (session := old.sessions.get(session_id)) is None:
+            reason = (
+                "it is unlocked here, and its session has expired or the token lacks session:read: stop its holder,"
+                f" and if Consul then deletes the key, run: {delete}"
+            )
+            yield Loss("locked keys", name, reason)
+            continue
+        holder = f"its holder on {session['Node']}"
         if session.get("Behavior") == "delete":
-            delete = shell_command("coordctl kv delete {}", name)
             reason = f"Consul deletes it with its session, but here it stays: stop {holder}, then run: {delete}"
             yield Loss("ephemeral keys", name, reason)
         else:

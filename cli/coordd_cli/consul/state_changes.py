@@ -13,14 +13,15 @@ from typing import Any, NamedTuple
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, builtin
 from coordd.access.consul_rules import rules_of
 from coordd.access.policy_text import fitted
-from coordd.access.sealing import hash_of, seal_key, seal_secret
+from coordd.access.sealing import hash_of, seal_key, seal_secret, unseal_secret
 from coordd.errors import InvalidError
-from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken
+from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
 from coordd.messages.acl_query import RoleInfo
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Command, KvPut, LaterFields, Register
 from coordd.messages.durations import format_duration
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import CatalogEntry, PolicyInfo, TokenInfo
+from coordd.processes.advice import shell_command
 from coordd.services.service import SERVICE, Described, describe
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Document, Key, OldState
@@ -158,13 +159,17 @@ def _tokens(old: OldState, present: Present) -> _Rows:
             yield shown, "it would be allowed everything without its legacy rules: move them to a policy", None
             continue
         grants, roles = permissions.grants(token), tuple(role["ID"] for role in token.get("Roles") or ())
-        if accessor == ANONYMOUS and accessor not in present.tokens and not (grants.policies or roles):
+        if accessor == ANONYMOUS and accessor not in present.tokens and grants == Grants() and not roles:
             continue  # the anonymous token without permissions exists in every cluster
         known = present.tokens.get(accessor)
+        secret, key = token["SecretID"], present.sealing_key
+        if known is not None and key and unseal_secret(key, accessor, known.details.sealed) not in ("", secret):
+            delete = shell_command("coordctl acl token delete {}", accessor)
+            yield shown, f"it has another secret here, which stays valid: run `{delete}`, and import again", None
+            continue
         if known is not None and _is_same(known, token["Description"], grants, roles):
             yield shown, "", _SAME
             continue
-        secret, key = token["SecretID"], present.sealing_key
         is_new = known is None and accessor != ANONYMOUS
         may_manage = permissions.authorizer(token).allows("acl", "", "write")
         yield (
@@ -185,9 +190,9 @@ def _tokens(old: OldState, present: Present) -> _Rows:
 
 
 def _is_same(known: TokenInfo, description: str, grants: Any, roles: tuple[str, ...]) -> bool:
-    """Return whether a token is the same. Here the first management token has no policies."""
-    if known.management and GLOBAL_MANAGEMENT in grants.policies:
-        return True
+    """Return whether a token is the same. The servers store `global-management` as a flag, not as a policy."""
+    if known.management:
+        return GLOBAL_MANAGEMENT in grants.policies
     return (known.description, known.details.grants, known.details.roles) == (description, grants, roles)
 
 

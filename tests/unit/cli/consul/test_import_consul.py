@@ -548,6 +548,22 @@ def test_legacy_token_is_not_imported_without_its_rules_if_the_default_allows() 
     assert [change.state for change in changes("tokens", state, Present({}, {}, {}, {}, {}, {}))] == ["refused"]
 
 
+@pytest.mark.parametrize(
+    "permissions",
+    [
+        {"ServiceIdentities": [{"ServiceName": "web"}]},
+        {"NodeIdentities": [{"NodeName": "h1", "Datacenter": "dc1"}]},
+        {"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]},
+        {"Roles": [{"ID": "r"}]},
+        {},
+    ],
+)
+def test_anonymous_token_is_imported_if_it_has_any_permission(permissions: dict[str, Any]) -> None:
+    state = OldState(tokens=[{"AccessorID": ANONYMOUS_ID, "SecretID": "anonymous", "Description": "", **permissions}])
+    planned = changes("tokens", state, Present({}, {}, {}, {}, {}, {}))
+    assert [change.state for change in planned] == ["new"] * bool(permissions)
+
+
 def test_snapshot_with_only_legacy_tokens_has_access_control() -> None:
     state = OldState()
     snapshot_file._add(4, {"ID": "secret", "Type": "management"}, state, {})

@@ -167,6 +167,16 @@ def test_state_of_a_cluster_in_use_is_reported(
 
 
 @pytest.mark.processes
+def test_key_of_a_hidden_session_may_be_ephemeral(server: SmallCluster, environment: dict[str, str]) -> None:
+    """Consul returns an empty list of sessions to a token without session:read."""
+    with consul(RECORDED["in use"] | {"session/list": (200, [])}) as address:
+        rows = report_of(environment, *server.option, "--from", address, "--dry-run")["held_keys"]
+    (reason,) = (row["reason"] for row in rows if row["name"] == "workers/1")
+    assert "session:read" in reason
+    assert reason.endswith("coordctl kv delete workers/1")
+
+
+@pytest.mark.processes
 def test_unreadable_autopilot_settings_do_not_fail_the_import(
     server: SmallCluster, environment: dict[str, str]
 ) -> None:
@@ -197,6 +207,26 @@ def test_repeated_import_lists_what_consul_has_deleted_and_deletes_nothing(
             ("external services", "gone on ext1"),
             *((kind, "gone") for kind in ("policies", "roles", "prepared queries", "external nodes")),
         }
+
+
+@pytest.mark.processes
+def test_repeated_import_detects_demoted_and_recreated_tokens(
+    server: SmallCluster, environment: dict[str, str]
+) -> None:
+    old = from_file(SNAPSHOT)
+    management = {"Description": "", "Policies": [{"ID": "00000000-0000-0000-0000-000000000001"}]}
+    demoted, recreated = ({"AccessorID": name, "SecretID": name, **management} for name in ("demoted", "recreated"))
+    old.tokens += [demoted, recreated]
+    resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
+
+    def differences() -> dict[str, str]:
+        outcomes = transfer(old, resolved, "", dry_run=False)
+        return {change.name: change.state for change in outcomes if change.state != "the same"}
+
+    assert differences().items() >= {("demoted", "new"), ("recreated", "new")}
+    demoted["Policies"], recreated["SecretID"] = [], "another secret"
+    assert differences() == {"demoted": "changed", "recreated": "refused"}
+    assert differences() == {"recreated": "refused"}
 
 
 @pytest.mark.processes
