@@ -13,6 +13,8 @@ from typing import NamedTuple
 from coordd.backups.archive_file import Meta
 from coordd.backups.log_file import Extent, extent_of, first_entry, log_of
 from coordd.errors import InvalidError, NotFoundError
+from coordd.messages.command import KvDeleteTree, command_decoder
+from coordd.messages.entry import UNREADABLE, command_view
 from coordd.processes.file_access import is_directory
 from coordd_cli.backups.clusters import cluster_of, group_in
 from coordd_cli.backups.files import kept_in, oldest_first, wrap_os_errors
@@ -83,7 +85,7 @@ def later_orphaned_logs(best: Coverage, coverages: list[Coverage], group: str) -
 def shifted_logs(logs: Iterable[Path]) -> dict[Path, str]:
     """Return the logs that begin with another log's first entry under a lower index, each with a message.
     After overlapping saves, archivers up to 0.6.0 wrote such logs, with valid checksums."""
-    firsts = {log: first for log in logs if (first := first_entry(log))}
+    firsts = {log: first for log in logs if (first := first_entry(log)) and not _is_chunk(first.entry)}
     highest = {(first.term, first.entry): first.index for first in sorted(firsts.values())}
     return {
         log: f"{log} has entries under wrong indexes, so a state that is rebuilt from it may lack writes:"
@@ -91,6 +93,15 @@ def shifted_logs(logs: Iterable[Path]) -> dict[Path, str]:
         for log, first in firsts.items()
         if first.index < highest[first.term, first.entry]
     }
+
+
+def _is_chunk(entry: bytes) -> bool:
+    """Return whether an entry is a chunk of a recursive deletion, which a leader may log many times."""
+    try:
+        command = command_decoder.decode(command_view(entry))
+    except UNREADABLE:
+        return False
+    return isinstance(command, KvDeleteTree) and command.in_parts
 
 
 def highest_index(source: Path) -> int:

@@ -10,7 +10,7 @@ import pytest
 from coordd.backups.archive_file import ArchiveWriter, Meta
 from coordd.backups.log_file import BackupLog, Start, log_of, mark_of, read_entries
 from coordd.errors import CoorddError, InvalidError
-from coordd.messages.command import KvPut
+from coordd.messages.command import KvDeleteTree, KvPut
 from coordd_cli.backups.coverage import Coverage
 from coordd_cli.backups.health import check_directory, coverages_of
 from coordd_cli.backups.moments import opened_offline
@@ -20,14 +20,15 @@ from tests.support.state.harness import SECOND
 from tests.unit.state.raft_groups import cluster, member
 
 
-def archive(directory: Path, *spans: tuple[int, int], cluster_id: str = "c1") -> list[Path]:
-    """Count a key up from 0. For each span, save a backup at its first value, with a log up to its last."""
+def archive(directory: Path, *spans: tuple[int, int], cluster_id: str = "c1", is_deletion: bool = False) -> list[Path]:
+    """Count a key up from 0. For each span, save a backup at its first value, with a log up to its last.
+    With `is_deletion`, the entries are instead the identical chunks into which a leader splits a deletion."""
     directory /= cluster_id
     directory.mkdir()
     state, saved = cluster("main", member(1)), {}
     for value in range(max(last for _, last in spans) + 1):
-        state.time += SECOND
-        state.done(KvPut("a", b"%d" % value))
+        state.time += 0 if is_deletion else SECOND
+        state.done(KvDeleteTree("a", in_parts=True) if is_deletion else KvPut("a", b"%d" % value))
         for first, last in spans:
             if value == first:
                 file, writer = (
@@ -129,6 +130,11 @@ def test_log_that_0_6_0_shifted_is_reported(tmp_path: Path) -> None:
     assert restored(tmp_path, str(entries[0].index - 1)) == (0, "")
     assert restored(tmp_path, str(entries[3].index)) == (4, "")
     assert str(log_of(fast)) + " has" not in problems(tmp_path)
+
+
+def test_backups_within_one_deletion_are_not_reported_as_shifted(tmp_path: Path) -> None:
+    archive(tmp_path, (0, 3), (3, 5), is_deletion=True)
+    assert not problems(tmp_path)
 
 
 def test_check_accepts_a_copy_whose_oldest_log_lacks_its_backup(tmp_path: Path) -> None:
