@@ -89,27 +89,51 @@ def give_to_service(path: Path) -> None:
 class Step(NamedTuple):
     where: str
     command: str
+    step: int = 0
+    """The number of the step in docs/from-consul.md that has this command."""
+
+
+_SWITCH = "systemctl disable --now consul && systemctl enable --now coordd-agent"
+_ENABLE_ACL = (
+    "(umask 077; set -o noclobber; cat /proc/sys/kernel/random/uuid > ~/root.token)",
+    "install -m 600 -o coordd ~/root.token /etc/coordd/management.token",
+    """sed -i '1i initial_acl.management_token_file = "management.token"' /etc/coordd/server.toml""",
+)
 
 
 def next_steps(
-    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path]
+    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path], has_acl: bool = False
 ) -> Iterator[Step]:
-    """Yield the commands, in order. `public_key` is that of this host's server, if it has one."""
-    change = "systemctl disable --now consul && systemctl enable --now coordd-agent"
+    """Yield this host's commands, and then the command for the other hosts. A stable sort by `step`
+    gives the order to run them in. `public_key` is that of this host's server, if it has one."""
     import_with = partial(shell_command, "coordctl import consul {} --server {}", list(paths))
+    token = " --token-file ~/root.token" if has_acl else ""
     if server is None:
-        # Without servers, only a dry run gets here.
-        yield Step("here", change if agent.get("servers") else import_with("ADDRESS@PUBLIC KEY"))
+        if agent.get("servers"):
+            yield Step("here, after the state is imported", _SWITCH, 5)
+        else:  # only a dry run gets here
+            yield Step("here", import_with("ADDRESS@PUBLIC KEY"), 2)
         return
-    yield Step("here", "systemctl enable --now coordd")
-    if "join" in server:
+    join = server.get("join")
+    if has_acl and not join:
+        yield from (Step("here", command, 2) for command in _ENABLE_ACL)
+    yield Step("here", "systemctl enable --now coordd", 2)
+    if join:
         own = server["name"], server["raft_address"], server["client_address"], public_key
-        add = shell_command("coordctl operator raft add-peer {} --raft {} --client {} --public-key {}", *own)
-        yield Step("on a server of the cluster", add)
+        add = "coordctl operator raft add-peer {} --raft {} --client {} --public-key {} --server {}"
+        first = f"{join['address']}@{join['public_key']}"
+        yield Step("on a server of the cluster", shell_command(add, *own, first) + token, 2)
     else:
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
-        yield Step("here", shell_command("coordctl import consul --from {}", source))
-    yield Step("here", change)
-    if "join" not in server:
-        reached = f"{server['client_address']}@{public_key}"
-        yield Step("on the other hosts", import_with(reached))
+        when = "here, once all servers have joined, and all writers and lock holders have stopped"
+        yield Step(when, shell_command("coordctl import consul --from {}", source) + token, 4)
+    yield Step("here, after the state is imported and all Consul clients are switched", _SWITCH, 6)
+    if not join:
+        yield Step("on the other hosts", import_with(f"{server['client_address']}@{public_key}"), 2)
+
+
+def enables_acl(settings: Mapping[str, Any]) -> bool:
+    """Return whether Consul's settings enable ACLs, as `acl_datacenter` does in old versions."""
+    acl = settings.get("acl")
+    enabled = acl.get("enabled") if isinstance(acl, Mapping) else None
+    return bool(settings.get("acl_datacenter")) if enabled is None else str(enabled).lower() in ("true", "t", "1")
