@@ -203,7 +203,7 @@ def _import_files(
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.commands.host.validate import validate_file
     from coordd_cli.consul.config_files import read_directories
-    from coordd_cli.consul.output_files import make_directory, new_files, next_steps, write_file
+    from coordd_cli.consul.output_files import enables_acl, make_directory, new_files, next_steps, write_file
     from coordd_cli.consul.risks import risks, validated
 
     config = read_directories(places, encoding)
@@ -232,15 +232,14 @@ def _import_files(
     files = [{"file": str(file.path), "state": write_file(file, dry_run=dry_run)} for file in wanted]
     for sentence in config.left_out:
         call.render.note(sentence)
+    shown_key = "PUBLIC KEY" if dry_run else public_key
+    steps = next_steps(converted.agent, converted.server, shown_key, places, enables_acl(config.settings))
     return {
         "settings": [remark._asdict() for remark in remarks],
         "files": files,
         "warnings": [{"warning": warning} for warning in warnings],
         "leaves_dns": [risk._asdict() for risk in leaving],
-        "next": [
-            step._asdict()
-            for step in next_steps(converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places)
-        ],
+        "next": [step._asdict() for step in sorted(steps, key=lambda step: step.step)],
     }
 
 
@@ -324,7 +323,7 @@ _TITLES = {
     "files": "Files",
     "warnings": "Warnings",
     "leaves_dns": "This would leave DNS",
-    "next": "What to do next",
+    "next": "What to do next (docs/from-consul.md has all steps, and other commands for a host with any maintenance)",
     "state": "State",
     "refused": "Not taken over",
     "held_keys": "Keys that a session holds",
