@@ -192,7 +192,7 @@ SUBJECTS = (
         (
             "systemd",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
-            *below("docs", "from-consul.md upgrade.md python.md agents.md dns.md cron.md"),
+            *below("docs", "from-consul.md static-keys.md upgrade.md python.md agents.md dns.md cron.md"),
             *cli("commands/host setup"),
             *STARTUP,
         ),
