@@ -1,16 +1,23 @@
-"""Runs the three migration commands of docs/from-consul.md on a systemd host with a real Consul 1.8.7."""
+"""Runs the commands of docs/from-consul.md on systemd hosts with a real Consul 1.8.7: on one host with the example
+site, and on three servers and a client that are in use."""
 
+import json
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from tests.compat.clients.example_site import MANAGEMENT, TEAM, copy_for_consul
-from tests.e2e.manual.pages import snippet
+from tests.e2e.manual.pages import secret_in, snippet
+from tests.e2e.systemd import anonymous, consul_workload
+from tests.e2e.systemd.guide import NUMBERS, SERVERS
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.packages import LeftOutError, debian_program
@@ -26,7 +33,7 @@ CONSUL = """
 dpkg-deb --fsys-tarfile /srv/consul.deb | tar --extract --directory / --keep-directory-symlink --exclude './etc/*'
 useradd --system --home-dir /var/lib/consul consul
 chown consul /var/lib/consul
-echo 'DAEMON_ARGS="-data-dir=/var/lib/consul -config-dir=/srv/utf-8"' > /etc/default/consul
+echo 'DAEMON_ARGS="-data-dir=/var/lib/consul -config-dir={directory}"' > /etc/default/consul
 systemctl daemon-reload
 systemctl enable --now consul
 """
@@ -36,11 +43,61 @@ systemctl enable --now consul
 AGENTS = (ROOT / "docs/agents.md").read_text(encoding="utf-8")
 
 
-def commands() -> list[str]:
+class Command(NamedTuple):
+    step: int
+    host: str
+    line: str
+
+
+def commands() -> Iterator[Command]:
+    """Yield each command of the page's numbered steps, once for each host that its block names."""
     page = (ROOT / "docs/from-consul.md").read_text(encoding="utf-8")
-    match = re.search(r"^```sh\n((?:.*\n)*?)```$", page, re.MULTILINE)
-    assert match is not None
-    return match[1].splitlines()
+    for step, section in re.findall(r"^### (\d)\. (.*?)(?=^##)", page, re.MULTILINE | re.DOTALL):
+        for names, block in re.findall(r"^```sh (.+)\n((?:.*\n)*?)```$", section, re.MULTILINE):
+            for name in names.split():
+                yield from (Command(int(step), name, line) for line in re.sub(r"\\\n +", "", block).splitlines())
+
+
+class Operator:
+    """Types commands, and fills in their placeholders from earlier output."""
+
+    def __init__(self, hosts: Mapping[str, Container]) -> None:
+        self._hosts = hosts
+        self.placeholders = {"YOUR PROGRAMS": consul_workload.UNITS}
+        self.typed: list[str] = []
+        self.suggested: list[str] = []
+        """The commands that the imports of step 2 have printed."""
+
+    def run(self, command: Command) -> None:
+        host, line = self._hosts[command.host], command.line
+        for placeholder, value in self.placeholders.items():
+            line = line.replace(placeholder, value)
+        self.typed.append(line)
+        line += " || false"  # the shell's trap ignores a failure before `&&`
+        printed = host.shell(line)
+        if "list-peers" in line:
+            wait_for(lambda: len(re.findall(r" (?:leader|voter) ", host.shell(line))) == len(SERVERS), "three voters")
+        elif "token create" in line:
+            self.placeholders["SECRET OF THE BACKUP TOKEN"] = secret_in(printed)
+        elif command.step == 2 and "import consul" in line:
+            steps = printed.partition("What to do next")[2]
+            self.suggested += re.findall(r"^(?:here|on ).*?  +(.*?)  +\d *$", steps, re.MULTILINE)
+            if key := re.search(r"(?:--public-key '|8311@)(.{40})'", steps):
+                self.placeholders[f"KEY OF {command.host.upper()}"] = key[1]
+
+
+def start_consul(host: Container, package: Path, directory: str) -> None:
+    shutil.copyfile(package, host.root / "srv" / "consul.deb")
+    host.shell(CONSUL.format(directory=directory))
+    host.shell(f"export CONSUL_HTTP_TOKEN={MANAGEMENT[0][1]}")
+
+
+@pytest.fixture(scope="module")
+def package() -> Path:
+    try:
+        return next(debian_program("consul", "bullseye").parents[2].glob("*.deb"))
+    except LeftOutError as gone:
+        pytest.skip(str(gone))
 
 
 def query_as_team(host: Container, when: str, answers: Path) -> None:
@@ -56,27 +113,25 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def moved(programs: Path, answers: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
+def moved(
+    programs: Path, package: Path, answers: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Container]:
     """Yield the host after the migration."""
-    try:
-        package = next(debian_program("consul", "bullseye").parents[2].glob("*.deb"))
-    except LeftOutError as gone:
-        pytest.skip(str(gone))
     with installed_hosts(tmp_path_factory.mktemp("move") / "hosts", programs, {"shop-1": 1}) as hosts:
         host = hosts["shop-1"]
         directories = [TEAM / "consul.d", TEAM / "services"]
         for directory in directories:
             shutil.copytree(directory, host.root / "etc" / "consul.d", dirs_exist_ok=True)
         copy_for_consul(directories, host.root / "srv" / "utf-8")
-        shutil.copyfile(package, host.root / "srv" / "consul.deb")
-        host.shell(CONSUL)
+        start_consul(host, package, "/srv/utf-8")
         query_as_team(host, "before", answers)
-        host.shell(f"export CONSUL_HTTP_TOKEN={MANAGEMENT[0][1]}")
-        first, *others = commands()
-        assert len(others) == 2
-        assert "--encoding" in host.shell(f"{first} || true"), "one file is in a code page of Windows"
-        for line in (f"{first} --encoding cp1252", *others):
-            host.shell(line)
+        own = [command for command in commands() if command.host == "alpha" and "operator raft" not in command.line]
+        assert "--encoding" in host.shell(f"{own[0].line} || true"), "one file is in a code page of Windows"
+        operator = Operator({"alpha": host})
+        operator.placeholders["/etc/consul.d"] = "/etc/consul.d --encoding cp1252"
+        for command in own:
+            operator.run(command)
+        host.shell("unset COORD_TOKEN_FILE")  # the tests use Consul's management token
         yield host
 
 
@@ -134,3 +189,177 @@ def test_agent_joins_with_a_token_created_by_root(moved: Container) -> None:
         lambda: re.search(r"^shop-1 +agent .* alive ", moved.shell("coordctl members"), re.MULTILINE), "it to be back"
     )
     moved.shell("coordctl nodes deregister new")
+
+
+# --- a cluster that is in use -------------------------------------------------------------------------------------------
+
+AGENT_TOKEN, PROGRAM_TOKEN = "0b9c7a52-3f1e-4d68-9a40-5c2e8d7f6a01", "0b9c7a52-3f1e-4d68-9a40-5c2e8d7f6a02"
+RULES = {
+    AGENT_TOKEN: 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }',
+    PROGRAM_TOKEN: 'key_prefix "app" { policy = "write" } session_prefix "" { policy = "write" }'
+    ' agent_prefix "" { policy = "read" }',
+}
+BUSY, HEALTHY, DRAINED = ("gamma", "h1"), "beta", "h1"
+"""The hosts with the workload, and the hosts of the two instances of `web`."""
+LAST_STEP_OF_CONSUL = 6
+SYNC_S = 180.0
+"""Consul's agents may cache an unknown token, and then wait for their next anti-entropy."""
+
+
+def start_consul_cluster(hosts: Mapping[str, Container], package: Path) -> None:
+    for name, host in hosts.items():
+        tokens = {"default": AGENT_TOKEN} | ({"master": MANAGEMENT[0][1]} if name in SERVERS else {})
+        settings = {
+            "bind_addr": host.address,
+            "retry_join": [hosts[server].address for server in SERVERS],
+            "retry_interval": "1s",
+            "disable_update_check": True,
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
+            **({"server": True, "bootstrap_expect": len(SERVERS)} if name in SERVERS else {}),
+            **({"service": {"name": "web", "port": 8080}} if name in (HEALTHY, DRAINED) else {}),
+        }
+        (host.root / "etc/consul.d").mkdir()
+        (host.root / "etc/consul.d/consul.json").write_text(json.dumps(settings))
+        start_consul(host, package, "/etc/consul.d")
+    for host in hosts.values():
+        wait_for(lambda host=host: "global-management" in host.shell("consul acl policy list || true"), "Consul's ACLs")
+    for number, (secret, rules) in enumerate(RULES.items()):
+        create = f"consul acl token create -policy-name p{number} -secret {secret}"
+        wait_for(
+            lambda number=number, rules=rules: (
+                "ID:" in hosts["alpha"].shell(f"consul acl policy create -name p{number} -rules '{rules}' || true")
+            ),
+            "Consul to leave its legacy ACL mode",
+        )
+        hosts["alpha"].shell(create)
+    hosts[DRAINED].shell("consul maint -enable -service web")
+    wait_for(
+        lambda: "_service_maintenance:web" in get(hosts["alpha"], "health/checks/web"),
+        "the maintenance",
+        timeout_s=SYNC_S,
+    )
+
+
+def get(host: Container, path: str) -> str:
+    """Return the body of a response from the host's agent, or a blank line after an error."""
+    return host.shell(f'curl -sf -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "127.0.0.1:8500/v1/{path}" || true')
+
+
+def consul_has_quorum(hosts: Mapping[str, Container]) -> bool:
+    return any(":8300" in get(hosts[name], "operator/raft/configuration?consistent") for name in reversed(SERVERS))
+
+
+def wait_for_workload(hosts: Mapping[str, Container]) -> None:
+    """Wait until both hosts have written a key, held the lock and resolved the healthy instance once more."""
+
+    def progress(host: Container) -> tuple[int, int, int]:
+        resolved = sum(hosts[HEALTHY].address in answer.split() for answer in consul_workload.dns_answers(host))
+        return len(consul_workload.acknowledged_keys(host)), len(consul_workload.grants(host)), resolved
+
+    for host in (hosts[name] for name in BUSY):
+        before = progress(host)
+        wait_for(
+            lambda host=host, before=before: all(new > old for new, old in zip(progress(host), before, strict=True)),
+            f"progress on {host.name} beyond {before}",
+            timeout_s=SYNC_S,
+        )
+
+
+class Migration(NamedTuple):
+    hosts: Mapping[str, Container]
+    operator: Operator
+    without_quorum: list[Command]
+    """The commands after which Consul had no quorum."""
+
+
+@pytest.fixture(scope="module")
+def migration(programs: Path, package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Migration]:
+    """Yield the hosts after the migration, with the workload still running."""
+    with installed_hosts(tmp_path_factory.mktemp("busy") / "hosts", programs, NUMBERS) as hosts, ExitStack() as stack:
+        start_consul_cluster(hosts, package)
+        for name in BUSY:
+            consul_workload.start_programs(hosts[name], PROGRAM_TOKEN)
+            stack.enter_context(consul_workload.querying_dns(hosts[name]))
+        wait_for_workload(hosts)
+        operator, without_quorum, step_began = Operator(hosts), [], {}
+        for command in commands():
+            step_began.setdefault(command.step, time.monotonic())
+            if command == (2, "alpha", "systemctl enable --now coordd"):
+                address = f"{hosts['alpha'].address}:8311"
+                with anonymous.polling(hosts["h1"], operator.placeholders["KEY OF ALPHA"], [address]):
+                    operator.run(command)
+            else:
+                operator.run(command)
+            if command.step < LAST_STEP_OF_CONSUL and not consul_has_quorum(hosts):
+                without_quorum.append(command)
+        print(f"{len(operator.typed)} commands; writers stopped for {step_began[8] - step_began[3]:.0f} s")
+        wait_for_workload(hosts)
+        yield Migration(hosts, operator, without_quorum)
+
+
+def test_no_acknowledged_write_is_lost(migration: Migration) -> None:
+    acknowledged = {key for name in BUSY for key in consul_workload.acknowledged_keys(migration.hosts[name])}
+    assert acknowledged - set(json.loads(get(migration.hosts["alpha"], "kv/app/?keys"))) == set()
+
+
+def test_lock_holders_never_overlap(migration: Migration) -> None:
+    assert consul_workload.overlapping_holders(migration.hosts[name] for name in BUSY) == []
+
+
+def test_consul_keeps_its_quorum_until_its_last_step(migration: Migration) -> None:
+    assert migration.without_quorum == []
+
+
+def test_drained_instance_never_returns_to_dns(migration: Migration) -> None:
+    hosts = migration.hosts
+    for name in BUSY:
+        assert hosts[DRAINED].address not in set(" ".join(consul_workload.dns_answers(hosts[name])).split())
+    checks = {check["CheckID"] for check in json.loads(get(hosts["alpha"], f"health/node/{DRAINED}"))}
+    assert checks == {"serfHealth", "_service_maintenance:web"}
+
+
+def test_printed_commands_are_those_of_the_page(migration: Migration) -> None:
+    """The page exports the token, which the printed commands pass as an option."""
+    suggested = {line.removesuffix(" --token-file ~/root.token") for line in migration.operator.suggested}
+    assert len(suggested) == 9
+    assert suggested <= set(migration.operator.typed)
+
+
+def test_migration_ends_with_access_control_and_backups(migration: Migration) -> None:
+    alpha = migration.hosts["alpha"]
+    assert "403" in alpha.shell("curl -s -w '%{http_code}' -X PUT 127.0.0.1:8500/v1/kv/app/anonymous")
+    assert "bootstrap" not in alpha.shell("coordctl operator autopilot || true")
+    alpha.shell("systemctl is-active coordd-backup.timer; coordctl backup check /var/lib/coordd-backups")
+    wait_for(lambda: alpha.shell("grep -l app/h1- /var/lib/coordd-backups/*.log || true").strip(), "an archived write")
+
+
+@pytest.mark.needs("rclone")
+def test_off_site_copies_work_with_static_keys(migration: Migration) -> None:
+    alpha = migration.hosts["alpha"]
+    alpha.shell(
+        "install -d -o coordd /srv/offsite /etc/systemd/system/coordd-backup-copy.service.d\n"
+        "printf '[Service]\\nReadWritePaths=/srv/offsite\\n' > /etc/systemd/system/coordd-backup-copy.service.d/a.conf\n"
+        "(umask 077; printf '[offsite]\\ntype = alias\\nremote = /srv/offsite\\n' > /etc/coordd/rclone.conf)\n"
+        "systemctl daemon-reload"
+    )
+    alpha.shell(snippet("static-keys.md", "Backups"))
+    alpha.shell("systemctl is-active coordd-backup-copy.timer; coordctl backup check /srv/offsite/prod/*/")
+
+
+def test_going_back_after_the_last_step(migration: Migration) -> None:
+    """This test ends coordd's cluster, so it must be the last."""
+    hosts = migration.hosts
+    for name in BUSY:
+        hosts[name].shell(f"systemctl stop {consul_workload.UNITS}")
+    hosts["alpha"].shell("systemctl disable --now coordd-backup.timer coordd-backup-log coordd-backup-copy.timer")
+    for host in hosts.values():
+        host.shell(snippet("from-consul.md", "Going back"))
+    for name in SERVERS:
+        hosts[name].shell(snippet("from-consul.md", "Going back", "disable --now coordd"))
+    wait_for(lambda: consul_has_quorum(hosts), "Consul's quorum")
+    for name in BUSY:
+        hosts[name].shell(f"systemctl start {consul_workload.UNITS}")
+    wait_for_workload(hosts)
+    assert consul_workload.acknowledged_keys(hosts["h1"])[0] in get(hosts["alpha"], "kv/app/?keys")
+    test_lock_holders_never_overlap(migration)
+    assert "web" in hosts[DRAINED].shell("consul maint")
