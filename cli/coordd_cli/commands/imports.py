@@ -342,7 +342,8 @@ def _show(call: Call, report: dict[str, list[dict[str, Any]]]) -> None:
     for part, rows in {**parts, **report}.items():
         if rows and part != "settings":
             print(f"\n{_TITLES[part]}")
-            call.render.rows(_abridged(rows) if part in ("held_keys", "only_here") else rows, list(rows[0]))
+            shown = _FOR_PEOPLE[part](rows) if part in _FOR_PEOPLE else rows
+            call.render.rows(shown, list(shown[0]))
 
 
 def _abridged(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -356,3 +357,13 @@ def _abridged(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         for kind, count in counts.items()
         if count > _MAX_ROWS_PER_KIND
     ]
+
+
+def _with_conditions(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [
+        {"where": ", ".join(filter(None, (row["where"], row["when"]))), "command": row["command"], "step": row["step"]}
+        for row in steps
+    ]
+
+
+_FOR_PEOPLE = {"held_keys": _abridged, "only_here": _abridged, "next": _with_conditions}

@@ -60,7 +60,8 @@ def _maintenance(check: Document) -> Loss:
         else shell_command("coordctl maint --reason {} --enable", notes)
     )
     name = f"{service} on {node}" if service else node
-    return Loss("maintenance", name, f"it returns to DNS when the agent starts; run on {node}: {command}")
+    advice = f"start the agent without its services first, as in docs/from-consul.md, and run on {node}: {command}"
+    return Loss("maintenance", name, f"it returns to DNS when the agent starts; {advice}")
 
 
 def _autopilot(settings: Document | None) -> Iterator[Loss]:

@@ -91,6 +91,8 @@ class Step(NamedTuple):
     command: str
     step: int = 0
     """The number of the step in docs/from-consul.md that has this command."""
+    when: str = ""
+    """What must have happened on the other hosts first."""
 
 
 _SWITCH = "systemctl disable --now consul && systemctl enable --now coordd-agent"
@@ -110,7 +112,7 @@ def next_steps(
     token = " --token-file ~/root.token" if has_acl else ""
     if server is None:
         if agent.get("servers"):
-            yield Step("here, after the state is imported", _SWITCH, 5)
+            yield Step("here", _SWITCH, 5, "after the state is imported")
         else:  # only a dry run gets here
             yield Step("here", import_with("ADDRESS@PUBLIC KEY"), 2)
         return
@@ -125,9 +127,9 @@ def next_steps(
         yield Step("on a server of the cluster", shell_command(add, *own, first) + token, 2)
     else:
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
-        when = "here, once all servers have joined, and all writers and lock holders have stopped"
-        yield Step(when, shell_command("coordctl import consul --from {}", source) + token, 4)
-    yield Step("here, after the state is imported and all Consul clients are switched", _SWITCH, 6)
+        when = "once all servers have joined, and all writers and lock holders have stopped"
+        yield Step("here", shell_command("coordctl import consul --from {}", source) + token, 4, when)
+    yield Step("here", _SWITCH, 6, "after the state is imported and all Consul clients are switched")
     if not join:
         yield Step("on the other hosts", import_with(f"{server['client_address']}@{public_key}"), 2)
 

@@ -184,6 +184,8 @@ def test_next_steps_name_this_server() -> None:
     first = converted({"server": True}, public_key=KEY)
     steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")]))
     assert [step.command.split()[0] for step in steps] == ["systemctl", "coordctl", "systemctl", "coordctl"]
+    assert [step.where for step in steps] == ["here", "here", "here", "on the other hosts"]
+    assert [step.step for step in steps if "stopped" in step.when] == [4]
     assert steps[-1].command == f"coordctl import consul /etc/consul.d --server '10.0.0.5:8311@{KEY}'"
     second = converted({"server": True}, public_key=KEY, servers=(("10.0.0.1:8311", KEY),))
     added = list(next_steps(second.agent, second.server, KEY, []))[1]
