@@ -175,7 +175,12 @@ SUBJECTS = (
         "monitoring",
         "the alerts and the dashboard, in a real Prometheus",
         8,
-        ("configs/prometheus-rules.yml", "configs/grafana.json", *agent("metrics"), *core("server/runtime")),
+        (
+            "configs/helm/coordd/files/prometheus-rules.yml",
+            "configs/grafana.json",
+            *agent("metrics"),
+            *core("server/runtime"),
+        ),
     ),
     subject(
         "daemons",
