@@ -293,6 +293,8 @@ def _reachable(resolved: Resolved, lasting: bool) -> tuple[Resolved, bool]:
     )
     if is_denied:
         advice = f"only root and the agent's user may use it; without {source} the agent is asked over HTTP"
+    elif resolved.settings.http and source == "COORD_AGENT":  # the container image sets this variable
+        advice = f"{resolved.source('http')} is ignored while COORD_AGENT is set: clear COORD_AGENT to use HTTP"
     elif resolved.settings.agent is None and (home := _ignored_home()):
         advice = f"{user_file({'HOME': home})} was not read: set HOME={home}, without XDG_CONFIG_HOME; or {advice}"
     raise TransportError(

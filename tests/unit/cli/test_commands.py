@@ -258,6 +258,12 @@ def test_missing_agent_fails_at_once_and_names_the_socket(environment: Environme
     assert f"no agent can be reached at {environment['COORD_AGENT']} (COORD_AGENT): No such file" in done.stderr
 
 
+def test_missing_agent_names_the_variable_that_overrides_http(environment: Environment) -> None:
+    done = coordctl("kv", "list", environment={**environment, "COORD_HTTP": "http://agent.invalid:8500"})
+    assert done.returncode == 1
+    assert "COORD_HTTP is ignored while COORD_AGENT is set: clear COORD_AGENT" in done.stderr
+
+
 DEFAULT_AGENT = """
 import pathlib, sys
 from coordd_cli import connect, main
