@@ -559,7 +559,7 @@ JOBS = (
         conda_forge="micromamba",
     ),
     helm("upgrade", "upgrade"),
-    helm("pods", "single,template,pods,restricted"),
+    helm("pods", "single,template,pods,restricted,locks"),
     helm("recovery", "restore,recover,spread"),
     kubernetes("day", "a day of Kubernetes' controllers"),
     kubernetes("large", "Kubernetes with much data"),

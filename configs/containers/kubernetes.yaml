@@ -2,7 +2,7 @@
 #
 # Three servers, and an agent on each node, in the namespace in use. First create the secret that they share, once:
 #
-#     kubectl create secret generic coordd --from-literal=cluster="$(openssl rand -hex 32)"
+#     openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic coordd --from-file=cluster=/dev/stdin
 #     kubectl apply -f configs/containers/kubernetes.yaml
 #
 # Set `image`, in three places, to the image that you have built and pushed. docs/kubernetes.md has the rest.

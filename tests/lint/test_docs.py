@@ -161,6 +161,21 @@ def test_links_between_pages_resolve() -> None:
     assert dead == []
 
 
+SECRET_ARGUMENT = re.compile(
+    r"--from-literal"
+    r"|\benv .*TOKEN="
+    r"|(?:-H|-d|--user|--token) \"[^\n]*(?:TOKEN|\$\(cat )"
+)
+"""Other users of a host can read a program's arguments, and those of `kubectl exec` reach Kubernetes' audit log."""
+
+
+def test_kubernetes_commands_have_no_secret_as_an_argument() -> None:
+    files = [*ROOT.glob("docs/kubernetes*.md"), ROOT / "docs" / "reference" / "helm.md"]
+    files += [*ROOT.glob("configs/containers/*.yaml"), *ROOT.glob("configs/helm/coordd/templates/*")]
+    lines = [(file.name, line) for file in files for line in file.read_text(encoding="utf-8").splitlines()]
+    assert [(name, line) for name, line in lines if SECRET_ARGUMENT.search(line)] == []
+
+
 def test_results_that_the_matrix_accepts_name_a_section() -> None:
     sections = {tuple(row[3].split("#")) for row in (*ACCEPTED, *REFUSALS)}
     assert [(page, anchor) for page, anchor in sections if anchor not in anchors(ROOT / "docs" / page)] == []

@@ -93,6 +93,17 @@ agents:
   # Of the Service NAME-agent, which has Consul's API.
   serviceAnnotations: {}
 
+anyAgent:
+  # Serve Consul's API of all agents at NAME-any-agent, so that locks outlast the replacement of an agent's pod.
+  # Don't register services there. Changing this restarts the agents.
+  enabled: false
+  serviceAnnotations: {}
+
+dns:
+  # A fixed address for the Service NAME-dns, so that the cluster DNS still finds it after a reinstallation.
+  # Kubernetes can't change the address of an existing Service.
+  clusterIP: ""
+
 etcd:
   # Serve etcd's API at NAME-etcd:2379.
   enabled: false

@@ -116,6 +116,11 @@ users: [{name: u, user: {token: admintoken}}]
 contexts: [{name: x, context: {cluster: c, user: u}}]
 current-context: x
 """
+AUDIT_POLICY = """
+apiVersion: audit.k8s.io/v1
+kind: Policy
+rules: [{level: Metadata, resources: [{resources: [pods/exec]}]}]
+"""
 NAMES = """.:53 {
     errors
     kubernetes cluster.local {
@@ -141,7 +146,7 @@ NODE_BEGINS = (
     "kube-apiserver --service-account-key-file=account.key --service-account-signing-key-file=account.key"
     " --service-account-issuer=https://kubernetes.default.svc --advertise-address=10.199.0.1 --cert-dir=certificates"
     " --token-auth-file=tokens --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/16"
-    " --kubelet-preferred-address-types=InternalIP",
+    " --kubelet-preferred-address-types=InternalIP --audit-policy-file=audit.yaml --audit-log-path=audit.log",
 )
 NODE_JOINS = (
     "kube-controller-manager --kubeconfig=admin.conf --leader-elect=false --service-account-private-key-file=account.key"
@@ -188,6 +193,7 @@ class Node:
     def start(self, storage: list[str]) -> None:
         for name, text in {
             "admin.conf": USER,
+            "audit.yaml": AUDIT_POLICY,
             "containerd.toml": CONTAINERD % (PAUSE, self.directory / "cni"),
             "cni/10.conflist": NETWORK,
             "kubelet.yaml": KUBELET % (GROUP, self.directory / "resolv.conf"),
@@ -289,7 +295,8 @@ class Operator:
             heading: [script.replace(str(MANIFEST.relative_to(ROOT)), str(self._manifest)) for script in scripts]
             for heading, scripts in documented_commands().items()
         }
-        self._ctl = next(line for line in self._page["Install with Helm"][0].splitlines() if line.startswith("ctl()"))
+        _install, _read_token, *functions, _example = self._page["Install with Helm"][0].splitlines()
+        self._functions = "\n".join(functions)
 
     def type(self, heading: str, more: str = "") -> str:
         print(f"== {heading}", flush=True)
@@ -299,7 +306,7 @@ class Operator:
         return self._type(f"ctl {words}")
 
     def _type(self, script: str) -> str:
-        return self._node.shell(f"export COORD_TOKEN={self._token}\n{self._ctl}\n{script}")
+        return self._node.shell(f"export COORD_TOKEN={self._token}\n{self._functions}\n{script}")
 
     def replace(self, pods: str, of: str) -> None:
         """Delete these pods, and wait for their replacements."""

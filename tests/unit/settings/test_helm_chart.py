@@ -25,9 +25,11 @@ EVERYTHING = (
     "backup.enabled=true",
     "backup.existingClaim=files",
     "etcd.enabled=true",
+    "anyAgent.enabled=true",
     "networkPolicy.enabled=true",
 )
 DEPLOYMENT, TLS = "agents.kind=Deployment", "tls.secretName=certificate"
+ANY_AGENT = "Service/coordd-any-agent"
 KEY = "{$$(NAMESPACE)$(NAMESPACE)*&<>[]}@%#:!^/"
 """A key with everything that Helm, YAML or Kubernetes could interpret."""
 WITH_KEY = f"--set-literal=clusterKey={KEY}"
@@ -65,7 +67,7 @@ def test_longest_name_fits_every_object() -> None:
 
 
 def test_subchart_can_be_renamed_and_switched_off(tmp_path: Path) -> None:
-    shutil.copytree(CHART, tmp_path / "charts" / "coordd")
+    shutil.copytree(CHART, tmp_path / "charts" / "coordd", symlinks=True)  # as `cp -r` does
     dependency = {"name": "coordd", "version": "*", "condition": "coordd.enabled"}
     parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
     (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
@@ -165,6 +167,23 @@ def test_services_have_exactly_the_ports_that_agents_open(values: tuple[str, ...
     declared = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
     services = rendered["Service/coordd-agent"]["spec"]["ports"] + rendered["Service/coordd-etcd"]["spec"]["ports"]
     assert {declared[port["targetPort"]] for port in services} == {*ports, 8600}
+    assert {declared[port["targetPort"]] for port in rendered[ANY_AGENT]["spec"]["ports"]} == ports - {2379}
+
+
+def test_optional_service_reaches_any_agent_under_allowed_names() -> None:
+    assert ANY_AGENT not in objects()
+    rendered = objects("anyAgent.enabled=true", "anyAgent.serviceAnnotations.mesh=off", "clusterDomain=k8s.example")
+    local, service = rendered["Service/coordd-agent"], rendered[ANY_AGENT]
+    assert (local["spec"]["internalTrafficPolicy"], service["spec"].get("internalTrafficPolicy")) == ("Local", None)
+    assert service["spec"]["selector"] == local["spec"]["selector"]
+    assert service["metadata"]["annotations"] == {"mesh": "off"}
+    hosts = variables(pods(rendered)["DaemonSet/coordd-agent"])["COORDD_AGENT_HTTP_HOSTS"].split(",")
+    assert {f"coordd-any-agent.default{suffix}" for suffix in ("", ".svc", ".svc.k8s.example")} <= set(hosts)
+
+
+@pytest.mark.parametrize("address", ["", "10.96.0.53", "fd00::53"])
+def test_dns_service_has_the_given_address(address: str) -> None:
+    assert objects(f"dns.clusterIP={address}")["Service/coordd-dns"]["spec"].get("clusterIP") == (address or None)
 
 
 def containers(*values: str) -> dict[str, Any]:
@@ -364,6 +383,7 @@ def test_prometheus_objects_have_all_alerts_and_their_jobs() -> None:
         ((), "on", "does not read it as a string"),
         (("user.uid=0",), "coordd", "uid"),
         (("user.unset=true",), "coordd", "requires agents.kind=Deployment"),
+        (("dns.clusterIP=None",), "coordd", "clusterIP"),
         (("clusterKey=short",), "coordd", "clusterKey"),
         (("backup.enabled=true",), "coordd", "requires backup.existingClaim"),
         (("tls.verifyClients=true",), "coordd", "requires tls.secretName"),

@@ -21,6 +21,7 @@
   {{- if .Values.etcd.enabled }}{{ $_ := set $variables "COORDD_AGENT_ETCD_TLS" "true" }}{{ end -}}
 {{- end -}}
 {{- $services := list "agent" -}}
+{{- if .Values.anyAgent.enabled }}{{ $services = append $services "any-agent" }}{{ end -}}
 {{- if .Values.etcd.enabled -}}
   {{- $_ := set $variables "COORDD_AGENT_ETCD_ADDRESS" "0.0.0.0:2379" -}}
   {{- /* A shared certificate can't name pods. `merge` would replace an empty value in agents.env. */ -}}
@@ -41,4 +42,14 @@
 {{- if .Values.prometheus.enabled }}{{ $hosts = append $hosts (print $name "-agents.$(NAMESPACE).svc") }}{{ end -}}
 {{- $_ := set $variables "COORDD_AGENT_HTTP_HOSTS" (append $hosts $own.COORDD_AGENT_HTTP_HOSTS | compact | join ",") -}}
 {{- toJson $variables -}}
+{{- end -}}
+
+{{/* The ports of a Service that has Consul's API. */}}
+{{- define "coordd.httpPorts" -}}
+{{- if not (and .Values.tls.secretName .Values.tls.httpsOnly) }}
+- {name: http, port: 8500, targetPort: http}
+{{- end }}
+{{- if .Values.tls.secretName }}
+- {name: https, port: 8501, targetPort: https}
+{{- end }}
 {{- end -}}

@@ -9,12 +9,7 @@ spec:
   internalTrafficPolicy: {{ eq .Values.agents.kind "DaemonSet" | ternary "Local" "Cluster" }}
   selector: {app: {{ $name }}-agent}
   ports:
-    {{- if not (and $tls.secretName $tls.httpsOnly) }}
-    - {name: http, port: 8500, targetPort: http}
-    {{- end }}
-    {{- if $tls.secretName }}
-    - {name: https, port: 8501, targetPort: https}
-    {{- end }}
+    {{- include "coordd.httpPorts" . | trim | nindent 4 }}
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
 ---
@@ -23,10 +18,24 @@ apiVersion: v1
 kind: Service
 {{ include "coordd.metadata" (dict "root" . "name" (print $name "-dns")) }}
 spec:
+  {{- with .Values.dns.clusterIP }}
+  clusterIP: {{ quote . }}
+  {{- end }}
   selector: {app: {{ $name }}-agent}
   ports:
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
+{{- if .Values.anyAgent.enabled }}
+---
+# The service for keys and locks: any agent, so that clients continue while their node's agent is replaced.
+apiVersion: v1
+kind: Service
+{{ include "coordd.metadata" (dict "root" . "name" (print $name "-any-agent") "annotations" .Values.anyAgent.serviceAnnotations) }}
+spec:
+  selector: {app: {{ $name }}-agent}
+  ports:
+    {{- include "coordd.httpPorts" . | trim | nindent 4 }}
+{{- end }}
 {{- if .Values.etcd.enabled }}
 ---
 # The service for etcd's clients: any agent, because that API has no state on a node.

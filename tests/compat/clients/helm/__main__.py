@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.compat.clients.helm import applications, recovery, scheduling, upgrades
+from tests.compat.clients.helm import applications, locks, recovery, scheduling, upgrades
 from tests.compat.clients.helm.release import namespace
 from tests.compat.clients.kubernetes_cluster import Node, on_node
 
@@ -15,6 +15,7 @@ SCENARIOS = {
     "template": upgrades.apply_template,
     "pods": applications.register_pods,
     "restricted": applications.use_restricted_namespace,
+    "locks": locks.replace_agent_under_lock,
     "restore": recovery.restore_backup,
     "recover": recovery.recover_quorum,
     "spread": scheduling.spread_servers,

@@ -120,18 +120,19 @@ def register_pods(release: Release) -> None:
     wait_for(lambda: not _instances(release), "the killed pods to leave the catalog", timeout_s=START_TIMEOUT_S)
 
 
-def install_restricted(release: Release, options: str = "") -> None:
+def install_restricted(release: Release, options: str = "", *, waits: bool = True) -> None:
     release.shell("kubectl label namespace ${PWD##*/} pod-security.kubernetes.io/enforce=restricted")
     release.follow("TLS", 0)
     release.follow("TLS", 1)
-    release.install(f"{MANUAL['Install in a restricted namespace'][0].rstrip()} {options}")
+    command = f"{MANUAL['Install in a restricted namespace'][0].rstrip()} {options}"
+    release.install(command if waits else command.replace(" --wait", ""))
     release.tls = ssl.create_default_context(cafile=release.node.cwd / "ca.pem")
     release.tls.check_hostname = False  # this process uses the service's address; the pods check the name
 
 
 def _in_client(release: Release, script: str) -> str:
-    variables = f"TOKEN={release.variables['TOKEN']} ETCDCTL_API=3"
-    return f"kubectl exec -i client -- env {variables} bash -e <<'END'\nPATH=/tmp:$PATH\n{script}\nEND"
+    variables = f"TOKEN={release.variables['TOKEN']} ETCDCTL_API=3 PATH=/tmp:$PATH"
+    return f"kubectl exec -i client -- bash -e <<'END'\nexport {variables}\n{script}\nEND"
 
 
 def _copy_to_client(release: Release, file: object, name: str) -> None:

@@ -32,6 +32,8 @@ class Release:
         self.writers: list[Writer] = []
         self.tls: ssl.SSLContext | None = None
         self.address = ""
+        self.tokens: set[str] = set()
+        """The secrets of all tokens that the scenario has read or created."""
 
     def shell(self, script: str, *, check: bool = True) -> str:
         return self.node.shell("\n".join((*_FUNCTIONS, script)), check=check)
@@ -60,6 +62,7 @@ class Release:
         self.address = self.shell("kubectl get service coordd-agent -o jsonpath='{.spec.clusterIP}'")
         if self.shell("kubectl get secret coordd-management --ignore-not-found"):
             self.variables["COORD_TOKEN"] = self.shell(f'{READ_TOKEN}\necho "$COORD_TOKEN"')
+            self.tokens.add(self.variables["COORD_TOKEN"])
 
     def request(self, method: str, path: str, token: str, body: str | None = None) -> tuple[int, str]:
         """Return the status and body of an agent's response. The status is 0 if there was no response."""
@@ -81,7 +84,16 @@ class Release:
 
     def create_token(self, name: str, rules: str) -> str:
         self.shell(f"ctl acl policy write {name} '{rules}'")
-        return self.shell(f"ctl acl token create --policy {name} -o json | jq -r .secret")
+        token = self.shell(f"ctl acl token create --policy {name} -o json | jq -r .secret")
+        self.tokens.add(token)
+        return token
+
+    def create(self, manifest: object) -> None:
+        self.shell(f"kubectl create -f - <<'END'\n{json.dumps(manifest)}\nEND")
+
+    def audit_log(self) -> str:
+        """Return the API server's record of all `kubectl exec` requests, which includes their arguments."""
+        return (self.node.directory / "audit.log").read_text()
 
     def secret(self, name: str) -> str:
         return self.shell(f"kubectl get secret {name} -o jsonpath='{{.data.token}}' | base64 -d")
@@ -177,4 +189,5 @@ def namespace(node: Node, name: str) -> Iterator[Release]:
     finally:
         for writer in release.writers:
             writer.stop()
+    assert not any(token in release.audit_log() for token in release.tokens), "the audit log has a token"
     release.shell(f"kubectl delete namespace {name} --wait=false")
