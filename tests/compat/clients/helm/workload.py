@@ -107,9 +107,7 @@ class DnsClient(threading.Thread):
         self.join()
 
     def assert_uninterrupted(self) -> None:
-        """Check that each answer had the healthy instance, and none had the instance that was always drained."""
-        assert self._answers
-        wrong = [answer for answer in self._answers if answer - {DRAINED_LATER} != {HEALTHY}]
-        assert not wrong, f"{len(wrong)} of {len(self._answers)} answers are wrong: {wrong[:5]}"
-        changes = [sorted(answer) for answer, _ in itertools.groupby(self._answers)]
-        print(f"{len(self._answers)} DNS answers: {changes}", flush=True)
+        """Check that each answer had the healthy instance, and that no drained instance has returned."""
+        changes = [answer for answer, _ in itertools.groupby(self._answers)]
+        assert changes == [{HEALTHY, DRAINED_LATER}, {HEALTHY}], changes
+        print(f"{len(self._answers)} DNS answers, none empty, and no drained instance returned", flush=True)
