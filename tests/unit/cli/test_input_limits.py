@@ -510,6 +510,7 @@ def test_txn_unquotes_like_shlex() -> None:
 # --- reads that bypass the bounded reader ---------------------------------------------------------------------------
 
 UNBOUNDED = {
+    ("backups/files.py", "gzip.open(backup)"): "a saved backup is verified in chunks, which are discarded",
     ("commands/host/install.py", "(source / name).read_text(encoding='utf-8')"): "the package's own units",
     ("locks/supervisor.py", "self._reports.read()"): "lines from its own child",
     ("sync/source.py", "directory.read()"): "not a file",

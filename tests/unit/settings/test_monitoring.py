@@ -261,4 +261,5 @@ def test_dashboard_selects_the_cluster_in_every_query() -> None:
 def test_wheel_has_the_rules_and_the_dashboard() -> None:
     build = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["hatch"]["build"]
     for file in (RULES, DASHBOARD):
-        assert build["targets"]["wheel"]["shared-data"][f"configs/{file.name}"] == f"share/coordd/{file.name}"
+        source = file.resolve().relative_to(ROOT.resolve()).as_posix()
+        assert build["targets"]["wheel"]["shared-data"][source] == f"share/coordd/{file.name}"
