@@ -102,11 +102,13 @@ class Timing:
             self._update_disk_timeout(now)
 
     def _update_disk_timeout(self, now: float) -> None:
-        # Old samples are capped at the median and not dropped, so that an idle, slow disk keeps its timeout.
-        median = _quantile([latency for _, latency in self._writes], 0.5)
-        latencies = [
-            latency if now - at < _STALL_EXPIRES_AFTER else min(latency, median) for at, latency in self._writes
-        ]
+        latencies = [latency for _, latency in self._writes]
+        if now - self._writes[0][0] >= _STALL_EXPIRES_AFTER:
+            # Old samples are capped at the median and not dropped, so that an idle, slow disk keeps its timeout.
+            median = _quantile(latencies, 0.5)
+            latencies = [
+                latency if now - at < _STALL_EXPIRES_AFTER else min(latency, median) for at, latency in self._writes
+            ]
         self._disk_timeout = _SYNCS * _quantile(latencies, 0.99)
         self._expiry_due = now + _STALL_EXPIRES_AFTER
         # A leader pauses while its disk is stalled (rule 99), and its disk may be as slow as this one.
