@@ -12,12 +12,12 @@ import msgspec
 
 from coordd.errors import DiskFullError
 from coordd.messages.peer import HeartbeatResponse
+from coordd.processes.free_space import free_bytes
 from coordd.raft.progress import FULL
 from coordd.raft.quorum import has_quorum
 from coordd.raft.replica import Replica
 from coordd.state.file.checkpoint import log_bytes, pending_growth
 from coordd.state.machine import Applier, StateView
-from coordd.storage.files import free_bytes
 from coordd.storage.reserve import Reserve
 from coordd.types import ServerId
 
