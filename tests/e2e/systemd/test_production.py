@@ -25,7 +25,7 @@ def follow_checklist(hosts: dict[str, Container], *, by_hand: bool) -> str:
     printed = ""
     pages = ("production.md", "backup.md", "agents.md", "monitoring.md")
     for names, lines in (block for page in pages for block in blocks(page)):
-        if not by_hand and re.search("upgrade_hold|backup", lines):
+        if not by_hand and re.search("upgrade_hold|backup(?!s: hourly)", lines):
             continue  # steps 2 and 3
         lines = lines.replace("/usr/share/coordd", "/opt/coordd/share/coordd")  # as the page says for pip
         if placeholder := re.search(r"SECRET OF THE \w+ TOKEN", lines):
