@@ -33,7 +33,7 @@ class Setting(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        """Whether the note says that dropping the setting needs no action."""
+        """Return whether the note says that dropping the setting needs no action."""
         return self.note.startswith("nothing to do")
 
 

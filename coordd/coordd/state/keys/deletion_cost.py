@@ -84,7 +84,7 @@ def may_need_space(rows: Rows, command: Command) -> bool:
         case DestroySession():
             return held_keys.count(rows, command.id) > 0
         case SetHistory():
-            # An agent waits for its `first_use` to succeed, and shows nobody the error.
+            # An agent waits for its `first_use` to succeed, and reports the error to no client.
             return command.enabled and not command.first_use and not mvcc.current_revision(rows)
         case EnableVersions():
             return command.prefix not in _enabled_prefixes(rows)
