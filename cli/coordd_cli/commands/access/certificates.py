@@ -29,7 +29,7 @@ class Written(NamedTuple):
 def create_authority(directory: Path, name: str, days: float) -> Written:
     """Create a CA certificate and key. Raises: ConfigError, for example if they already exist."""
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    subject = _subject(name)
     builder = _builder(subject, subject, key, days).add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
     builder = builder.add_extension(_usage(signs=True), True)
     return _write(directory, "ca", builder.sign(key, hashes.SHA256()), key)
@@ -50,6 +50,8 @@ def create_certificate(
         raise ConfigError(f"{name!a} can't be the name of the files")
     if invalid := [host for host in names if not _HOST.fullmatch(host)]:
         raise ConfigError(f"{invalid[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
+    # Clients never compare an IP address with a certificate's DNS names.
+    addresses = list(dict.fromkeys([*addresses, *filter(_is_address, names)]))
     try:
         issuer = x509.load_pem_x509_certificate(read_file(authority.certificate, limits.CERTIFICATE_FILE))
         signing = serialization.load_pem_private_key(read_file(authority.key, limits.CERTIFICATE_FILE), None)
@@ -65,7 +67,7 @@ def create_certificate(
         raise ConfigError(f"{authority.key} is not a key from `coordctl tls ca create`")
     key = ec.generate_private_key(ec.SECP256R1())
     purpose = ExtendedKeyUsageOID.CLIENT_AUTH if client else ExtendedKeyUsageOID.SERVER_AUTH
-    builder = _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), issuer.subject, key, days)
+    builder = _builder(_subject(name), issuer.subject, key, days)
     builder = (
         builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
         .add_extension(_usage(signs=False), True)
@@ -75,6 +77,23 @@ def create_certificate(
     if alt_names:
         builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), False)
     return _write(directory, name, builder.sign(signing, hashes.SHA256()), key)
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _subject(name: str) -> x509.Name:
+    try:
+        return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    except ValueError as error:
+        raise ConfigError(
+            f"invalid certificate name {name!a}: expected 1 to 64 bytes; pass a longer host name with --dns"
+        ) from error
 
 
 def _builder(

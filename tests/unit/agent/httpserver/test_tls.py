@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import uvloop
+from cryptography import x509
 
 from coordd.errors import ConfigError
 from coordd_agent.httpserver import server as server_module
@@ -288,6 +289,24 @@ def test_missing_and_existing_files_are_reported(tmp_path: Path) -> None:
     assert authority.key.stat().st_mode & 0o777 == 0o600
     with pytest.raises(ConfigError, match=r"ca-key\.pem can't be made"):
         create_authority(tmp_path, "ours", 1)
+
+
+def test_address_as_host_name_is_certified_as_an_address(tmp_path: Path) -> None:
+    """Clients never compare an IP address with a certificate's DNS names."""
+    authority = create_authority(tmp_path, "ours", 1)
+    names = ["10.0.0.21", "h1", "10.0.0.22"]
+    written = create_certificate(authority, tmp_path, names[0], 1, names, ["::1", "10.0.0.21"], client=False)
+    extensions = x509.load_pem_x509_certificate(written.certificate.read_bytes()).extensions
+    alt_names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert list(map(str, alt_names.get_values_for_type(x509.IPAddress))) == ["::1", "10.0.0.21", "10.0.0.22"]
+    assert alt_names.get_values_for_type(x509.DNSName) == names
+
+
+def test_too_long_common_name_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="1 to 64 bytes"):
+        create_authority(tmp_path, "x" * 65, 1)
+    with pytest.raises(ConfigError, match="1 to 64 bytes"):
+        issue(tmp_path, create_authority(tmp_path, "x" * 64, 1), "x" * 65)
 
 
 @pytest.mark.parametrize("name", ["", "..", "../h1", "a b", "h1\n", "-h1", "h1..lan", "*.*.lan"])
