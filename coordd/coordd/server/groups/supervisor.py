@@ -28,7 +28,7 @@ from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.reports import ClusterStatus, RootView
 from coordd.processes.children import describe_exit, toml_lines
-from coordd.processes.file_access import exists, is_file
+from coordd.processes.file_access import exists, is_file, own_descriptor
 from coordd.resolver.hosts import is_wildcard
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
@@ -148,9 +148,10 @@ def _table(settings: Any) -> dict[str, Any]:
 
 
 def _audit(own: ServerSettings, group: str) -> dict[str, Any]:
-    """Return the settings of the group's audit log, a file next to this server's."""
-    file = own.audit.file
-    if file is not None and (is_file(file) or not exists(file)):
+    """Return the settings of the group's audit log, a file next to this server's. Devices, pipes,
+    standard output and standard error are shared."""
+    file = own.audit.file and own.audit.file.absolute()  # the group's settings are in another directory
+    if file is not None and own_descriptor(file) not in (1, 2) and (is_file(file) or not exists(file)):
         file = file.with_name(f"{file.stem}-{group}{file.suffix}")
     return _table(own.audit) | ({"file": file} if file is not None else {})
 

@@ -21,14 +21,13 @@ class Process(Protocol):
 
 def start_child(module: str, *arguments: str) -> tuple[socket.socket, Process]:
     """Run a module's `main()` in a child process. Its first argument is the descriptor of its end
-    of the socket pair. Raises: OSError."""
+    of the socket pair. It inherits standard output, which may be the audit log. Raises: OSError."""
     ours, theirs = socket.socketpair()
     with theirs:
         try:
             process = subprocess.Popen(
                 [*PYTHON, "-c", f"from {module} import main; main()", str(theirs.fileno()), *arguments],
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
                 env=unset_environment(),
                 # Only the server gets Ctrl-C, and it stops its children in order.

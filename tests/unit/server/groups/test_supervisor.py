@@ -15,10 +15,11 @@ from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.groups import AddGroup, RemoveGroup
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.audit_file import AuditSettings
-from coordd.processes.children import write_toml
+from coordd.processes.children import wait_for, write_toml
 from coordd.server.groups import supervisor as module
 from coordd.server.groups.settings import GroupSettings
 from coordd.server.groups.supervisor import Child, Groups, Plan, meeting_address, settings_of
+from coordd.server.runtime.child_process import start_child
 from coordd.server.settings import RaftSettings, ServerSettings, StorageSettings
 from coordd.settings.config import load
 from coordd.state.schema import GroupRow
@@ -91,6 +92,28 @@ def test_each_group_has_an_audit_log_of_its_own(tmp_path: Path) -> None:
     assert (settings.audit.file, settings.audit.reads) == (tmp_path / "audit-metrics.log", True)
     settings = written(tmp_path, PLAN, own(tmp_path, audit=AuditSettings(file=Path("/dev/null"))))
     assert settings.audit.file == Path("/dev/null")
+
+
+def test_relative_audit_log_is_next_to_the_servers(tmp_path: Path) -> None:
+    settings = written(tmp_path, PLAN, own(tmp_path, audit=AuditSettings(file=Path("logs/audit.log"))))
+    assert settings.audit.file == Path.cwd() / "logs/audit-metrics.log"
+
+
+@pytest.mark.usefixtures("capfd")
+def test_group_shares_an_audit_log_on_standard_output(tmp_path: Path) -> None:
+    settings = written(tmp_path, PLAN, own(tmp_path, audit=AuditSettings(file=Path("/dev/stdout"))))
+    assert settings.audit.file == Path("/dev/stdout")  # although `capfd` has made it a regular file
+
+
+def test_child_inherits_standard_output(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "audited.py").write_text("def main(): print('an audit line')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    end, process = start_child("audited")
+    with end:
+        wait_for("the exit", lambda: process.poll() is not None, 60)
+    assert capfd.readouterr().out == "an audit line\n"
 
 
 def test_join_port_collides_with_no_other_port() -> None:
