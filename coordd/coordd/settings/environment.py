@@ -13,6 +13,7 @@ A setting's variable is its dotted key in upper case, prefixed with `COORDD_` fo
 
 - With the suffix `_FILE`, a variable names a file that contains the value, which is how container
   engines mount secrets: `COORDD_SECRET_FILE`.
+- Items may be on separate lines, with or without commas.
 - An empty variable is ignored. Use `""` for an empty string.
 - Quotes around a whole value are stripped, because container engines keep the quotes in env files.
 - Relative paths are resolved against the working directory at startup.
@@ -92,9 +93,24 @@ def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[
             value = (
                 Path(text).expanduser().absolute()
                 if row.kind in (Path, Path | None) and text
-                else from_string(row.kind, text)
+                else from_string(row.kind, _lines_as_items(cls, row, text))
             )
             yield row.key, Override(value, source)
+
+
+def _lines_as_items(cls: type, row: Row, text: str) -> str:
+    """Put commas between the lines of a list or table, where each line is a complete item."""
+    if "\n" not in text:
+        return text
+    prefix = f"{row.key}[]."
+    required = {r.key.removeprefix(prefix) for r in describe(cls) if r.key.startswith(prefix) and r.setting.required}
+
+    def is_item(line: str) -> bool:
+        value = from_string(row.kind, line)
+        return isinstance(value, list | dict) and all(key in item for item in value for key in required)
+
+    parts = (part.split("\n") for part in text.split(","))
+    return ",".join(("," if all(map(is_item, lines)) else "\n").join(lines) for lines in parts)
 
 
 def _read_value(variable: str, path: Path) -> str:
