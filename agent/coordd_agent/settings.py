@@ -30,6 +30,7 @@ from coordd.settings.config import (
     setting,
     table,
 )
+from coordd.settings.formats import with_port
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -71,7 +72,7 @@ OPTIONAL_FQDN = Format(f"{FQDN.text}, or empty", lambda text: FQDN.find_error(te
 
 
 def _recursor_error(text: str) -> str | None:
-    return None if is_ip(text) else ADDRESS.find_error(text)
+    return ADDRESS.find_error(with_port(text, 53) if is_ip(text) else text)
 
 
 def _network_error(text: str) -> str | None:

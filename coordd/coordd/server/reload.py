@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from coordd.errors import ConfigError
+from coordd.errors import ConfigError, StorageError
 from coordd.processes.audit_file import require_writable
 from coordd.processes.log_output import set_level
 from coordd.processes.sd_notify import ServiceManager
@@ -72,7 +72,7 @@ class Reload:
             new = self._read()
             key_changed = load_key_file(new.key_file).public != self._public_key
             require_writable(new.audit)  # otherwise the next restart would fail
-        except ConfigError as error:
+        except (ConfigError, StorageError) as error:
             self._log.error("not reloaded", reason=str(error))
             return
         applied = [key for key in differences(self._last, new) if is_reloadable(key)]

@@ -150,6 +150,10 @@ def test_sighup_reloads_dns_settings(agent: AgentProcess) -> None:
         process.send_signal(signal.SIGHUP)
         wait_for(lambda: any("not reloaded" in line["event"] for line in agent.lines()))
         assert ttl() == 7
+        agent.config.write_text(f"{started}recursors = ['::1%no interface']\n")
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: process.poll() or any("dns.recursors" in line["event"] for line in agent.lines()))
+        assert process.poll() is None
         agent.config.write_text(
             f"{started}node_ttl_s = 8\n[audit]\nfile = 'none/audit.log'\n"
         )  # an agent would not start with this

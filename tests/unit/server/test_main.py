@@ -94,3 +94,26 @@ def test_exit_code_is_3_only_for_damaged_or_failed_storage(
         process = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert process.returncode == code, process.stderr
     assert message in process.stdout + process.stderr
+
+
+SMALL_VOLUME = """
+import sys
+from coordd.server import main
+
+def created(daemon):
+    from coordd.server.runtime import autosize
+
+    autosize.volume_bytes, autosize.DATABASE = lambda directory: 1 << 20, "missing"
+    daemon.reload()
+    daemon._manager.reloading = daemon.stop
+
+main.exit_with(lambda: main.run(["--config", sys.argv[1]], created=created))
+"""
+
+
+def test_reload_survives_a_data_dir_on_too_small_a_volume(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
+        command = [sys.executable, "-c", SMALL_VOLUME, str(cluster.servers[0].config)]
+        process = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert process.returncode == 0, process.stderr
+    assert "not reloaded" in process.stderr
