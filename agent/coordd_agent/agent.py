@@ -13,6 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
+from pathlib import Path
 
 import msgspec
 
@@ -289,7 +290,7 @@ class Agent:
         )
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
-        path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        _make_socket_directory(path)
         self._local = LocalSocket(
             path, self._requests, self._metrics.info, relay, self._spawn, self._deps.bind_local, self._audit
         )
@@ -656,6 +657,16 @@ class Agent:
             return  # no server has proved the new key yet
         if self._is_running and (self._client.connected or not self._fallback_servers):
             self._start(self._persistence.save_servers(servers, self._configured_servers))
+
+
+def _make_socket_directory(socket: Path) -> None:
+    try:
+        socket.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    except OSError as error:
+        # Not a ConfigError, after which systemd would give up: the directory may appear later at boot.
+        raise TransportError(
+            f"can't create the directory {socket.parent}: {error.strerror}; create it, or change local_socket"
+        ) from error
 
 
 async def _wait_for(event: asyncio.Event) -> None:
