@@ -40,8 +40,17 @@ from coordd.messages.client import (
     ServersRequest,
     TransferRequest,
     Write,
+    Written,
 )
-from coordd.messages.command import CheckDefinition, KvPut, RaiseFeatureLevel, Register, ServiceDefinition
+from coordd.messages.command import (
+    CheckDefinition,
+    Done,
+    KvPut,
+    RaiseFeatureLevel,
+    Register,
+    ServiceDefinition,
+    Transaction,
+)
 from coordd.messages.local import (
     CheckSpec,
     DeregisterService,
@@ -114,6 +123,15 @@ def test_txn_splits_standard_input_only_at_cr_and_lf(cli: Cli) -> None:
     value = "a\u2028b\x85c\x0cd"
     cli("txn", stdin=f"put a '{value}'\r\nput b 1\rput c 2\n".encode())
     assert [cli("kv", "get", key) for key in "abc"] == [value, "1", "2"]
+
+
+def test_txn_exits_with_1_after_a_retry_only_if_nothing_has_changed(cli: Cli, server: SmallCluster) -> None:
+    server.replies[Transaction] = Written(Done(7, ok=False))
+    assert "nothing was changed" in cli("txn", "if key a absent", "put a 1", status=1)
+    server.replies[Transaction] = Written(Done(7))
+    assert cli("txn", "if key a absent", "put a 1") == "done, index 7\n"
+    assert json.loads(cli("-o", "json", "txn", "delete a")) == {"index": 7, "keys": []}
+    assert "took effect" in cli("txn", "put a 1", "get b", status=7)
 
 
 HOSTILE = "\x1b[1m\x9b31m\x7f\u202etxt.\u2028\U000e0001 é 🙂"

@@ -6,7 +6,7 @@ from typing import Annotated, TypeAlias
 
 import typer
 
-from coordd.errors import ConflictError, CoorddError, DeniedError
+from coordd.errors import ConflictError, CoorddError, DeniedError, OutcomeUnknownError
 from coordd.messages.command import Done, Fence, KvPut, Step
 from coordd.messages.query import KvGet, KvPairs, Transacted
 from coordd_cli import leading_slash
@@ -62,10 +62,12 @@ def transact(
     slash_warning = leading_slash.txn_warning(call, written)
     with losses.of_keys(call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"):
         result = call.link.client.transact(parsed)
-        if isinstance(result, Done):
+        if isinstance(result, Done):  # the reply to a retry has no details
             if not result.ok:
                 raise ConflictError("nothing was changed: a condition did not hold")
-            raise CoorddError("the transaction took effect, but its results were lost")
+            if any(step.look is not None for step in parsed):  # exit code 1 would mean that nothing has changed
+                raise OutcomeUnknownError("the transaction took effect, but its results were lost")
+            result = Transacted(result.index, ())
         if result.errors:
             faults = [f"{_named(lines[error.step])}: {error.text}" for error in result.errors]
             is_denied = any(error.code == DeniedError.code for error in result.errors)
