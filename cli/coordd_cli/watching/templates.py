@@ -283,8 +283,13 @@ class _Functions:
     def _ask(self, query: AnyQuery) -> list[Document]:
         if query not in self._items:
             result = self._dependencies.ask(query)
-            self._items[query] = [] if result is None else list(items_of(result).values())
+            self._items[query] = [] if result is None else [_copied(item) for item in items_of(result).values()]
         return self._items[query]
+
+
+def _copied(item: Document) -> Document:
+    """Copy the maps of an item, such as `meta`. A template may change them, and later renderings use the same result."""
+    return {name: value.copy() if isinstance(value, dict) else value for name, value in item.items()}
 
 
 def _string(name: object) -> str:

@@ -114,6 +114,20 @@ def test_template_reads_services_keys_and_nodes(render) -> None:
     assert q.KvList("app/") in done.queries
 
 
+@pytest.mark.parametrize(
+    "items", ["service('web')[0].meta", "service('web')[0].node_meta", "nodes()[0].meta", "nodes()[0].tagged_addresses"]
+)
+def test_template_does_not_change_the_data_of_later_renderings(render, items: str) -> None:
+    entry = instance("web", "a")
+    node = replace(entry.node, meta={"w": "5"}, tagged_addresses={"w": "5"})
+    service = replace(entry.service, service=replace(entry.service.service, meta={"w": "5"}))
+    known = {
+        q.ServiceHealth("web"): q.Health((replace(entry, node=node, service=service),)),
+        q.ListNodes(): q.Nodes((node,)),
+    }
+    assert [render(f"{{{{ {items}.pop('w', 1) }}}}", known).text for _ in range(2)] == ["5", "5"]
+
+
 def test_history_changes_are_reported_like_differences() -> None:
     new, old = KvPair("a", b"1", 0, 7, 7, 0, 1), KvPair("a/b", b"2", 0, 5, 7, 0, 3)
     gone = KvEvent(7, KvPair("c", b"", 0, 0, 7, 0, 0), deleted=True)
