@@ -13,7 +13,7 @@ A setting's variable is its dotted key in upper case, prefixed with `COORDD_` fo
 
 - With the suffix `_FILE`, a variable names a file that contains the value, which is how container
   engines mount secrets: `COORDD_SECRET_FILE`.
-- Items may be on separate lines, with or without commas.
+- A list's items may be on separate lines. A map needs commas, because its values may span lines.
 - An empty variable is ignored. Use `""` for an empty string.
 - Quotes around a whole value are stripped, because container engines keep the quotes in env files.
 - Relative paths are resolved against the working directory at startup.
@@ -99,7 +99,7 @@ def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[
 
 
 def _lines_as_items(cls: type, row: Row, text: str) -> str:
-    """Put commas between the lines of a list or table, where each line is a complete item."""
+    """Put commas between the lines of a list, where each line is a complete item."""
     if "\n" not in text:
         return text
     prefix = f"{row.key}[]."
@@ -107,7 +107,7 @@ def _lines_as_items(cls: type, row: Row, text: str) -> str:
 
     def is_item(line: str) -> bool:
         value = from_string(row.kind, line)
-        return isinstance(value, list | dict) and all(key in item for item in value for key in required)
+        return isinstance(value, list) and all(key in item for item in value for key in required)
 
     parts = (part.split("\n") for part in text.split(","))
     return ",".join(("," if all(map(is_item, lines)) else "\n").join(lines) for lines in parts)

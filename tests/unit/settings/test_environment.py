@@ -185,7 +185,6 @@ def test_items_may_be_on_separate_lines(tmp_path: Path, separator: str) -> None:
     key = "a" * 40
     lists = {
         "SERVERS": [f"s1:8311@{key}", f"s2:8311@{key}"],
-        "META": ["rack=7", "owner=web"],
         "HTTP_HOSTS": ["a.lan", "b.lan"],
         "DNS_SERVICE_TTL": ["name=web ttl_s=5", "ttl_s=10 name=db"],
     }
@@ -195,7 +194,6 @@ def test_items_may_be_on_separate_lines(tmp_path: Path, separator: str) -> None:
         AgentSettings, None, AGENT, {f"{AGENT}{name}_FILE": str(tmp_path / name) for name in lists}
     )
     assert [server.address for server in settings.servers] == ["s1:8311", "s2:8311"]
-    assert settings.meta == {"rack": "7", "owner": "web"}
     assert settings.http is not None
     assert settings.http.hosts == ("a.lan", "b.lan")
     assert [(row.name, row.ttl_s) for row in settings.dns.service_ttl] == [("web", 5), ("db", 10)]
@@ -204,12 +202,12 @@ def test_items_may_be_on_separate_lines(tmp_path: Path, separator: str) -> None:
 def test_item_may_span_lines() -> None:
     environ = {
         f"{AGENT}SERVERS": f"address=s1:8311\npublic_key={'a' * 40}",
-        f"{AGENT}META": "note=two\nlines,rack=7",
+        f"{AGENT}META": "env=A=1\nB=2,\nrack=7",
         f"{AGENT}DNS_SERVICE_TTL": "name=web\nttl_s=5,\nname=db\nttl_s=10",
     }
     settings = load_settings(AgentSettings, None, AGENT, environ)
     assert (len(settings.servers), len(settings.dns.service_ttl)) == (1, 2)
-    assert settings.meta == {"note": "two\nlines", "rack": "7"}
+    assert settings.meta == {"env": "A=1\nB=2", "rack": "7"}
 
 
 def check_server(*options: str, **variables: str) -> tuple[int, str]:
