@@ -75,8 +75,8 @@ def consul(
     cluster, and the agent connects to that server. Existing files are not changed.
 
     --from imports keys, policies, roles, tokens with their secrets, prepared queries and external nodes into the
-    running cluster. Entries with the same name or id are overwritten. Nothing is deleted: the report lists
-    what only coordd has.
+    running cluster. Keys and nodes with the same name, and other entries with the same id, are overwritten.
+    Nothing is deleted: the report lists what only coordd has.
     """
     if not places and not source:
         raise UsageError("name the directory that Consul's agent reads, such as /etc/consul.d, or --from")

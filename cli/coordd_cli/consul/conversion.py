@@ -26,6 +26,7 @@ _AUTHORITIES = "client-ca.pem"
 _CHECK_AUTHORITIES = "checks-ca.pem"
 _AGENT_TLS = ("tls.internal_rpc.", "tls.defaults.", "")
 """Where Consul finds the files for `enable_agent_tls_for_checks`, in this order."""
+_VERIFY_INCOMING_RPC = ("verify_incoming_rpc", *(f"{table}verify_incoming" for table in _AGENT_TLS))
 
 
 class Remark(NamedTuple):
@@ -163,6 +164,15 @@ def _lost_protections(given: _Given, agent: Mapping[str, Any]) -> Iterator[str]:
         )
     if _is_set(given, "acl.enable_key_list_policy", "acl_enable_key_list_policy"):
         yield f"enable_key_list_policy is dropped, so {KEY_LIST_POLICY}"
+    for name in ("http_config.allow_write_http_from", "http_config.block_endpoints"):
+        if given.get(name):
+            yield f"{name} is dropped, so the HTTP API accepts those requests: use access control, a firewall or a proxy"
+    verifies = any(_is_set(given, name) for name in _VERIFY_INCOMING_RPC)
+    if verifies and _is_on(given, "server") and not _is_set(given, "acl.enabled", "acl_datacenter"):
+        yield (
+            f"port {CLIENT_PORT} requires no client certificate, so any host that knows the server's public key may do"
+            " everything: enable access control, or restrict the port with a firewall"
+        )
 
 
 def _without_server(remark: Remark) -> Remark:

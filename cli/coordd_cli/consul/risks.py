@@ -47,7 +47,9 @@ def risks(
     defines. `registered` has those at Consul's agent, by id."""
     scripts = "checks" in agent and agent["checks"].get("scripts", "off") != "off"
     if permissions and permissions.may_write(permissions.own, "node", permissions.node) is False:
-        yield Risk("all of this host", "agent.toml", f"its token may not register the node {permissions.node}")
+        token = "its token" if permissions.own else "it has no token, and the anonymous token"
+        advice = "set `acl.tokens.agent` in Consul's files to a token with node:write, before you import them"
+        yield Risk("all of this host", "agent.toml", f"{token} may not register the node {permissions.node}: {advice}")
     for definition in definitions:
         for instance in definition.instances():
             name = instance.name or "all of this host"

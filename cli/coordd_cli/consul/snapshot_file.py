@@ -82,6 +82,7 @@ def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
             _add(kind, record, state, nodes)
         for node in nodes.values():
             _add_node(node, state)
+        _unlink_deleted_roles(state)
     except LimitError:
         raise
     except (struct.error, AttributeError, KeyError, TypeError, ValueError, OverflowError) as error:
@@ -89,6 +90,14 @@ def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
             f"{path}: its state can't be read, by {type(error).__name__} {error}; try --from http://…"
         ) from error
     return state
+
+
+def _unlink_deleted_roles(state: OldState) -> None:
+    """Remove the links to deleted roles. Consul stores them, and omits them only in its API."""
+    existing = {role["ID"] for role in state.roles}
+    for token in state.tokens:
+        if token.get("Roles"):
+            token["Roles"] = [link for link in token["Roles"] if link["ID"] in existing]
 
 
 def _add_node(node: Document, state: OldState) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 from coordd.access.authorizer import Authorizer
-from coordd.access.builtin import builtin, identity_rules
+from coordd.access.builtin import ANONYMOUS, builtin, identity_rules
 from coordd.access.consul_rules import rules_of
 from coordd.access.rules import parse_rules
 from coordd.errors import InvalidError
@@ -69,8 +69,8 @@ class OldPermissions:
 
     def may_write(self, secret: str, resource: Literal["node", "service"], name: str) -> bool | None:
         """Return whether the token with this secret may write a node or a service, or None if there
-        is no such token."""
-        token = self._tokens.get(secret)
+        is no such token. An empty secret means the anonymous token."""
+        token = self._tokens.get(secret or ANONYMOUS)
         return self.authorizer(token).allows(resource, name, "write") if token is not None else None
 
     def sees_all(self, secret: str) -> bool:

@@ -7,6 +7,7 @@ the clusters have different objects under the same id, Consul's wins.
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -119,14 +120,39 @@ def _policies(old: OldState, present: Present) -> _Rows:
         yield policy["Name"], fitted(command), _SAME if same else known
 
 
+def _conflicting_policies(old: OldState, present: Present) -> set[str]:
+    """Return the names of Consul's policies that belong to a different policy here. Roles and
+    tokens link to policies by name, so they would get that policy's permissions."""
+    by_name = {policy.name: policy for policy in present.policies.values()}
+    names = set()
+    for policy in old.policies:
+        known = by_name.get(policy["Name"])
+        if known is None or known.id == policy["ID"] or _tenant_refusal(policy):
+            continue
+        with suppress(InvalidError):  # an operator may replace a refused policy by hand
+            wanted = json.loads(rules_of(policy["Rules"])), tuple(policy.get("Datacenters") or ())
+            if (json.loads(known.rules), known.datacenters) != wanted:
+                names.add(known.name)
+    return names
+
+
+def _conflict_refusal(grants: Grants, conflicting: set[str]) -> str:
+    """Return the reason to refuse a role or token with these grants, or ""."""
+    name = next((name for name in grants.policies if name in conflicting), "")
+    return name and f"coordd has a different policy named {name}: rename or delete that policy, and import again"
+
+
 def _roles(old: OldState, present: Present) -> _Rows:
-    permissions = OldPermissions(old)
+    permissions, conflicting = OldPermissions(old), _conflicting_policies(old, present)
     for role in old.roles:
         if reason := _tenant_refusal(role):
             yield role["Name"], reason, None
             continue
-        command = AclSetRole(role["ID"], role["Name"], role["Description"], permissions.grants(role))
-        known = present.roles.get(role["ID"])
+        grants, known = permissions.grants(role), present.roles.get(role["ID"])
+        if reason := _conflict_refusal(grants, conflicting):
+            yield role["Name"], reason, known
+            continue
+        command = AclSetRole(role["ID"], role["Name"], role["Description"], grants)
         same = known and (known.name, known.description, known.grants) == (
             command.name,
             command.description,
@@ -136,7 +162,7 @@ def _roles(old: OldState, present: Present) -> _Rows:
 
 
 def _tokens(old: OldState, present: Present) -> _Rows:
-    permissions = OldPermissions(old)
+    permissions, conflicting = OldPermissions(old), _conflicting_policies(old, present)
     for token in old.tokens:
         accessor = ANONYMOUS if token["AccessorID"] == ANONYMOUS_ID else token["AccessorID"]
         shown = f"{accessor} {token['Description']}".strip()
@@ -162,6 +188,9 @@ def _tokens(old: OldState, present: Present) -> _Rows:
         if accessor == ANONYMOUS and accessor not in present.tokens and grants == Grants() and not roles:
             continue  # the anonymous token without permissions exists in every cluster
         known = present.tokens.get(accessor)
+        if reason := _conflict_refusal(grants, conflicting):
+            yield shown, reason, known
+            continue
         secret, key = token["SecretID"], present.sealing_key
         if known is not None and key and unseal_secret(key, accessor, known.details.sealed) not in ("", secret):
             delete = shell_command("coordctl acl token delete {}", accessor)

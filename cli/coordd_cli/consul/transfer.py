@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -83,16 +83,19 @@ def transfer(
     that only this cluster has are appended to `extra`. It updates the caller's `progress.phase`.
     Raises: CoorddError."""
     outcomes = _transfer(old, resolved, secret, dry_run, extra)
-    return _with_predicted_refusals(outcomes) if dry_run else outcomes
+    return _with_predicted_refusals(outcomes, old.roles) if dry_run else outcomes
 
 
-def _with_predicted_refusals(planned: Iterator[Change]) -> Iterator[Change]:
+def _with_predicted_refusals(planned: Iterator[Change], roles: Iterable[Document] = ()) -> Iterator[Change]:
     """Refuse the roles and tokens that need a refused policy or role, as the servers would."""
     missing_policies, missing_roles = set[str](), set[str]()
+    role_ids = {role["Name"]: role["ID"] for role in roles}
     for change in planned:
         command = change.command
         if change.kind == "policies" and change.state == "refused" and not change.exists:
             missing_policies.add(change.name)
+        if change.kind == "roles" and change.state == "refused" and not change.exists and change.name in role_ids:
+            missing_roles.add(role_ids[change.name])
         if isinstance(command, AclSetRole | AclSetToken) and command.grants is not None:
             needed = [f"policy {name}" for name in command.grants.policies if name in missing_policies]
             if isinstance(command, AclSetToken):

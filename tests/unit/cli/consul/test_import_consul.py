@@ -566,6 +566,13 @@ def test_anonymous_token_is_imported_if_it_has_any_permission(permissions: dict[
     assert [change.state for change in planned] == ["new"] * bool(permissions)
 
 
+def test_snapshot_links_to_deleted_roles_are_omitted_as_in_consuls_api() -> None:
+    token = {"Roles": [{"ID": "deleted"}, {"ID": "kept"}]}
+    records = [(snapshot_file._TOKEN, token), (snapshot_file._ROLE, {"ID": "kept"})]
+    state = snapshot_file._decode_state(SNAPSHOT, Mock(records=lambda: records))
+    assert state.tokens[0]["Roles"] == [{"ID": "kept"}]
+
+
 def test_snapshot_with_only_legacy_tokens_has_access_control() -> None:
     state = OldState()
     snapshot_file._add(4, {"ID": "secret", "Type": "management"}, state, {})
@@ -596,6 +603,16 @@ def test_old_token_permissions_show_which_services_would_leave_dns(run: Run, tmp
     rows = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
     assert [row["service"] for row in rows] == ["all of this host", "other"]
     assert "may not register the node h1" in rows[0]["reason"]
+
+
+@pytest.mark.processes
+def test_agent_without_a_token_is_reported(run: Run, tmp_path: Path) -> None:
+    """Consul's servers register a client's node, so its agent needs no token."""
+    given = {"node_name": "h1", "server": True, "service": {"name": "web", "token": MANAGEMENT}}
+    (tmp_path / "a.json").write_text(json.dumps(given))
+    (row,) = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert row["service"] == "all of this host"
+    assert "acl.tokens.agent" in row["reason"]
 
 
 def test_invalid_or_damaged_snapshot_is_refused(tmp_path: Path) -> None:

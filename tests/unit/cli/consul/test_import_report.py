@@ -115,6 +115,19 @@ def test_key_list_policy_is_a_warning(name: str) -> None:
     assert converted({name: False}).warnings == ()
 
 
+@pytest.mark.parametrize("name", ["http_config.allow_write_http_from", "http_config.block_endpoints"])
+def test_restriction_of_the_http_api_is_a_warning(name: str) -> None:
+    assert [name in warning for warning in converted({name: ["x"]}).warnings] == [True]
+    assert converted({name: []}).warnings == ()
+
+
+@pytest.mark.parametrize("name", ["verify_incoming", "verify_incoming_rpc", "tls.internal_rpc.verify_incoming"])
+def test_server_that_only_certificates_protect_gets_a_warning(name: str) -> None:
+    given = {"server": True, name: True}
+    assert ["8311" in warning for warning in converted(given).warnings] == [True]
+    assert converted(given | {"acl.enabled": True}).warnings == ()
+
+
 def test_dropped_protections_are_not_called_harmless() -> None:
     given = {"auto_encrypt.tls": True, "tls_min_version": "tls13", "acl.down_policy": "deny"}
     assert not [remark for remark in converted(given).remarks if "nothing to do" in remark.note]
@@ -227,6 +240,26 @@ def test_repeated_import_detects_demoted_and_recreated_tokens(
     demoted["Policies"], recreated["SecretID"] = [], "another secret"
     assert differences() == {"demoted": "changed", "recreated": "refused"}
     assert differences() == {"recreated": "refused"}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("level", "state"), [("write", "refused"), ("read", "new")])
+def test_tokens_and_roles_do_not_get_another_policy_of_the_same_name(
+    server: SmallCluster, environment: dict[str, str], level: str, state: str
+) -> None:
+    rules = 'key_prefix "" {{ policy = "{}" }}'.format
+    done = coordctl("acl", "policy", "write", "twin", rules(level), *server.option, environment=environment)
+    assert done.returncode == 0, done.stderr
+    old = from_file(SNAPSHOT)
+    old.policies.append({"ID": "p", "Name": "twin", "Description": "", "Rules": rules("read")})
+    linked = {"Description": "", "Policies": [{"ID": "p"}]}
+    old.roles.append({"ID": "r", "Name": "role", **linked})
+    old.tokens.append({"AccessorID": "direct", "SecretID": "s1", **linked})
+    old.tokens.append({"AccessorID": "by-role", "SecretID": "s2", "Description": "", "Roles": [{"ID": "r"}]})
+    resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
+    for dry_run in (True, False):
+        states = {change.name: change.state for change in transfer(old, resolved, "", dry_run=dry_run)}
+        assert [states[name] for name in ("role", "direct", "by-role")] == [state] * 3
 
 
 @pytest.mark.processes
