@@ -132,7 +132,7 @@ class PeerAddresses:
             elif now - peer.tried_since >= peer.timeout:
                 self._resolver.failed(peer.address, peer.current)
                 candidates = self._candidates(key, peer)
-                if len(candidates) > 1:
+                if any(candidate != peer.current for candidate in candidates):
                     position = candidates.index(peer.current) + 1 if peer.current in candidates else 0
                     peer.current, peer.tried_since, moved = candidates[position % len(candidates)], None, True
             # A peer whose queue is full counts as disconnected, so give its connection time to recover.

@@ -166,6 +166,27 @@ def test_name_that_resolves_late_is_used() -> None:
     assert fixture.reports == []
 
 
+def test_only_candidate_is_tried_if_the_name_does_not_resolve() -> None:
+    fixture = AddressFixture()
+    fixture.listed = {"s3": ["10.0.0.3:1"]}
+    fixture.addresses.find(fixture.contacts, fixture.up, fixture.listed)
+    fixture.advance(5)
+    for host in ("10.0.0.2", "10.0.0.9"):
+        fixture.addresses.seen("s2", host)
+        fixture.advance(4)
+        assert fixture.current == {"s2": f"{host}:1", "s3": "10.0.0.3:1"}
+
+
+def test_dns_change_during_a_connection_is_used_after_its_loss() -> None:
+    fixture = AddressFixture(s2=("10.0.0.2",), s3=("10.0.0.3",))
+    fixture.known["s2"] = ("10.0.0.8",)
+    fixture.advance(40, up="s2 s3")
+    fixture.addresses._resolver.choose("s2:2")  # a lookup for a client
+    fixture.advance(1, up="s2 s3")
+    fixture.advance(1.5, up="s3")
+    assert fixture.current["s2"] == "10.0.0.8:1"
+
+
 def test_address_is_stable_after_a_second() -> None:
     fixture = AddressFixture(s2=("10.0.0.2",), s3=("10.0.0.3",))
     fixture.advance(0.5, up="s2")
