@@ -3,7 +3,8 @@
 Datagrams can be spoofed, so a response must come from the queried server and match the query's id
 and, unless it is an error, its question.
 
-Raises: TimedOutError if there is no response, TransportError if it is malformed.
+Raises: TimedOutError if there is no response, TransportError if the server is unreachable or the
+response is malformed.
 """
 
 import secrets
@@ -56,7 +57,10 @@ def query(host: str, port: int, name: str, record_type: str, timeout: float) -> 
         raise InvalidError(f"invalid DNS record type {record_type!r}; try A, AAAA, SRV, TXT, PTR or ANY")
     question = _question(name, record_type)
     deadline = time.monotonic() + timeout
-    record, tcp = _over_udp(host, port, question, deadline), False
+    try:
+        record, tcp = _over_udp(host, port, question, deadline), False
+    except OSError as error:  # such as a missing route, or a firewall
+        raise TransportError(f"can't reach the DNS server {host}:{port}: {error.strerror}") from error
     if record.header.tc:
         record, tcp = _over_tcp(host, port, question, deadline), True
     try:

@@ -1,5 +1,7 @@
 """Server names are resolved off the event loop, and resolved again when an address is unreachable."""
 
+import errno
+import socket
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -238,6 +240,26 @@ def test_srv_lookup_skips_a_failing_name_server(rcode: dns.rcode.Rcode) -> None:
         assert hosts._srv_targets("_coordd._tcp.prod", servers, []) == [("s1", 8311)]
         with pytest.raises(ConfigError, match=f"127.0.0.1:{first} answered {rcode.name}"):
             hosts._srv_targets("_coordd._tcp.prod", servers[:1], [])
+
+
+@pytest.mark.parametrize(("call", "code"), [("connect", errno.ENETUNREACH), ("send", errno.EPERM)])
+def test_srv_lookup_skips_an_unreachable_name_server(call: str, code: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linux reports these errors without a route, and if a firewall drops the packet."""
+    errors: list[OSError] = []
+    original = getattr(socket.socket, call)
+
+    def fail_once(channel: socket.socket, argument: object) -> object:
+        if errors:
+            raise errors.pop()
+        return original(channel, argument)
+
+    with name_server(lambda question, tcp: [reply(question, "1 0 8311 s1.").to_wire()]) as port:
+        monkeypatch.setattr(socket.socket, call, fail_once)
+        errors.append(OSError(code, "no way"))
+        assert hosts._srv_targets("_coordd._tcp.prod", [("127.0.0.1", port)] * 2, []) == [("s1", 8311)]
+        errors.append(OSError(code, "no way"))
+        with pytest.raises(ConfigError, match=f"127.0.0.1:{port}: no way"):
+            hosts._srv_targets("_coordd._tcp.prod", [("127.0.0.1", port)], [])
 
 
 def test_resolv_conf_is_parsed(tmp_path: Path) -> None:
