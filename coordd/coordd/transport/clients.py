@@ -493,7 +493,7 @@ def _open_router(context: Context) -> Socket:
 
 
 def _open_dealer(context: Context) -> Socket:
-    dealer = open_socket(context, zmq.DEALER, queue=_QUEUE, max_bytes=MAX_FRAME_BYTES)
+    dealer = open_socket(context, zmq.DEALER, queue=_QUEUE, max_bytes=wire_size(MAX_FRAME_BYTES))
     dealer.setsockopt(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
     return dealer
 

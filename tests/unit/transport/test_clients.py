@@ -11,6 +11,7 @@ import pytest
 import zmq
 
 from coordd.errors import ConfigError, InUseError, TransportError
+from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.transport.clients import ClientSocket, Connection, Poller
 from coordd.transport.security import Gate, generate, secure_client
 from coordd.transport.sockets import Context, open_socket, writable
@@ -62,13 +63,14 @@ def take(clients: ClientSocket, count: int = 1) -> list[tuple[bytes, bytes]]:
     return collect(lambda: clients.receive(100, 10_000_000), count)
 
 
-def test_request_gets_its_reply(clients: ClientSocket, outside: Context) -> None:
+@pytest.mark.parametrize("size", [6, MAX_FRAME_BYTES])
+def test_request_gets_its_reply(clients: ClientSocket, outside: Context, size: int) -> None:
     connection = connect(outside, clients)
     assert connection.send(b"question")
     [(client_id, question)] = take(clients)
     assert question == b"question"
-    assert clients.send(client_id, b"answer")
-    assert collect(lambda: connection.receive(10)) == [b"answer"]
+    assert clients.send(client_id, bytes(size))
+    assert collect(lambda: connection.receive(10)) == [bytes(size)]
     connection.close()
 
 
