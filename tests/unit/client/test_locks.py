@@ -211,6 +211,16 @@ def test_holder_is_notified_when_renewals_are_refused() -> None:
         hold.check()
 
 
+def test_discarded_renewal_is_sent_again() -> None:
+    clock = Clock()
+    held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held.add(hold, list)
+    clock.now += TTL / 2
+    assert (held.due(), held.due()) == ([hold], [])
+    held.discard_in_flight()  # the event loop was closed
+    assert held.due() == [hold]
+
+
 def test_lost_lock_keeps_its_first_reason() -> None:
     clock = Clock()
     held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))

@@ -244,6 +244,7 @@ class Renewals:
     def discard_in_flight(self) -> None:
         """Discard the requests that are under way, because no caller waits for their replies."""
         self._in_flight.clear()
+        self._renewal_at = self._clock()  # `due` may have postponed renewals until those replies
 
     def answered(self, holds: list[Hold], sent_at: float, answer: Renewed | BaseException) -> None:
         sessions = {hold.session for hold in holds}
