@@ -57,7 +57,7 @@ class AsyncBarrier:
         client, name, parties = as_client(client), as_str("name", name), as_count("parties", parties)
         if parties < 1:
             raise InvalidError(f"barrier {name!r}: parties must be at least 1, not {parties}")
-        if isinstance(party, int) and not party:
+        if str(party) == "0" and not party:
             _log.warning('barrier %r: party 0 is no name, so a restart is counted twice: pass the string "0"', name)
         self.name = name
         self.party = as_label(party) or f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
