@@ -40,6 +40,10 @@ def row_error(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> R
     return None
 
 
+def _size(value: str | bytes) -> int:
+    return len(value.encode() if isinstance(value, str) else value)
+
+
 class Export:
     """One pass over the state file, one chunk (`messages.archive.Portion`) at a time."""
 
@@ -89,7 +93,7 @@ class Export:
             rows: list[tuple[Any, ...]] = []
             size = 0
             for row in table.rows():
-                more = _ROW_BYTES + sum(len(value) for value in row if not isinstance(value, int))
+                more = _ROW_BYTES + sum(_size(value) for value in row if not isinstance(value, int))
                 if rows and more >= _CHUNK_BYTES:  # together they could be too large for a command
                     yield _encode(((table.name, rows),))
                     rows, size = [], 0

@@ -176,6 +176,15 @@ def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     assert [[row[0] for row in some] for ((_, some),) in decoded] == [["a"], ["b"], ["c"]]
 
 
+def test_non_ascii_text_counts_in_bytes_towards_the_size_of_a_chunk(tmp_path: Path) -> None:
+    state = StateHarness(str(tmp_path / "state.db"))
+    for number in range(1_700):
+        state.done(c.KvPut(f"a{number}" + "配置" * 84, b""))
+    state.done(c.KvPut("b", bytes(500_000)))
+    state.close()
+    assert max(map(len, chunks(tmp_path / "state.db"))) <= 1 << 20
+
+
 def test_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with pytest.raises(StorageError, match=r"state\.db can't be read"):
