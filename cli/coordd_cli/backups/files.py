@@ -42,6 +42,8 @@ from coordd_cli.connect import Link
 from coordd_cli.render import Renderer
 
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
+_TEMPORARY = re.compile(r"\.state(\.\w{8}|-\d{8}T\d{6}Z.*)")
+"""The names of a backup while it is saved, and of a log while it is handed over."""
 STDIN, STDOUT = "standard input", "standard output"
 _PARTIAL = ".partial"
 _READ_BYTES = 1024 * 1024
@@ -136,6 +138,11 @@ def is_discarded(file: Path | int) -> bool:
     with suppress(OSError):
         return os.path.samestat(os.stat(file), os.stat(os.devnull))
     return False
+
+
+def is_denied(backup: Path) -> bool:
+    """Return whether this user may not read a backup. Its cluster is then unknown."""
+    return not os.access(backup, os.R_OK) and exists(backup)
 
 
 def kept_in(directory: Path) -> list[Path]:
@@ -271,11 +278,16 @@ def _remove_all_but(keep: int, directory: Path, cluster: Origin, saved: Path | N
     """Remove the oldest backups of a cluster with their logs, and temporary files that were left.
 
     The newest `keep` complete backups stay, however many partial ones follow them. So do the backup that
-    was just `saved`, and the newest intact one. After a save, backups that can't be read count as this
-    cluster's, or they would stay forever.
+    was just `saved`, and the newest intact one. After a save, damaged backups count as this cluster's,
+    or they would stay forever, unless their log names another cluster.
     """
-    origins = {path: cluster_of(path) for path in kept_in(directory)}
-    own = [path for path, origin in origins.items() if (origin.may_be(cluster) if origin else saved)]
+
+    def is_own(backup: Path) -> bool:
+        if origin := cluster_of(backup):
+            return origin.may_be(cluster)
+        return saved is not None and not is_denied(backup) and Origin(cluster_in(log_of(backup)), "").may_be(cluster)
+
+    own = list(filter(is_own, kept_in(directory)))
     complete = [backup for backup in own if not _is_partial(backup)]
     expired = {*own[:-keep]} - {*complete[-keep:], saved}
     if expired:
@@ -285,7 +297,7 @@ def _remove_all_but(keep: int, directory: Path, cluster: Origin, saved: Path | N
         for log in (log_of(old), *directory.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
             mark_of(log).unlink(missing_ok=True)
-    for temporary in directory.glob(".state*"):
+    for temporary in (path for path in directory.iterdir() if _TEMPORARY.fullmatch(path.name)):
         with suppress(FileNotFoundError):  # another save has just finished
             if temporary.stat().st_mtime < time.time() - _ABANDONED_S:
                 temporary.unlink()

@@ -19,7 +19,7 @@ from coordd.messages.groups import GroupInfo
 from coordd.processes.file_access import exists
 from coordd.types import Index
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_in
-from coordd_cli.backups.files import kept_in, record, save_in
+from coordd_cli.backups.files import is_denied, kept_in, record, save_in
 from coordd_cli.backups.follower_lock import FollowerLock
 from coordd_cli.backups.groups import places
 from coordd_cli.connect import Link
@@ -152,9 +152,9 @@ class LogFollower:
         if a new backup was needed instead."""
         log = self._log
         for backup in self._own_backups():
-            if backup in self._superseded:
+            if backup in self._superseded or _is_foreign(backup):
                 continue
-            if exists(backup) and not os.access(backup, os.R_OK):  # a restore needs a log beside it
+            if is_denied(backup):  # a restore needs a log beside it
                 return self._replace(f"{backup} can't be read, so a new backup begins")
             if (path := log_of(backup, self._group)) == log.path:
                 return False
@@ -195,6 +195,15 @@ class LogFollower:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")
         self._own = start.index, time.monotonic() + _BETWEEN_S
         return BackupLog(log_of(backup, self._group), start)
+
+
+def _is_foreign(backup: Path) -> bool:
+    """Return whether a backup is private to another ordinary user. That user may archive another
+    cluster here, and the two archivers would answer each other's new backups forever."""
+    try:
+        return is_denied(backup) and backup.stat().st_uid not in (0, os.geteuid())
+    except FileNotFoundError:
+        return False
 
 
 def _start(backup: Path, cluster: str, group: str) -> Start | None:

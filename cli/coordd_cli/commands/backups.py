@@ -75,7 +75,7 @@ def save(
 ) -> None:
     """Save a snapshot of the current state. The file is verified before it gets its final name. It contains
     secrets, so only you can read it."""
-    from coordd_cli.backups.files import is_discarded, record, save_as, save_in, save_to_stdout
+    from coordd_cli.backups.files import is_denied, is_discarded, kept_in, record, save_as, save_in, save_to_stdout
     from coordd_cli.backups.health import stalled_archiver
     from coordd_cli.files import is_output
 
@@ -84,6 +84,8 @@ def save(
         path, meta = save_in(call.link, _directory(file, "--keep"), keep, stale=stale)
         if stalled := stalled_archiver(path.parent, meta):
             call.render.note(f"warning: {stalled}")
+        if denied := next(filter(is_denied, kept_in(path.parent)), None):
+            call.render.note(f"warning: --keep ignores backups that this user may not read, such as {denied}")
     elif file == "-":
         meta = save_to_stdout(call.link, stale=stale)
     else:

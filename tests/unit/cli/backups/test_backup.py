@@ -195,13 +195,15 @@ def test_full_disk_deletes_no_backup(cli: Cli, server: SmallCluster, environment
 
 
 def test_temporary_file_of_a_killed_save_is_deleted_after_a_day(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
-    old, new = tmp_path / ".state.old", tmp_path / ".state.new"
-    for file in (old, new):
+    old = [tmp_path / name for name in (".state.0ld_0ld_", ".state-20260301T140500Z-7@metrics.log")]
+    unrelated, new = [tmp_path / name for name in (".state", ".state.json")], tmp_path / ".state.new_new_"
+    for file in (*old, *unrelated):
         file.touch()
-    os.utime(old, (0, 0))
+        os.utime(file, (0, 0))
+    new.touch()
     server.seed(KvPut("a", b"1"))
     cli("backup", "save", "--keep", "1", str(tmp_path))
-    assert (old.exists(), new.exists()) == (False, True)
+    assert set(tmp_path.glob(".state*")) == {*unrelated, new}
 
 
 def test_ephemeral_keys_are_not_restored(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:

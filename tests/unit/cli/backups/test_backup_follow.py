@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from coordd.backups.archive_file import read_meta
-from coordd.backups.log_file import cluster_in, log_of, read_entries
+from coordd.backups.log_file import BackupLog, Start, cluster_in, log_of, read_entries
 from coordd.messages.archive import FollowLog
 from coordd.messages.client import Error
 from coordd.messages.command import KvPut
@@ -169,6 +169,43 @@ def test_follow_begins_a_new_backup_after_an_unreadable_file(
         wait_for(lambda: logged(tmp_path) >= last, "the later entry")
     assert len(kept_in(tmp_path)) == 2
     assert cli("backup", "show", str(tmp_path), "a", "--at", str(last)) == "3"
+
+
+@pytest.mark.needs("root")
+def test_backups_of_another_user_are_neither_removed_nor_followed(
+    cli: Cli, server: SmallCluster, environment: Environment, tmp_path: Path
+) -> None:
+    """They may belong to another cluster, whose archiver would answer each new backup with its own."""
+    wrapper = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"]
+    foreign = [tmp_path / f"state-{year}0101T000000Z-1.snap" for year in (2020, 2099)]
+
+    def add(file: Path) -> None:
+        (temporary := tmp_path / "new").touch(0o600)
+        os.chown(temporary, 1234, 1234)
+        temporary.rename(file)
+
+    add(foreign[0])
+    cli("kv", "put", "a", "1")
+    with following(server, environment, tmp_path, wrapper):
+        (log,) = wait_for(lambda: list(tmp_path.glob("state-*.log")), "a backup with a log")
+        add(foreign[1])
+        for value in "23":
+            last = json.loads(cli("kv", "put", "a", value, "--output", "json"))["index"]
+            wait_for(lambda last=last: logged(tmp_path) >= last, "the later entry")
+    logs = list(tmp_path.glob("state-*.log"))
+    command = [*wrapper, *COORDCTL, *server.option, "backup", "save", "--keep", "1", str(tmp_path)]
+    saved = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    assert (logs, [file.exists() for file in foreign], len(kept_in(tmp_path))) == ([log], [True, True], 3)
+    assert f"warning: --keep ignores backups that this user may not read, such as {foreign[0]}" in saved.stderr
+
+
+def test_damaged_backup_is_removed_unless_its_log_names_another_cluster(cli: Cli, tmp_path: Path) -> None:
+    files = {cluster: tmp_path / f"state-20200101T000000Z-{n}.snap" for n, cluster in enumerate(("c1", "other", ""))}
+    for cluster, file in files.items():
+        file.write_bytes(b"x")
+        BackupLog(log_of(file), Start(1, 1, cluster)).close()
+    cli("backup", "save", "--keep", "1", str(tmp_path))
+    assert [cluster for cluster, file in files.items() if file.exists()] == ["other"]
 
 
 def test_follow_without_permission_fails(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
