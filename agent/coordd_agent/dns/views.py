@@ -37,7 +37,13 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
-from coordd.services.query_selection import Selector, is_plain_lookup, lacks_filters, limit_to_selection
+from coordd.services.query_selection import (
+    Selector,
+    has_other_filters,
+    is_plain_lookup,
+    lacks_filters,
+    limit_to_selection,
+)
 from coordd.services.server_instances import SERVERS, instance_of, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
@@ -202,7 +208,8 @@ class Views:
         if not isinstance(result, Health):
             return None
         reason = Selector(prepared.query).exclusion_reason
-        is_inconsistent = lacks_filters(prepared, result)
+        selected = self._cached(query) if query.prepared and not self.datacenter else None  # without the overlay
+        is_inconsistent = lacks_filters(prepared, result) or has_other_filters(prepared, selected)
         if is_inconsistent or (is_incomplete and all(map(reason, result.entries))):
             self.is_inconsistent |= is_inconsistent
             self.missing.add(self._in_datacenter(query))

@@ -26,10 +26,14 @@ class Selector:
 
     def exclusion_reason(self, entry: HealthEntry) -> str:
         """Return why the query excludes this instance, or "" if it matches."""
-        query, service = self._query, entry.service.service
         for check_info in entry.checks:
             if check_info.check.status in self._excluded and check_info.check.id not in self._ignored:
                 return f"{check_info.check.status}: {check_info.check.id}"
+        return self.mismatch(entry)
+
+    def mismatch(self, entry: HealthEntry) -> str:
+        """Like `exclusion_reason`, but consider only tags and metadata."""
+        query, service = self._query, entry.service.service
         tags = {tag.lower() for tag in service.tags}
         if not (self._required <= tags and self._forbidden.isdisjoint(tags)):
             return "has other tags than the query wants"
@@ -48,6 +52,13 @@ def lacks_filters(prepared: PreparedQueryInfo, result: object) -> bool:
     then changed between the two reads, and the caller must repeat them."""
     has_hidden_filters = prepared.query.token == OUTLINE and prepared.may_hide_filters
     return has_hidden_filters and isinstance(result, Health) and result.is_unselected
+
+
+def has_other_filters(prepared: PreparedQueryInfo, result: object) -> bool:
+    """Return whether the servers have selected only instances that this version of the query excludes.
+    As with `lacks_filters`, the caller must repeat both reads."""
+    entries = result.entries if prepared.query.token and isinstance(result, Health) else ()
+    return bool(entries) and all(map(Selector(prepared.query).mismatch, entries))
 
 
 def limit_to_selection(corrected: Health, selected: Health) -> tuple[Health, bool]:

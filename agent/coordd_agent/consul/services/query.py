@@ -22,7 +22,7 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import Health, HealthEntry
 from coordd.messages.refusals import Conflict
-from coordd.services.query_selection import lacks_filters, select_instances
+from coordd.services.query_selection import has_other_filters, lacks_filters, select_instances
 from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
 from coordd_agent.catalog.node_ids import is_id
@@ -294,7 +294,10 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
             **_about(request),
         }
 
-    return Read(instances_query(result), show, waits=False, is_inconsistent=partial(lacks_filters, result))
+    def is_inconsistent(health: Health) -> bool:
+        return lacks_filters(result, health) or has_other_filters(result, health)
+
+    return Read(instances_query(result), show, waits=False, is_inconsistent=is_inconsistent)
 
 
 async def _failover(request: Request, prepared: PreparedQueryInfo, servers: tuple[HealthEntry, ...]) -> Failover | None:

@@ -12,7 +12,7 @@ from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.waiting import eventually
-from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
 pytestmark = pytest.mark.slow
 
@@ -59,6 +59,30 @@ async def test_changing_query_returns_its_old_or_its_new_instances(
     for new in ("blue", "green", "blue", "", "blue"):
         query = PreparedQuery(new, "main", tags=("primary",))
         cluster.state.done(PutPreparedQuery("id", query, create=not old) if new else DeletePreparedQuery("id"))
+        for _ in range(8):
+            await asyncio.sleep(DELAY_S / 4)
+            assert await execute(host) in (PRIMARIES[old], PRIMARIES[new]), f"from {old!r} to {new!r}"
+        assert await execute(host) == PRIMARIES[new]
+        old = new
+
+
+@pytest.mark.parametrize("late", [FindPreparedQuery, ServiceHealth])
+@pytest.mark.parametrize("execute", [over_dns, over_http])
+@pytest.mark.parametrize("has_token", [False, True])
+async def test_changing_filters_that_agent_and_servers_both_apply_leave_no_gap(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, late: type, execute: Any, has_token: bool
+) -> None:
+    """The agent knows the filters of a query that fails over, and of one that it may read."""
+    await cluster.enable_acls()
+    await cluster.put_token("agent", READ_ALL | ({"query_prefix": {"": "read"}} if has_token else {}))
+    host = await cluster.start_agent("h1", "agent")
+    services = tuple(ServiceDefinition(tag, "db", (tag,), PRIMARIES[tag][0]) for tag in ("blue", "green"))
+    cluster.state.done(Register("n1", "10.3.0.1", services=services))
+    delay_views(monkeypatch, late)
+    old, lent = "", secret_hash("agent") if has_token else b""
+    for new in ("blue", "green", "blue"):
+        query = PreparedQuery("db", "main", tags=(new,), nearest_datacenters=int(not has_token))
+        cluster.state.done(PutPreparedQuery("id", query, create=not old, secret_hash=lent))
         for _ in range(8):
             await asyncio.sleep(DELAY_S / 4)
             assert await execute(host) in (PRIMARIES[old], PRIMARIES[new]), f"from {old!r} to {new!r}"
