@@ -112,6 +112,8 @@ class Remote:
         service = prepared = ""
         if self._by_own_token:
             match ask.body:
+                case Read(query=ServiceHealth(service="")):  # without a service, the servers forward the token
+                    ask = replace(ask, token="")
                 case Read(query=ServiceHealth(service=service)) if self._has_prepared:
                     with contextlib.suppress(InvalidError):
                         return await self._cluster.ask(
