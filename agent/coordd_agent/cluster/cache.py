@@ -37,7 +37,7 @@ from coordd.errors import CoorddError, DeniedError
 from coordd.messages import reasons
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.prepared_query import PreparedQueries
-from coordd.messages.query import QueryResult
+from coordd.messages.query import QueryResult, ServiceHealth
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S
 from coordd_agent.cluster.remote import (
@@ -93,7 +93,7 @@ class _Pin:
         self.cluster_id = ""
         self.stored_at = -math.inf
         self.is_withheld = False
-        """Whether the value is from the disk cache, and the servers may be about to replace it."""
+        """Whether the value is from the disk cache or for an older query, and the servers may be about to replace it."""
         self.added_at = self.used_at = _now()
         self.denial = ""
         """Why the servers have denied the view since `denied_at`, or ""."""
@@ -398,6 +398,8 @@ class Cache:
         # Changes that cancel each other out leave the value equal, but the disk cache needs their index.
         has_missed_changes = not view.previous and pin.index < view.changed and pin.value == view.value
         pin.index, pin.cluster_id = view.index, cluster_id
+        if isinstance(pin.value, PreparedQueries) and pin.value != view.value:
+            self._renew_failover(pin.value)
         self._store(pin, view.value, shared.value_bytes, shared.freshness)
         if was_denied or has_missed_changes:
             self._on_change(pin.query)
@@ -405,6 +407,18 @@ class Cache:
             if has_left(other.query, view.value):
                 self._evict(other)
         self._enforce_limits()
+
+    def _renew_failover(self, old: PreparedQueries) -> None:
+        """Fetch the remote instances of a changed query again, and withhold them meanwhile. The servers
+        apply the filters that a query had when the view's blocking query began."""
+        ids = {info.id for info in old.queries if info.query.datacenters or info.query.nearest_datacenters}
+        for pin in self._pins() if ids else ():
+            remote = pin.query.query if isinstance(pin.query, RemoteQuery) else None
+            if isinstance(remote, ServiceHealth) and remote.prepared in ids:
+                pin.is_withheld = self._is_withholding = True
+                pin.settled.clear()
+                pin.release()
+                self._open(pin)
 
     def _store(self, pin: _Pin, value: QueryResult, size: int, freshness: Freshness) -> None:
         if changed := pin.value != value:

@@ -35,8 +35,8 @@ class Failover(NamedTuple):
 
 
 class _AuthorizedQuery(RemoteQuery, frozen=True):
-    """A remote query that gets a new view when the token's rules change. The servers authorize a
-    remote view only when its blocking query begins."""
+    """A remote query that gets a new view when the token's rules or the prepared query change. The
+    servers read both only when a remote view's blocking query begins."""
 
     rules_hash: bytes
 
@@ -68,7 +68,7 @@ async def fail_over(request: Request, prepared: PreparedQueryInfo) -> Failover:
     names = [name for name in (here, *await joined_names(request)) if name != failed]
     query = instances_query(prepared, is_known=failed == here)
     rules = await _try_read(request, ResolveToken(), request.token) if request.cluster.cache is not None else None
-    result, rules_hash = Failover(), sha256(msgspec.msgpack.encode(rules)).digest()
+    result, rules_hash = Failover(), sha256(msgspec.msgpack.encode((rules, prepared.query))).digest()
     for name in failover_order(prepared.query, names):
         result = Failover((), name, result.attempts + 1)
         target = query if name == here else _AuthorizedQuery(name, query, rules_hash)

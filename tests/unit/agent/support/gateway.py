@@ -4,13 +4,17 @@ A server forwards requests through its gateway, which is a process with ZeroMQ s
 in the simulator. `Gateway` forwards them with a real client instead, and caches nothing.
 """
 
+from msgspec.structs import replace
+
 from coordd.errors import CoorddError, NoPathError, RequestError
-from coordd.messages.client import Read, ReplyBody
+from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import DatacenterInfo, Elsewhere
-from coordd.messages.query import ResolveToken
+from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.query import Health, ResolveToken
 from coordd.server.gateway import NO_PATH
 from coordd.server.rpc.replies import Waiter, error_body
+from coordd.services.query_selection import select_instances
 from tests.unit.agent.support.cluster import UnitCluster
 
 
@@ -41,7 +45,15 @@ class Gateway:
             for name in self.remotes
         )
 
-    def _forward(self, token: str, request: Elsewhere, waiter: Waiter, now: float, *failover: object) -> None:
+    def _forward(
+        self,
+        token: str,
+        request: Elsewhere,
+        waiter: Waiter,
+        now: float,
+        choice: PreparedQuery | None = None,
+        rules: object = None,
+    ) -> None:
         if request.datacenter not in self.remotes.keys() - self.partitioned:
             raise NoPathError(NO_PATH)
         remote, body = self.remotes[request.datacenter], unwrap_forwarded(request)
@@ -51,6 +63,8 @@ class Gateway:
             client = self._cluster.client()
 
         def answer(reply: ReplyBody | CoorddError) -> None:
+            if choice is not None and isinstance(reply, ReadResult) and isinstance(reply.value, Health):
+                reply = replace(reply, value=Health(select_instances(choice, reply.value)))
             if isinstance(reply, RequestError):
                 self._cluster.server.parts.clients.api._replies.send_to(waiter, error_body(reply))
             elif not isinstance(reply, CoorddError):
