@@ -121,12 +121,11 @@ class Resolution:
         if isinstance(lookup, Outside):
             return DnsAnswer(REFUSED, authoritative=False, forwardable=True)
         if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup) and lookup.datacenter:
-            joined = self.views.datacenters()
-            if joined is None:
-                return DnsAnswer(SERVFAIL)
-            if lookup.datacenter not in joined:
-                return self._nxdomain()
-            self._switch_datacenter(lookup.datacenter)
+            joined = self.views.joined_name(lookup.datacenter)
+            if not joined:
+                return DnsAnswer(SERVFAIL) if joined is None else self._nxdomain()
+            lookup = lookup._replace(datacenter=joined)
+            self._switch_datacenter(joined)
         if isinstance(lookup, ReverseLookup):
             return self._reverse(lookup)
         if self.qtype == AXFR:
@@ -290,9 +289,9 @@ class Resolution:
 
     def _failover_instances(self, lookup: ServiceLookup, target: str) -> list[Instance] | None:
         """Return the instances of one of a service's failover targets, or None if a view is missing."""
-        names, _, datacenter = target.lower().rpartition("@")
+        names, _, label = target.lower().rpartition("@")
         tag, _, service = names.rpartition(".")
-        if datacenter not in (self.views.datacenters() or ()):
+        if not (datacenter := self.views.joined_name(label)):
             return None if self.views.missing else []
         self._switch_datacenter(datacenter)
         tag = tag or ("" if service else lookup.tag)
@@ -541,8 +540,10 @@ class Resolution:
             return [make.address_record(name, lookup.address, ttl)] if _matches_qtype(lookup.address, qtype) else []
         if not isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup):
             return []
-        if lookup.datacenter and lookup.datacenter not in ((joined := self.views.datacenters()) or ()):
-            return None if joined is None else []
+        if lookup.datacenter:
+            if not (joined := self.views.joined_name(lookup.datacenter)):
+                return None if joined is None else []
+            lookup = lookup._replace(datacenter=joined)
         self._switch_datacenter(lookup.datacenter)
         if isinstance(lookup, NodeLookup):
             node = self._find_node(lookup.node)

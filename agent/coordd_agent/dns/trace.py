@@ -57,7 +57,8 @@ def _verdicts(
         return ServiceHealth(lookup.service, lookup.mesh), verdicts
     if not isinstance(lookup, QueryLookup) or not (prepared := views.prepared(lookup.query)):
         return None, ()
-    return instances_query(prepared[0]), views.verdicts(prepared[0], lookup.datacenter) or ()
+    origin = lookup.datacenter and views.joined_name(lookup.datacenter)
+    return instances_query(prepared[0]), views.verdicts(prepared[0], origin or "") or ()
 
 
 def _not_in_packet(instance: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:

@@ -318,6 +318,13 @@ class Views:
         names: object = self._lookup(JoinedNames())
         return names if isinstance(names, tuple) else None
 
+    def joined_name(self, label: str) -> str | None:
+        """Return the joined datacenter for a label in lower case, "" if there is none, or None if the view is missing."""
+        names = self.datacenters()
+        if names is None:
+            return None
+        return label if label in names else min((name for name in names if name.lower() == label), default="")
+
     def host(self, name: Name, qtype: int) -> tuple[ResourceRecord, ...]:
         if self._cached_host is None:
             return ()
