@@ -280,11 +280,14 @@ class Resolution:
             self.views.reject_partial()
             return None
         if not chosen and not lookup.datacenter:
+            is_unknown = False
             for target in dict.fromkeys(target for instance in registered for target in instance.failover):
-                instances = self._failover_instances(lookup, target)
-                if instances is None or instances:
+                if instances := self._failover_instances(lookup, target):
                     return instances
+                is_unknown |= instances is None
             self._switch_datacenter("")
+            if is_unknown:
+                return None
         return in_order(chosen, self._locality, self.rng)
 
     def _failover_instances(self, lookup: ServiceLookup, target: str) -> list[Instance] | None:
@@ -322,18 +325,17 @@ class Resolution:
         return _Selection(in_order(chosen, rank, self.rng), ttl, rank)
 
     def _fail_over(self, prepared: PreparedQueryInfo, origin: str) -> list[Instance] | None:
-        """Return the usable instances of the first failover datacenter that has any, or None if a view is missing.
+        """Return the usable instances of the first failover datacenter that has any, and switch to its catalog.
 
-        Switches to that datacenter's catalog, and skips unreachable datacenters. `origin` is the
-        datacenter that defines the query, or "" for the local one.
+        Skips datacenters that are unreachable or whose view is missing, and returns None if a view is
+        missing and no other datacenter has instances. `origin` is the datacenter that defines the
+        query, or "" for the local one.
         """
         joined, local = self.views.datacenters() or (), self.settings.datacenter
         names = (local, *(name for name in joined if name != origin)) if origin else joined
         for name in failover_order(prepared.query, names):
             self._switch_datacenter(name if name in joined else "")
             verdicts = self.views.verdicts(prepared, origin)
-            if self.views.missing:
-                return None
             if chosen := [instance for instance, reason in verdicts or () if not reason]:
                 return chosen
         self._switch_datacenter(origin)

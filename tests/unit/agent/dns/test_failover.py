@@ -1,0 +1,89 @@
+"""Failover to joined datacenters, with a running agent."""
+
+import asyncio
+
+import pytest
+
+from coordd.messages.client import ReplyBody, Request
+from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from tests.unit.agent.dns.test_late_views import READ_ALL, over_dns, over_http
+from tests.unit.agent.support.cluster import UnitCluster, secret_hash
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
+
+pytestmark = pytest.mark.slow
+
+REMOTE = {"blue": "10.2.0.1", "green": "10.2.0.2"}
+ALL = sorted(REMOTE.values())
+
+
+@pytest.fixture
+async def gateway(cluster: UnitCluster, start_cluster: StartCluster) -> Gateway:
+    """Join `dc2`, which has the service `web`."""
+    gateway = Gateway(cluster)
+    gateway.remotes["dc2"] = dc2 = await start_cluster()
+    services = tuple(ServiceDefinition(tag, "web", (tag,), address) for tag, address in REMOTE.items())
+    dc2.state.done(Register("far", "10.2.0.9", services=services))
+    return gateway
+
+
+def register_failed(cluster: UnitCluster, *failover: str) -> None:
+    service, check = ServiceDefinition("web", "web"), CheckDefinition("web", "web", "critical", "web")
+    fields = LaterFields("service", "web", {"failover": list(failover)})
+    cluster.state.done(Register("n1", "10.1.0.1", services=(service,), checks=(check,), later_fields=(fields,)))
+
+
+async def test_datacenter_may_have_capitals(cluster: UnitCluster, gateway: Gateway) -> None:
+    gateway.remotes["East"] = east = gateway.remotes.pop("dc2")
+    east.state.done(PutPreparedQuery("id", PreparedQuery("web", "main")))
+    register_failed(cluster, "East")
+    cluster.state.done(Register("n2", "10.1.0.2", services=(ServiceDefinition("a", "a", (), "far.node.East.coord"),)))
+    host = await cluster.start_agent()
+    for name in ("web.service.East", "web.service.east", "main.query.East", "web.service"):
+        assert sorted(await host.resolve(f"{name}.coord")) == ALL, name
+    assert str((await host.dns("a.service.coord")).rr[-1].rdata) == "10.2.0.9"
+
+
+@pytest.mark.parametrize("name", ["web.service.coord", "main.query.coord"])
+@pytest.mark.parametrize("targets", [("silent", "dc2"), ("silent",)])
+async def test_datacenter_that_does_not_answer_is_skipped_but_proves_nothing(
+    cluster: UnitCluster, gateway: Gateway, start_cluster: StartCluster, name: str, targets: tuple[str, ...]
+) -> None:
+    gateway.remotes["silent"] = silent = await start_cluster()
+    await silent.disconnect()
+    register_failed(cluster, *targets)
+    cluster.state.done(PutPreparedQuery("id", PreparedQuery("web", "main", datacenters=targets)))
+    reply = await (await cluster.start_agent()).dns(name)
+    answer = reply.header.rcode, sorted(str(rr.rdata) for rr in reply.rr)
+    assert answer == ((0, ALL) if "dc2" in targets else (2, []))
+
+
+async def test_template_without_a_service_sends_no_local_token(cluster: UnitCluster, gateway: Gateway) -> None:
+    tokens = set()
+
+    def record(request: Request, reply: ReplyBody) -> ReplyBody:
+        tokens.add(request.token)
+        return reply
+
+    gateway.remotes["dc2"].proxy.on_reply = record
+    await cluster.enable_acls()
+    await cluster.put_token("agent", READ_ALL)
+    query = PreparedQuery("${name.suffix}", "main", template=True, nearest_datacenters=1)
+    cluster.state.done(PutPreparedQuery("id", query))
+    host = await cluster.start_agent("h1", "agent")
+    assert await over_dns(host) == await over_http(host) == []
+    assert (await host.http("GET", "/v1/query/main/execute", token="agent")).json["Nodes"] == []
+    assert "agent" not in tokens
+
+
+@pytest.mark.usefixtures("gateway")
+async def test_new_filters_of_a_query_with_a_token_apply_at_once(cluster: UnitCluster) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("agent", READ_ALL)
+    host = await cluster.start_agent("h1", "agent")
+    for tag, address in REMOTE.items():
+        query = PreparedQuery("web", "main", tags=(tag,), nearest_datacenters=1)
+        cluster.state.done(PutPreparedQuery("id", query, create=tag == "blue", secret_hash=secret_hash("agent")))
+        await asyncio.sleep(1)
+        assert (await over_dns(host), await over_http(host)) == ([address], [address])
