@@ -7,7 +7,7 @@ import pytest
 from coordd.messages.client import ReplyBody, Request
 from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from tests.unit.agent.dns.test_late_views import READ_ALL, over_dns, over_http
+from tests.unit.agent.dns.prepared import READ_ALL, over_dns, over_http
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway

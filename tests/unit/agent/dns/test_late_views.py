@@ -10,14 +10,13 @@ from coordd.messages.prepared_query import DeletePreparedQuery, FindPreparedQuer
 from coordd.messages.query import ListServices, ServiceHealth
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
-from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.waiting import eventually
+from tests.unit.agent.dns.prepared import READ_ALL, over_dns, over_http
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
 pytestmark = pytest.mark.slow
 
 DELAY_S = 0.3
-READ_ALL = {"node": {"h1": "write"}, "node_prefix": {"": "read"}, "service_prefix": {"": "read"}}
 PRIMARIES = {"blue": ["10.1.0.1"], "green": ["10.2.0.1"], "": []}
 
 
@@ -28,18 +27,6 @@ def delay_views(monkeypatch: pytest.MonkeyPatch, kind: type, delay_s: float = DE
         asyncio.get_running_loop().call_later(delay_s * isinstance(key.query, kind), publish, self, key, *rest)
 
     monkeypatch.setattr(Subscriptions, "_publish", publish_late)
-
-
-async def over_dns(host: SimulatedHost) -> list[str]:
-    reply = await host.dns("main.query.coord")
-    assert reply.header.rcode in (0, 3)
-    return sorted(str(rr.rdata) for rr in reply.rr)
-
-
-async def over_http(host: SimulatedHost) -> list[str]:
-    response = await host.http("GET", "/v1/query/main/execute?cached", token="agent")
-    assert response.status in (200, 404)
-    return sorted(entry["Service"]["Address"] for entry in response.json["Nodes"]) if response.status == 200 else []
 
 
 @pytest.mark.parametrize("late", [FindPreparedQuery, ServiceHealth])
