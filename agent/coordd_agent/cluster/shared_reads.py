@@ -44,6 +44,9 @@ class _Key(msgspec.Struct, frozen=True):
     consistency: Consistency
     max_stale_ms: int
     direct: bool
+    timeout_class: int | None
+    """A shared read has the timeout of its first caller, so only similar timeouts share one. None for
+    woken callers: their timeouts all differ, and thousands of them must share a read."""
 
 
 class _Kind(msgspec.Struct):
@@ -90,7 +93,8 @@ class SharedReads:
     ) -> Future[ReadResult | CoorddError]:
         """Return the next read of this kind. `woken` says that the caller has waited for a change.
         A `direct` read bypasses replicas, whose indexes ignore changes of the token's permissions."""
-        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct)
+        timeout_class = None if woken else int(budget_s).bit_length()
+        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct, timeout_class)
         kind = self._kinds.setdefault(key, _Kind(key))
         if (read := kind.next) is None:
             read = kind.next = _SharedRead(kind, budget_s, woken, time.monotonic(), Future())

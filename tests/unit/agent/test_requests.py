@@ -52,6 +52,15 @@ async def test_concurrent_identical_reads_share_one_request(cluster: UnitCluster
     assert reads(cluster) == 1
 
 
+@pytest.mark.parametrize("budgets", [(0.5, 9.0), (9.0, 0.5)])
+async def test_read_does_not_inherit_a_very_different_timeout(budgets: tuple[float, float]) -> None:
+    shared = SharedReads(client := Mock())
+    for budget_s in budgets:
+        shared.join(Read(KvGet("k")), "", budget_s)
+    await eventually(lambda: client.post.called)
+    assert tuple(call.kwargs["timeout"] for call in client.post.call_args_list) == budgets
+
+
 async def test_posted_write_releases_its_quota(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests_module, "MAX_REQUESTS", 1)
     requests, _ = new_requests(cluster)
