@@ -295,6 +295,7 @@ class Cache:
     def renew(self) -> None:
         """Resubscribe to every query with the current token, keeping the results meanwhile."""
         for pin in self._pins():
+            pin.freshness = copy.copy(pin.freshness)  # other readers may keep the old subscription confirmed
             pin.release()
             self._open(pin)
 

@@ -166,6 +166,17 @@ async def test_new_token_resubscribes_and_keeps_the_views(cluster: UnitCluster) 
     await eventually(lambda: any(isinstance(request.body, Subscribe) for request in requests))
 
 
+async def test_view_ages_if_the_new_token_is_denied_and_the_old_one_has_other_readers(cluster: UnitCluster) -> None:
+    await use_token(cluster)
+    cache, _ = await caching(cluster, WEB)
+    await cache._subscriptions.latest(WEB, "dns")
+    cache.token = "mistyped"
+    cache.renew()
+    await eventually(lambda: cache.denied)
+    await asyncio.sleep(5)
+    assert cache.ages()[WEB] > 0
+
+
 async def test_stopping_agent_keeps_its_last_views(cluster: UnitCluster) -> None:
     cache, _ = await caching(cluster, WEB)
     cache._subscriptions.hold()
