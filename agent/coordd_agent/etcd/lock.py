@@ -132,10 +132,17 @@ async def withdraw(caller: Caller, own_claim: Claim) -> bool:
 async def oldest_claim(
     caller: Caller, name: bytes, consistency: Consistency = "default"
 ) -> tuple[KvPair | None, Index]:
-    """Return the oldest claim, which has the lock, and the revision at which it was read."""
-    read = ReadRange(*claims_range(key_of(name + b"/")), limit=1, by="create")
-    outcome = await caller.read_kv(read, consistency)
-    return next(iter(expect(outcome.result, Range).pairs), None), outcome.revision
+    """Return the oldest claim, which has the lock, and the revision at which it was read.
+
+    The key `NAME/.lock` of a coordd or Consul client is a claim only while it has a session. It keeps
+    its value after its holder has died.
+    """
+    prefix = key_of(name + b"/")
+    outcome = await caller.read_kv(ReadRange(*claims_range(prefix), limit=1, by="create"), consistency)
+    oldest = next(iter(expect(outcome.result, Range).pairs), None)
+    if oldest is not None and oldest.key == f"{prefix}.lock" and not oldest.session:
+        oldest = None
+    return oldest, outcome.revision
 
 
 async def _predecessor(caller: Caller, prefix: str, own_claim: Claim) -> tuple[KvPair | None, Index]:
@@ -221,7 +228,8 @@ async def _leader(caller: Caller, request: Message) -> Message:
 
 async def _proclaim(caller: Caller, request: Message) -> Message:
     own_claim = _leader_claim(request)
-    if not await update_claim(caller, own_claim, Put(own_claim.key, request.value, session_of(own_claim.lease))):
+    session = session_of(own_claim.lease) or None  # a key that is detached from its lease would lead forever
+    if not await update_claim(caller, own_claim, Put(own_claim.key, request.value, session)):
         raise EtcdError(UNKNOWN, "election: not leader")
     return wire.ProclaimResponse(header=await caller.header())
 

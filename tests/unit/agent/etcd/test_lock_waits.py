@@ -10,8 +10,10 @@ import pytest
 
 from coordd.errors import CompactedError, CoorddError, InternalError, NoAnswerError
 from coordd.messages.client import Read, ReplyBody, Write
+from coordd.messages.command import CreateSession, DestroySession, KvPut, LockAcquire
 from coordd.messages.keyspace import DeleteRange, KvChange, KvRead, ListKvEvents, SetHistory, parts
 from coordd.messages.query import Keys, KvList
+from coordd.state.locks.claims import LOCK_FLAGS
 from coordd_agent.etcd import lock
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
@@ -91,6 +93,33 @@ async def test_observer_continues(etcd: EtcdApi, query: type, error: type[Coordd
         await etcd.call("Unlock", key=b"job/1")
         await acquire(etcd, "Campaign", 2)
         assert (await asyncio.wait_for(following, 60)).kv.key == b"job/2"
+
+
+async def test_key_of_a_dead_native_leader_is_not_reported(etcd: EtcdApi) -> None:
+    async def request() -> AsyncIterator[Any]:
+        yield wire.message_class("LeaderRequest")(name=b"job")
+
+    etcd.state.done(CreateSession("native", "", ttl_ms=600_000, lock_delay_ms=0, node_checks=()))
+    etcd.state.run(LockAcquire("job", "native"))
+    etcd.state.done(KvPut("job/.lock", b"host 1", flags=LOCK_FLAGS, acquire="native"))
+    assert (await etcd.call("Leader", name=b"job")).kv.value == b"host 1"
+    etcd.state.done(DestroySession("native"))
+    with pytest.raises(EtcdError, match="no leader"):
+        await etcd.call("Leader", name=b"job")
+    (observe,) = (method for method in lock.METHODS if method.name.endswith("/Observe"))
+    async with aclosing(observe.run(Caller(etcd.backend, ""), request())) as leaders:
+        first = asyncio.ensure_future(anext(leaders))
+        await wait_until_blocked(etcd)
+        await hold(etcd, "Campaign")
+        assert (await asyncio.wait_for(first, 60)).kv.key == b"job/1"
+
+
+async def test_proclaim_without_a_lease_keeps_the_lease(etcd: EtcdApi) -> None:
+    await hold(etcd, "Campaign")
+    key = (await etcd.call("Leader", name=b"job")).kv
+    await etcd.call("Proclaim", leader={"name": b"job", "key": key.key, "rev": key.create_revision}, value=b"new")
+    key = (await etcd.call("Leader", name=b"job")).kv
+    assert (key.value, key.lease) == (b"new", 1)
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
