@@ -248,7 +248,7 @@ def list_(call: Call, prefix: Prefix = "") -> None:
 @command
 def info(call: Call, name: LockName) -> None:
     """Show a lock's holders, its waiters and its previous holder."""
-    locks = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks
+    locks = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks if name else ()  # "" lists all
     lock = next((entry for entry in locks if entry.holder), locks[0] if locks else None)
     if lock is None or not lock.holder:
         _refuse_semaphore(call, name)

@@ -34,7 +34,7 @@ def destroy(
     The next waiter gets a lock even if its holder is still working. To stop the holder first, use
     `coordctl lock release`.
     """
-    existed = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
+    existed = bool(id and call.link.read(ListSessions(id=id), Sessions).sessions)  # an empty id lists all
     done = call.link.write(DestroySession(id), Done)
     message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
     call.render.done(message, id=id, index=done.index, ended=existed)
