@@ -70,6 +70,7 @@ _NO_GROUP = re.compile(r"\(\?(?:P?<[^>]*>?|[imsU-]*.?)", re.DOTALL)
 _COUNT = re.compile(r"\{(\d{1,9})(?:(,)(\d{0,9}))?\}", re.ASCII)
 _NUMBER = re.compile(r"\\(?:x\{([0-9A-Fa-f]+)\}|x([0-9A-Fa-f]{2})|(0[0-7]{0,2}|[1-7][0-7]{1,2}))")
 _PROPERTY = re.compile(r"\\[pP](?:\{\^?\w+\}|[A-Z])", re.ASCII)
+_CASED_PROPERTY = re.compile(r"(?<=[{^])L[ul](?=\})")
 _NAMED_CLASS = re.compile(r"\[:(\^?)(.*?):\]", re.DOTALL)
 
 
@@ -122,6 +123,8 @@ class _Translation:
         """Size of the current group so far, excluding its last part."""
         self._last = 0
         """Size of the last part."""
+        self._has_complement = False
+        r"""Whether the current part has a negated ASCII class, such as `\W`."""
 
     def parts(self) -> Iterator[Part]:
         repeated = ""
@@ -138,7 +141,7 @@ class _Translation:
                 repeated = written
                 yield Part(Kind.REPEAT, part)
                 continue
-            repeated = ""
+            repeated, self._has_complement = "", False
             if char == "(":
                 if opening := self._open():
                     yield Part(Kind.OPEN, opening)
@@ -214,7 +217,18 @@ class _Translation:
         self._at = end + 2 if end >= 0 else len(self._text)
 
     def _folded(self, members: str) -> Part:
-        return Part(Kind.CHARACTER, f"(?i:{members})" if "i" in self._flags else members)
+        # A complement has all non-ASCII characters, and `regex` would fold some of them to i, k and s.
+        is_folded = "i" in self._flags and not self._has_complement
+        return Part(Kind.CHARACTER, f"(?i:{members})" if is_folded else members)
+
+    def _ascii_class(self, ranges: _Ranges, *, negated: bool) -> str:
+        """Translate a class of `_CLASSES` or `_PERL` to the content of brackets."""
+        if not negated:
+            return _written(ranges)
+        if "i" in self._flags and ranges in (_CLASSES["lower"], _CLASSES["upper"]):
+            ranges = _CLASSES["alpha"]  # Go adds the other case before it negates
+        self._has_complement = True
+        return _written(_complement(ranges))
 
     def _part(self, sign: str) -> Part:
         """Translate an atom that matches one character, or an anchor."""
@@ -252,8 +266,7 @@ class _Translation:
             return None
         if char.lower() in _PERL:
             self._at += 2
-            ranges = _PERL[char.lower()]
-            return _written(ranges if char.islower() else _complement(ranges))
+            return self._ascii_class(_PERL[char.lower()], negated=char.isupper())
         if char in "pP":
             named = _PROPERTY.match(text, begin)
             if named is None:
@@ -286,6 +299,7 @@ class _Translation:
         negated = text.startswith("^", begin + 1)
         self._at = first = begin + 1 + negated
         parts = []
+        ranges: list[tuple[int, int]] = []
         while self._at == first or not text.startswith("]", self._at):
             if self._at >= len(text):
                 raise _syntax_error("missing closing ]", text[begin:])
@@ -293,13 +307,18 @@ class _Translation:
                 if named[2] not in _CLASSES:
                     raise _syntax_error("invalid character class range", named[0])
                 self._at = named.end()
-                ranges = _CLASSES[named[2]]
-                parts.append(_written(_complement(ranges) if named[1] else ranges))
+                ranges += () if named[1] else _CLASSES[named[2]]
+                parts.append(self._ascii_class(_CLASSES[named[2]], negated=bool(named[1])))
+            elif (members := self._set()) is not None:
+                parts.append(members)
             else:
-                members = self._set()
-                parts.append(_written((self._range(begin),)) if members is None else members)
+                ranges.append(self._range(begin))
+                parts.append(_written((ranges[-1],)))
         self._at += 1
-        return f"[{'^' * negated}{''.join(parts)}]"
+        members = "".join(parts)
+        if "i" in self._flags and self._has_complement:  # `_folded` leaves this class as it is
+            members = _CASED_PROPERTY.sub("L", members) + _written(_other_case(ranges))
+        return f"[{'^' * negated}{members}]"
 
     def _range(self, begin: int) -> tuple[int, int]:
         """Read a range such as `a-z`, or one character. `begin` is where the class begins."""
@@ -313,6 +332,12 @@ class _Translation:
             if high < low:
                 raise _syntax_error("invalid character class range", text[start : self._at])
         return low, high
+
+
+def _other_case(ranges: list[tuple[int, int]]) -> _Ranges:
+    """Return the ASCII letters of these ranges in the other case."""
+    letters = ((max(low, first), min(high, last)) for low, high in ranges for first, last in _CLASSES["alpha"])
+    return tuple((low ^ 0x20, high ^ 0x20) for low, high in letters if low <= high)
 
 
 def _character(code: int) -> str:
