@@ -130,9 +130,8 @@ class Writes:
         self._clock = deps.clock
         self.key_cache = KeyCache(deps, barrier)
         self._logins = Logins(node, levels, self.key_cache, barrier, deps)
-        self._begun: dict[tuple[int, int], float] = {}
-        """Deadlines of writes that need preceding commands, by client and sequence number. An entry
-        is kept until its deadline."""
+        self._begun: set[tuple[int, int]] = set()
+        """The client and sequence number of each unanswered write that needs preceding commands."""
         self._versions_term = 0
         """The last term in which this leader proposed a command that may enable key versions."""
 
@@ -282,14 +281,22 @@ class Writes:
                 return None
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
-        before = self._preceding(command, body, waiter, now)
+        if before := self._preceding(command, body):
+            waiter = waiter._replace(then=partial(self._end_attempt, body, waiter))
         if before and isinstance(command, KvDeleteTree):
             command = self._sparing_later_writes(command)
             raw, before = encode(command), [msgspec.structs.replace(command, in_parts=True)] * len(before)
         is_coordinated = self.coordinator.spans(requested) and self.coordinator.needs_group(command)
         propose = Writes._propose_across_groups if is_coordinated else special.propose
         propose(self, _Checked(body, command, raw, waiter, now, before, accessor))
+        if before and body.client:
+            self._begun.add((body.client, body.number))
         return None
+
+    def _end_attempt(self, write: wire.Write, waiter: Waiter, reply: wire.ReplyBody) -> None:
+        """Reply to a write with preceding commands, and let a retry continue it."""
+        self._begun.discard((write.client, write.number))
+        self._replies.send_to(waiter, reply)
 
     def _propose_smaller_step(
         self, write: wire.Write, step: Transaction, accessor: str, waiter: Waiter, now: float
@@ -396,7 +403,7 @@ class Writes:
 
         return answered
 
-    def _preceding(self, command: Command, body: wire.Write, waiter: Waiter, now: float) -> Sequence[Command]:
+    def _preceding(self, command: Command, body: wire.Write) -> Sequence[Command]:
         """Return the commands that must be applied before this one. Raises: BusyError while they
         are in flight for an earlier attempt of the same write, because they must not take effect
         after its reply."""
@@ -405,11 +412,8 @@ class Writes:
             return ()
         preceding = machine.preceding(command, self._node.raft.replica.term)
         # The state refuses a repeated FinishRestore.
-        if preceding and body.client and not isinstance(command, FinishRestore):
-            self._begun = {key: deadline for key, deadline in self._begun.items() if deadline > now}
-            if write in self._begun:
-                raise BusyError("this write is already in progress: try again")
-            self._begun[write] = waiter.deadline
+        if preceding and write in self._begun and not isinstance(command, FinishRestore):
+            raise BusyError("this write is already in progress: try again")
         return preceding
 
     def _sparing_later_writes(self, deletion: KvDeleteTree) -> KvDeleteTree:

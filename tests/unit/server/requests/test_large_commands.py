@@ -20,6 +20,7 @@ from coordd.messages.datacenter import InviteDatacenter, Offer
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.levels import LARGE_POLICIES, SUPPORTED
 from coordd.messages.query import Keys, KvList
+from coordd.raft.output import Refusal
 from tests.support.policies import native_policy
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
@@ -74,6 +75,23 @@ def test_tree_is_deleted_in_chunks_and_once(server: RequestHarness) -> None:
     forgotten = expect(Written, server.request(delete))
     assert isinstance(forgotten.result, Failure)
     assert (forgotten.result.code, count(server, "kv")) == ("unknown-client", 24)
+
+
+@pytest.mark.parametrize("refused_by", ["core", "queue"])
+def test_tree_deletion_can_be_retried_after_a_refused_chunk(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch, refused_by: str
+) -> None:
+    client = expect(Written, server.request(write(RegisterClient()))).result.index
+    put_many(server, 23)
+    delete = write(KvDeleteTree("k/"), client=client, number=1, lowest=1)
+    with monkeypatch.context() as patch:
+        if refused_by == "core":
+            patch.setattr(server.node, "propose", lambda entries, now: Refusal.BUSY)
+        else:
+            patch.setattr(server.clients.proposals, "limit", 0)
+            server.advance(2.0)  # backpressure gives way to refusals
+        assert server.codes(server.send(delete)) == ["busy"]
+    assert (server.codes(server.send(delete)), count(server, "kv")) == (["Written"], 0)
 
 
 def test_tree_deletion_spares_writes_between_its_chunks(server: RequestHarness) -> None:
