@@ -379,7 +379,7 @@ def _to_read_range(request: Message) -> ReadRange:
         raise EtcdError(INVALID, "etcdserver: invalid sort option")
     order, limit = _order(request), max(0, request.limit)
     if order is not None:
-        limit = limit + 1 if _limits_before_sorting(request) else 0
+        limit = min(limit + 1, _MAX_INT64) if _limits_before_sorting(request) else 0
     return ReadRange(
         key,
         end,

@@ -107,6 +107,8 @@ async def test_sort_target_without_an_order_sorts_only_the_limited_keys(start_cl
         etcd.state.run(KvChange(Put(key, key.encode())))
     response = await etcd.call("Range", key=b"a", range_end=b"z", limit=2, sort_target=3)
     assert ([pair.key for pair in response.kvs], response.more, response.count) == ([b"c", b"b"], True, 4)
+    response = await etcd.call("Range", key=b"a", range_end=b"z", limit=(1 << 63) - 1, sort_target=3)
+    assert ([pair.key for pair in response.kvs], response.more) == ([b"d", b"c", b"b", b"a"], False)
 
 
 async def test_oversized_transaction_is_refused_before_conversion(
