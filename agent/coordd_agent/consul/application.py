@@ -345,10 +345,8 @@ class Application:
 
     def _remote(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
         """Return the remote datacenter that the request names, or ""."""
-        named = parameters.get("datacenter") or parameters.get("dc")
-        if not named or named[0] == self._agent.datacenter or not endpoint.goes_remote:
-            return ""
-        return named[0]
+        name = parameters.get("datacenter", [""])[0] or parameters.get("dc", [""])[0]
+        return name if name and name != self._agent.datacenter and endpoint.goes_remote else ""
 
     async def _run_remote(self, name: str, run: Callable[[Datacenter], PendingReply]) -> Reply:
         """Forward a request to the datacenter `name`. `run` is `_run` with all other arguments

@@ -91,7 +91,8 @@ async def test_cached_results_outlast_a_partition_but_not_a_leave(
 async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: ConsulApi) -> None:
     assert (await consul.put("/v1/kv/a?dc=dc2", b"1")).json is True
     assert (await consul.get("/v1/kv/a")).status == 404
-    assert (await consul.get("/v1/kv/a?dc=dc2&raw")).body == b"1"
+    for datacenter in ("dc=dc2", "datacenter=dc2", "datacenter=&dc=dc2"):
+        assert (await consul.get(f"/v1/kv/a?{datacenter}&raw")).body == b"1"
     session = await consul.put("/v1/session/create?dc=dc2", {"Node": "far"})
     assert (await consul.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
 
