@@ -163,10 +163,12 @@ async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) ->
 async def _targets(request: Request) -> Answer:
     """Return instances for `http_sd_configs`, with the labels that `consul_sd_configs` gives them."""
     names = await _named_services(request) if "service" in request.parameters else await _all_services(request)
+    # Servers ignore the case of ASCII letters, so each spelling of a name returns the instances of all.
+    spellings = {name.encode(errors="surrogatepass").lower(): name for name in names}
     wanted = node_meta(request)
     targets = [
         _target(entry, request.agent.datacenter)
-        for entries in (await instances_of(request.cluster, names)).values()
+        for entries in (await instances_of(request.cluster, spellings.values())).values()
         for entry in entries
         if entry.service.service.port and has_meta(entry.node.meta, wanted) and has_tags(entry.service.service, request)
     ]

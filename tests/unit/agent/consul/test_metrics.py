@@ -139,6 +139,8 @@ async def test_http_sd_lists_targets_with_consul_labels(consul: ConsulApi) -> No
     (target,) = (await consul.get("/v1/coordd/http_sd")).json
     assert target["labels"]["__meta_consul_tags"] == ",,"
     assert target["labels"]["__meta_consul_health"] == "maintenance"
+    await consul.put("/v1/catalog/register", {**node, "Service": {"Service": "WEB", "ID": "other"}})
+    assert len((await consul.get("/v1/coordd/http_sd?service=web&service=Web")).json) == 1
     for query, count in (("service=web", 1), ("service=db", 0), ("tag=c", 0), ("node-meta=rack:1", 1)):
         assert len((await consul.get(f"/v1/coordd/http_sd?{query}")).json) == count
 
