@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from coordd.messages.client import ReadResult
+from coordd.messages.query import ListCoordinates
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster_client import suppress_transient
 from coordd_agent.consul.parameters import CacheControl
@@ -29,12 +30,16 @@ class CachedReads:
         """The latest result of each query. A blocking query repeats its reads after the wait."""
         self._missed = False
         self._revalidation_failed = False
+        self.min_index = 0
+        """The new index that a blocking query is about to return. Views arrive one by one, so a view with a
+        lower index may still lack that change, and the client's next request would not wake for it."""
 
     async def validate(self, query: AnyQuery, cached: Cached, fetch: Fetch, budget_s: float) -> ReadResult:
-        """Return the cached result, or the result of `fetch` if `Cache-Control` requires a newer
-        one. Raises: CoorddError."""
-        if self._control.requires_revalidation(cached.age_s):
-            if self._control.allows_stale(cached.age_s):
+        """Return the cached result, or the result of `fetch` if `Cache-Control` or `min_index` requires
+        a newer one. Raises: CoorddError."""
+        is_required = self._control.requires_revalidation(cached.age_s)
+        if is_required or (cached.result.index < self.min_index and not isinstance(query, ListCoordinates)):
+            if not is_required or self._control.allows_stale(cached.age_s):
                 result = await self._try_fetch(cached, fetch, budget_s * _REVALIDATION_SHARE)
             else:
                 result = await fetch()

@@ -153,14 +153,23 @@ class Caller:
         options = self.options
         inputs = self.indexed_inputs
         if not inputs.keys() - {query}:
-            return await (self.read_after(query, options.index) if options.index else self.read(query))
+            only = await (self.read_after(query, options.index) if options.index else self.read(query))
+            self._require_cached(only.index)
+            return only
         index = max(inputs.values())
         woken = await self._first_changes({query, *inputs}) if index <= options.index else {}
         index = max([index, *(result.index for result in woken.values())])
+        self._require_cached(index)
         result = woken.get(query)
         if result is None or result.index < index:
             result = await self.read(query)
-        return msgspec.structs.replace(result, index=max(index, result.index))
+        self._require_cached(index := max(index, result.index))
+        return msgspec.structs.replace(result, index=index)
+
+    def _require_cached(self, index: int) -> None:
+        """If `index` ends the request's wait, make its further cached reads include that change."""
+        if self.cache is not None and 0 < self.options.index < index:
+            self.cache.min_index = index
 
     async def first_change(self, queries: Iterable[Query]) -> ReadResult:
         """Return the result of the first query to pass the request's `index`, or of any query when

@@ -186,8 +186,9 @@ def uncached_bodies(agent: AgentProcess, tokens: Mapping[str, str]) -> dict[Any,
         assert call(agent, with_cached(target), token).headers["X-Cache"] in ("HIT", "MISS")
         wait_for(lambda: call(agent, with_cached(target), token).body == expected[target], target)  # noqa: B023
     responses = call_variants(agent, tokens)
-    for (target, _, control), response in responses.items():
-        assert control or response.headers["X-Cache"] == "HIT", target
+    for (target, parameters, control), response in responses.items():
+        has_new_index = "&index=1&" in parameters  # then a response from several views is partly from the servers
+        assert control or has_new_index or response.headers["X-Cache"] == "HIT", target
     return {key: response.body for key, response in responses.items()}
 
 

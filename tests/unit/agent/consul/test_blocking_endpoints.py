@@ -2,13 +2,16 @@
 
 import asyncio
 from collections.abc import Iterable
+from typing import Any
 from urllib.parse import parse_qs, quote
 
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages import levels
+from coordd.messages.query import ListChecks, ListNodes, ServiceHealth
 from coordd.state.machine import Machine
+from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.routes import ENDPOINTS, Routes
 from tests.support.state.empty import open_state
 from tests.unit.agent.consul.served import ConsulApi, Response
@@ -237,3 +240,37 @@ async def test_every_change_raises_the_index_and_wakes_the_waiter(
             missed += await BlockingReaders(cluster).replay(log, changed)
     assert not missed, "\n".join(missed)
     assert changed == set(TARGETS), "no write changes these responses, so they test nothing"
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("is_waiting", [True, False])
+@pytest.mark.parametrize(
+    ("target", "late"),
+    [
+        (f"/v1/catalog/services?{PROD}", ServiceHealth),
+        (f"/v1/health/checks/web?{RACK}", ListChecks),
+        (f"/v1/health/checks/web?{RACK}", ListNodes),
+    ],
+)
+async def test_cached_response_has_the_change_of_its_index_if_one_view_is_late(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str, late: type, is_waiting: bool
+) -> None:
+    async def register(rack: str, env: str) -> None:
+        service, check = {"Service": "web", "Meta": {"env": env}}, {"Name": "c", "ServiceID": "web", "Output": env}
+        node = {"Node": "n1", "Address": "10.0.0.2", "NodeMeta": {"rack": rack}}
+        assert (await consul.put("/v1/catalog/register", {**node, "Service": service, "Check": check})).json is True
+
+    def publish_late(self: Subscriptions, key: Any, *rest: Any) -> None:
+        asyncio.get_running_loop().call_later(5 * isinstance(key.query, late), publish, self, key, *rest)
+
+    publish = Subscriptions._publish
+    await register("0", "test")
+    blocking = f"{target}&cached&index={(await consul.get(f'{target}&cached')).index}&wait=1m"
+    monkeypatch.setattr(Subscriptions, "_publish", publish_late)
+    waiter = asyncio.create_task(consul.get(blocking)) if is_waiting else None
+    await asyncio.sleep(0.1)
+    await register("1", "prod")
+    await asyncio.sleep(0.1)
+    woken, expected = await (waiter or consul.get(blocking)), await consul.get(target)
+    assert expected.json
+    assert (woken.index, woken.json) == (expected.index, expected.json)
