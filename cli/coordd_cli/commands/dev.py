@@ -30,7 +30,7 @@ def dev(
         int, typer.Option(min=0, max=65535, help="The first server's client port; 8311, or a free port if it is taken.")
     ] = 0,
     data_dir: Annotated[
-        Path | None, typer.Option(help="Keep keys and data in this directory. By default they are deleted on exit.")
+        Path | None, typer.Option(help="Dedicated directory for keys and data. By default they are deleted on exit.")
     ] = None,
     datacenter: Annotated[str, typer.Option(help="Name of the datacenter.")] = "dc1",
     domain: Annotated[str, typer.Option(help="DNS domain of service names.")] = "coord",

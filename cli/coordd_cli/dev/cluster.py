@@ -107,6 +107,7 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
     with _directory(options.data_dir) as directory, handled(signals, _stop), ExitStack() as cleanup:
         running: list[LocalProgram] = []
         try:
+            _save_foreign_configs(render, directory)
             place = _start_both(directory, options, running)
             for server in place.restartable:
                 dev_servers.publish_pid(server)
@@ -119,13 +120,26 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
             _end(running)
 
 
+def _save_foreign_configs(render: Renderer, directory: Path) -> None:
+    """Copy the configuration files that no earlier run has written, because this run overwrites them."""
+    for role in ("server", "agent"):
+        file = directory / f"{role}.toml"
+        if exists(file) and Path(str(read_toml(file).get("data_dir"))).parts[-2:] != (directory.name, role):
+            copy = file.with_name(f"{file.name}.{time.time_ns()}.orig")
+            shutil.copy2(file, copy)
+            render.note(f"warning: this run overwrites {file}; its previous content is in {copy}")
+    render.flush_warnings()
+
+
 def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram]) -> _DevCluster:
     """Start servers and agent, on other ports up to five times if another program takes one meanwhile."""
     new = not dev_servers.existing_homes(directory)
-    tries = 0
+    tries, occupied = 0, list[Path]()
     while True:
         tries += 1
         place = _place(directory, options)
+        if tries == 1:  # with `--data-dir .`, the directory `server` may hold the user's own files
+            occupied = [server.data for server in place.servers if any(server.data.glob("*"))]
         try:
             _start_at(place, options, running)
             return place
@@ -139,10 +153,10 @@ def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram
             )
             has_free_ports = not all(fixed_ports) or ("server" in taken and len(place.servers) > 1)
             choice = has_free_ports and (new or "server" not in taken)
+            if new and "server" in taken:
+                dev_servers.forget(place.servers, occupied)
             if not (taken and choice) or tries == _PORT_TRIES:
                 raise
-            if "server" in taken:
-                dev_servers.forget(place.servers)
             running.clear()
 
 

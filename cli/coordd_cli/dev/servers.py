@@ -6,7 +6,7 @@ once a file `start` appears.
 """
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import count, takewhile
 from pathlib import Path
@@ -70,13 +70,13 @@ def configure(servers: Sequence[LocalServer], datacenter: str) -> None:
         server.configure(cluster_name, {"bootstrap": server is servers[0], **alone, "servers": entries})
 
 
-def forget(servers: Sequence[LocalServer]) -> None:
-    """Delete the files of servers that have never served. Their configurations would keep the ports
-    that are taken."""
+def forget(servers: Sequence[LocalServer], keep: Collection[Path] = ()) -> None:
+    """Delete the configurations and data of servers that have never served, except the data
+    directories in `keep`. Their configurations would keep the ports that are taken."""
     for server in servers:
-        shutil.rmtree(server.data, ignore_errors=True)
+        if server.data not in keep:
+            shutil.rmtree(server.data, ignore_errors=True)
         server.config.unlink()
-        server.key_file.unlink()
 
 
 def kill_command(server: LocalServer) -> str:

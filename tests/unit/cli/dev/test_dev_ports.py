@@ -1,15 +1,18 @@
 """The port options and `--data-dir` of `coordctl dev`."""
 
 import json
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from coordd.client import Client
 from coordd.errors import ConfigError
+from coordd.processes.children import ProcessError
 from coordd_cli.dev import cluster as dev_cluster
 from coordd_cli.dev import servers as dev_servers
 from tests.support.dev_ports import dev_ports, read_addresses
@@ -69,3 +72,30 @@ def test_cluster_in_a_data_dir_keeps_its_ports(short_dir: Path) -> None:
     assert again.server.ports == (3, 4)
     with pytest.raises(ConfigError, match=r"--client-port 5: the cluster in .* keeps its port 4"):
         dev_cluster._place(short_dir, dev_cluster.DevOptions(1, 2, client_port=5))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("own_file", ["server/main.py", "notes/main.py"])
+def test_taken_port_deletes_no_file_of_the_user(environment: dict[str, str], short_dir: Path, own_file: str) -> None:
+    (short_dir / own_file).parent.mkdir(0o700)
+    (short_dir / own_file).write_text("code")
+    options = dev_ports()
+    with socket.create_server(("127.0.0.1", int(options[1]))):
+        settings = dev_cluster.DevOptions(int(options[7]), int(options[5]), etcd_port=0, raft_port=int(options[1]))
+        with (
+            mock.patch.object(dev_cluster, "CLIENT_PORT", int(options[3])),
+            pytest.raises(ProcessError, match="in use"),
+        ):
+            dev_cluster._start_both(short_dir, settings, [])
+    assert (short_dir / own_file).read_text() == "code"
+    with dev(environment, short_dir, *dev_ports()):  # the taken port is not kept
+        pass
+
+
+@pytest.mark.processes
+def test_configuration_of_the_user_is_saved(environment: dict[str, str], short_dir: Path) -> None:
+    (short_dir / "agent.toml").write_text('node = "web7"\n')
+    options = dev_ports()
+    for _ in range(2):
+        with dev(environment, short_dir, *options):
+            assert [file.read_text() for file in short_dir.glob("*.orig")] == ['node = "web7"\n']
