@@ -133,14 +133,15 @@ class Renderer:
         for sentence, advice in deferred:
             _print_note(sentence, advice)
 
-    def rows(self, rows: Iterable[Row], columns: Sequence[str]) -> None:
+    def rows(self, rows: Iterable[Row], columns: Sequence[str], *, keep_order: bool = False) -> None:
         """Print a list. JSON shows all fields of each row. A table shows only the named columns,
-        with critical rows first."""
+        with critical rows first unless `keep_order` is set."""
         rows = list(rows)
         if self.json:
             self._print_json(rows)
         else:
-            rows.sort(key=_severity_rank)
+            if not keep_order:
+                rows.sort(key=_severity_rank)
             self._print_table([column.upper() for column in columns], [[row[name] for name in columns] for row in rows])
 
     def record(self, row: Row) -> None:

@@ -21,6 +21,7 @@ _CONVENTIONS = """\
 - Indexes are Raft indexes. Times are nanoseconds of the cluster's own clock, but Unix nanoseconds in
   `key_versions` and `version_epochs`.
 - Rows have no order without `ORDER BY`.
+- A table rounds floating-point numbers to six digits. CSV and JSON have all digits.
 - A later version may add tables, but never changes a table's columns. Tables named `restored_…` are
   the work area of a restore.
 - With `--log`, the view `log` has the Raft log: `idx`, `term`, `kind` and `text`."""

@@ -60,7 +60,7 @@ def sql(
     if as_csv:
         _print_csv(result)
     elif result or call.render.json:
-        call.render.rows(result, list(result[0]) if result else [])
+        call.render.rows(result, list(result[0]) if result else [], keep_order=True)
     if more:
         call.render.note(f"there are more than {rows} rows: raise --rows, or add a LIMIT")
 
@@ -74,6 +74,8 @@ def _print_csv(rows: list[dict[str, Any]]) -> None:
 
 def _csv_cell(value: Any) -> str:
     text = visible(as_object(value))
+    if isinstance(value, float) and float(text) != value:  # `visible` rounds
+        return repr(value)
     return _as_text(text) if isinstance(value, str | bytes) else text
 
 

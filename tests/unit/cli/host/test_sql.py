@@ -72,6 +72,15 @@ def test_csv_cells_are_not_formulas(cluster: ServerCluster) -> None:
     assert row == ["'=HYPERLINK(1)", "'+1+1", "'@a", "'-x", "-5", "+1.5", "a=b", "'\uff1d1", "-5"]
 
 
+def test_table_keeps_the_order_of_the_query(cluster: ServerCluster) -> None:
+    query = "SELECT 1 AS n, 'passing' AS status UNION ALL SELECT 2, 'critical' ORDER BY n"
+    assert sql(cluster, query).split() == ["N", "STATUS", "1", "passing", "2", "critical"]
+
+
+def test_csv_keeps_all_digits(cluster: ServerCluster) -> None:
+    assert sql(cluster, "SELECT 1767225600.25 AS a, 2.0 AS b", "--csv") == "a,b\n1767225600.25,2\n"
+
+
 def test_sql_reads_the_log_of_a_running_server(cluster: ServerCluster) -> None:
     rows = json.loads(sql(cluster, "--log", "SELECT * FROM log WHERE kind = 'KvPut'", "--output", "json"))
     assert len({row["text"] for row in rows}) == 30  # distinct, since a write may be retried
