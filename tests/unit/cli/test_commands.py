@@ -387,6 +387,15 @@ def test_maintenance(agent_cli: Cli, agent: SmallCluster) -> None:
         assert (done.returncode, done.stdout, agent.seen[-1]) == (0, sentence, request)
 
 
+def test_maintenance_warns_of_an_empty_service_id(agent_cli: Cli, agent: SmallCluster) -> None:
+    agent.replies = {SetMaintenance: Ok(7)}
+    for words in (("services", "maintenance", "on"), ("maint", "--enable")):
+        assert agent_cli.run(*words).stderr == ""
+        done = agent_cli.run(*words, "--service=" if words[0] == "maint" else "")
+        assert (done.returncode, agent.seen[-1]) == (0, SetMaintenance("", ""))
+        assert done.stderr.startswith("warning: the service id is empty")
+
+
 def seed(server: SmallCluster) -> None:
     """Register a node with a service whose check warns, and whose output has escape sequences."""
     web = ServiceDefinition("web1", "web", ("v1",), port=80)

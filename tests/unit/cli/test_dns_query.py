@@ -16,7 +16,7 @@ import dns.rrset
 import pytest
 
 from coordd.errors import InvalidError, TimedOutError, TransportError
-from coordd.messages.client import DnsTrace, Error, InfoRequest, InstanceTrace, Read, ReadResult
+from coordd.messages.client import DnsTrace, Error, Info, InfoRequest, InstanceTrace, Read, ReadResult
 from coordd.messages.command import CheckDefinition, ServiceDefinition
 from coordd.messages.local import ListLocalServices, TraceQuestion
 from coordd.messages.query import Health, HealthEntry, NodeInfo, Registered, RegisteredService, ServiceInfo
@@ -271,3 +271,15 @@ def test_resolve_reports_that_it_had_to_assume_the_domain(
         cli = Cli(environment | {"COORD_DNS_ADDRESS": f"127.0.0.1:{port}"}, agent.option)
         assert "agent:read" in cli("resolve", "web", status=status)
         assert "agent:read" not in cli("resolve", "web.service.consul", status=status)
+
+
+def test_resolve_warns_that_it_ignores_the_datacenter(agent: SmallCluster, environment: dict[str, str]) -> None:
+    agent.replies[InfoRequest] = Info({"dns_domain": "consul"})
+    with (
+        name_server(lambda question, tcp: [reply(question, "10.0.0.1").to_wire()]) as port,
+        mock.patch("coordd_cli.commands.services.resolve._INFO_S", 60.0),
+    ):
+        cli = Cli(environment | {"COORD_DNS_ADDRESS": f"127.0.0.1:{port}"}, agent.option)
+        done = cli.run("resolve", "web", "--datacenter", "dc2")
+        assert ("web.service.consul." in done.stdout, "web.service.dc2.consul" in done.stderr) == (True, True)
+        assert cli.run("resolve", "web.service.dc2.consul", "--datacenter", "dc2").stderr == ""

@@ -3,7 +3,7 @@
 import contextlib
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Annotated
 
 import typer
@@ -53,6 +53,11 @@ def resolve(
     host, port = split_address(address)
     full = name if "." in name else f"{name}.service.{domain}"
     hint = _ASSUMED_DOMAIN if is_denied and full != name else ""
+    if (datacenter := call.settings.datacenter) and datacenter.lower() not in full.lower().split(".")[1:]:
+        call.render.note(
+            f"warning: DNS queries ignore {call.resolved.source('datacenter')}; "
+            f"put the datacenter before the domain, as in web.service.{datacenter}.{domain}"
+        )
     if trace:
         _trace(call, dns_query.question(full, record_type.upper()))
         return
@@ -150,6 +155,7 @@ def _dns_endpoint(call: Call) -> tuple[str, str, bool]:
     metrics: Mapping[str, object] = {}
     is_denied = False
     if resolved := call.resolved.for_local_agent() if call.resolved.direct else call.resolved:
+        resolved = replace(resolved, settings=replace(resolved.settings, datacenter=""))
         try:
             with contextlib.closing(Call(resolved)) as at_agent:
                 metrics = at_agent.link.request(InfoRequest(), Info, _INFO_S).figures

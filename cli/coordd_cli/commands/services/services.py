@@ -37,7 +37,7 @@ from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import check_document, instance_document
 from coordd_cli.explanations import check_notes, explain, host_notes, optional_read, service_notes
 from coordd_cli.likely_mistakes import comma_lists
-from coordd_cli.parsing import completion
+from coordd_cli.parsing import completion, typer_compat
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.registration_options import described_service, registered_checks, with_registration_options
 from coordd_cli.render import shortened
@@ -103,6 +103,9 @@ def maintenance(
 
 def set_maintenance(call: Call, id_: str, reason: str | None) -> None:
     """Begin maintenance, or end it if `reason` is None. An empty `id_` means this whole host."""
+    sources = map(typer_compat.get_current_context().get_parameter_source, ("id", "service"))
+    if not id_ and any(source is not None and source.name == "COMMANDLINE" for source in sources):
+        call.render.note("warning: the service id is empty, so this applies to the whole host: is a variable not set?")
     reply = call.link.local(SetMaintenance(id_, reason), Ok)
     _print_result(call, f"maintenance of {id_ or 'this host'} is {'off' if reason is None else 'on'}", id_, reply)
 
@@ -207,11 +210,16 @@ def list_checks(
 
     Long results are truncated in a table. The time is missing if the status has not changed since all servers were
     upgraded to this version.
+
+    With --local, --service is an instance's id, or a service's name if no check belongs to such an id.
     """
     if status not in ("", *get_args(CheckStatus)):
         raise UsageError(f"--status {status}: a check is passing, warning or critical")
     if local:
         listed = call.link.local_read(ListLocalChecks(service), Checks).checks
+        if service and not listed:  # the agent selects by id
+            local_checks = call.link.local_read(ListLocalChecks(), Checks).checks
+            listed = tuple(info for info in local_checks if info.service_name == service)
     else:
         listed = call.link.read(ListChecks(node, service, status, times=True), Checks).checks
     wanted = [info for info in listed if _is_on(node, info) and status in ("", info.check.status)]
