@@ -10,10 +10,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from coordd.client import Client
-from coordd.errors import CoorddError, NotFoundError
+from coordd.client import Client, request_types
+from coordd.errors import CoorddError, NotFoundError, RequestError
 from coordd.messages.command import Deregister
-from coordd.messages.query import ListNodes, ListSessions, Nodes, Sessions
+from coordd.messages.lock import ReleaseLocks
+from coordd.messages.query import ListLocks, ListNodes, ListSessions, Locks, Nodes, Sessions
 from coordd.processes.children import (
     READY_S,
     SINGLE_SERVER_RAFT,
@@ -30,6 +31,8 @@ from coordd.testing.readiness import Metrics, find_pending
 
 _MULTI_SERVER_RAFT = {"heartbeat_ms": 50, "election_ms": 500}
 _ANSWER_S = 1.0
+_REGISTRATION_S = 3.0
+_DEFAULT_AGENT_PORTS = {"dns": 8600, "http": 8500}
 _GROUPS = range(10, 90, 10)
 """Port offsets of the Raft groups from their server's ports (docs/groups.md)."""
 
@@ -42,15 +45,19 @@ class Server(LocalServer):
         self.links: list[Link] = []
         """All links to and from this server."""
         self._cluster = cluster
+        self._is_partitioned = False
 
     def partition(self) -> None:
         """Partition the server from the network: traffic stops in both directions, but connections
         stay open. The servers of Raft groups still reach each other."""
+        self._is_partitioned = True
         self._cluster.links.cut(self.links, cut=True)
 
     def reconnect(self) -> None:
-        """Undo `partition`."""
-        self._cluster.links.cut(self.links, cut=False)
+        """Undo `partition`. Other partitioned servers stay unreachable."""
+        self._is_partitioned = False
+        still_cut = {link for server in self._cluster.servers if server._is_partitioned for link in server.links}
+        self._cluster.links.cut([link for link in self.links if link not in still_cut], cut=False)
 
     def heal(self) -> None:
         """Undo all injected faults: reconnect the server, and resume or start its process."""
@@ -67,6 +74,17 @@ def _metrics(client: Client, server: Server) -> Metrics:
         return {}
 
 
+def _wait_for_node(agent: LocalAgent) -> None:
+    """Give the agent time to register its node, which sessions need. A failure is no error, because
+    a test may have stopped the servers, or withheld the agent's token."""
+    with contextlib.suppress(CoorddError), Client(agent=str(agent.socket), timeout=_REGISTRATION_S) as client:
+
+        def is_registered() -> bool:
+            return not find_pending(agents=[client.ask(request_types.info("")).figures])
+
+        wait_for("the registration of the node", is_registered, _REGISTRATION_S)
+
+
 class Cluster:
     """A cluster of new servers, which runs during a `with` block.
 
@@ -81,6 +99,7 @@ class Cluster:
         self.directory = Path(tempfile.mkdtemp(prefix="coordd-test-"))
         self.links = Links()
         self._ports = ports
+        self._agents: dict[str, LocalAgent] = {}
         self._held = contextlib.ExitStack()
         self.servers = [self._make(f"s{number}") for number in range(1, servers + 1)]
         for server in self.servers:
@@ -138,14 +157,19 @@ class Cluster:
     @contextlib.contextmanager
     def agent(self, name: str = "h1", settings: Mapping[str, Any] = MappingProxyType({})) -> Iterator[LocalAgent]:
         """Run an agent during a `with` block, for a node of this name. `settings` are added to its
-        configuration file. Raises: ProcessError if it does not start."""
+        configuration file. A table `dns` or `http` without an `address` means the default port, not
+        a free one. Raises: ProcessError if it does not start."""
         with contextlib.ExitStack() as held:
-            ports = hold_port(held, self._ports), hold_port(held, self._ports)
-            agent = LocalAgent(self.directory / f"agent-{name}", name, ports)
+            dns, http = (
+                default if table in settings and "address" not in settings[table] else hold_port(held, self._ports)
+                for table, default in _DEFAULT_AGENT_PORTS.items()
+            )
+            agent = self._agents[name] = LocalAgent(self.directory / f"agent-{name}", name, (dns, http))
             agent.configure(self.servers, settings)
             agent.start()
             held.callback(agent.stop)
             agent.wait_ready()
+            _wait_for_node(agent)
             yield agent
 
     def heal(self) -> None:
@@ -158,8 +182,16 @@ class Cluster:
         self.leader()
 
     def clear(self) -> None:
-        """Remove all sessions with their locks, all keys, and all nodes with their services."""
+        """Remove all sessions with their locks, all keys, and all nodes with their services. A lock
+        delay that has already begun continues."""
         with self.client(timeout=READY_S) as client:
+            # Destroying a session would start a lock delay for each lock and key that it holds.
+            locks = client.read(ListLocks()).value
+            for lock in locks.locks if isinstance(locks, Locks) else ():
+                for session_id in [waiter.session for waiter in lock.waiters] + [held.session for held in lock.holders]:
+                    with contextlib.suppress(RequestError):
+                        client.write(ReleaseLocks(session_id, (lock.name,)))
+            client.kv_delete_prefix("")
             sessions = client.read(ListSessions()).value
             for session in sessions.sessions if isinstance(sessions, Sessions) else ():
                 with contextlib.suppress(NotFoundError):
@@ -168,6 +200,12 @@ class Cluster:
             nodes = client.read(ListNodes()).value
             for node in nodes.nodes if isinstance(nodes, Nodes) else ():
                 client.write(Deregister(node.node))
+
+    def _forget_agents(self) -> None:
+        """Delete the data of stopped agents, which would register their services again."""
+        for agent in self._agents.values():
+            if not agent.running:
+                shutil.rmtree(agent.data, ignore_errors=True)
 
     def _wait_until_ready(self) -> None:
         with Client(self.addresses, timeout=_ANSWER_S) as client:

@@ -38,4 +38,5 @@ def coordd_cluster(_shared_cluster: Cluster) -> Cluster:
 def _reset(cluster: Cluster) -> Cluster:
     cluster.heal()
     cluster.clear()
+    cluster._forget_agents()
     return cluster

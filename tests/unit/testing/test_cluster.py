@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -10,11 +10,12 @@ import pytest
 from coordd.client import Client, request_types
 from coordd.errors import NoLeaderError, TimedOutError
 from coordd.messages.client import ReadResult
-from coordd.messages.command import ServiceDefinition
+from coordd.messages.command import CreateSession, ServiceDefinition
 from coordd.messages.local import ListLocalServices, RegisterService
 from coordd.messages.query import Registered
 from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program
 from coordd.testing import Cluster, Server
+from coordd.testing.fixtures import _reset
 from coordd.testing.programs import LocalAgent
 from tests.support.launchers import command_launcher
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -24,17 +25,25 @@ pytestmark = pytest.mark.processes
 PROJECT = """
 import subprocess, sys
 from coordd.client import Client
+from coordd.messages.command import CreateSession, KvPut, LockAcquire
 from coordd.testing import Cluster
+
+def take_locks(client: Client) -> None:
+    client.write(CreateSession("holder", "", ttl_ms=600_000, lock_delay_ms=60_000, node_checks=()))
+    assert client.write(KvPut("leader", b"", acquire="holder")).ok
+    assert client.write(LockAcquire("job", "holder")).token
 
 def test_the_first_leaves_something(coordd_server: Cluster) -> None:
     with coordd_server.client(timeout=60) as client:
         client.kv_put("a", "b")
         client.create_session(ttl=60)
+        take_locks(client)
     coordd_server.servers[0].kill()
 
 def test_the_next_finds_nothing(coordd_server: Cluster) -> None:
     with coordd_server.client(timeout=60) as client:
         assert client.kv_list() == ()
+        take_locks(client)
 
 def test_programs_find_it(coordd_server: Cluster) -> None:
     code = "from coordd.client import Client; Client.from_environment(timeout=60).kv_put('from', 'outside')"
@@ -71,6 +80,37 @@ def test_agent_keeps_its_services_for_its_next_run(coordd_server: Cluster) -> No
             assert tuple(entry.service.id for entry in reply.value.services) == expected
             client.ask(request_types.request(RegisterService(ServiceDefinition("web", "web"))))
         assert not agent.running
+
+
+def test_agent_is_registered_and_starts_each_test_empty(coordd_server: Cluster) -> None:
+    for _ in range(2):
+        with _reset(coordd_server).agent("web2") as agent, Client(agent=str(agent.socket), timeout=TIMEOUT_S) as client:
+            assert client.write(CreateSession("of-node", "web2", lock_delay_ms=0))
+            reply = client.ask(request_types.request(ListLocalServices(with_owners=True)))
+            assert isinstance(reply, ReadResult)
+            assert reply.value == Registered(())
+            client.ask(request_types.request(RegisterService(ServiceDefinition("web", "web"))))
+
+
+def test_agent_ports_follow_a_replaced_table(coordd_server: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse_start(agent: LocalAgent) -> None:  # it would bind the default ports
+        raise ProcessError(f"{agent.dns_port} {agent.http_port}")
+
+    monkeypatch.setattr(LocalAgent, "start", refuse_start)
+    settings = {"dns": {"domain": "consul"}, "http": {"ui": True}}
+    with pytest.raises(ProcessError, match="8600 8500"), coordd_server.agent(settings=settings):
+        pass
+
+
+def test_reconnect_leaves_another_server_partitioned() -> None:
+    with closing(Cluster(servers=3)) as cluster:
+        first, second, _ = cluster.servers
+        first.partition()
+        second.partition()
+        first.reconnect()
+        assert not any(link.mended.is_set() for link in second.links)
+        second.reconnect()
+        assert all(link.mended.is_set() for link in first.links + second.links)
 
 
 @pytest.mark.extended
@@ -157,3 +197,15 @@ def test_launcher_replaces_the_default_command(tmp_path: Path) -> None:
     process.launcher = command_launcher(["echo", "launched"])
     process.start()
     assert (process.process.wait(TIMEOUT_S), process.log) == (0, "launched\n")
+
+
+def test_local_checks_are_selected_by_service_name_or_id(coordd_server: Cluster) -> None:
+    with coordd_server.agent() as agent:
+
+        def coordctl(*words: str) -> str:
+            command = [*program("coordctl"), "--agent", str(agent.socket), "--timeout", "60", *words]
+            return subprocess.check_output(command, env=coordd_server.environment, text=True)
+
+        coordctl("services", "register", "web", "--id", "web-1", "--ttl", "1h")
+        for service, count in ("web", 1), ("web-1", 1), ("db", 0):
+            assert coordctl("checks", "list", "--local", "--service", service).count("service:web-1") == count
