@@ -326,8 +326,11 @@ class CoreWithGroups:
             self._views.append((subscription, view))
 
     def _route_subscription(self, subscription: Subscription, now: float) -> None:
+        # A server answers `moved` to a paginated list that spans clusters, and would do so forever. With
+        # an index it is routed as a blocking query, which is refused. Only a redirect has refreshed the map.
+        read = Read(subscription.query, index=int(subscription in self._moving))
         try:
-            group = self._router.route(Read(subscription.query)).group
+            group = self._router.route(read).group
         except RequestError as error:
             self._moving.pop(subscription, None)
             self._views.append((subscription, error))
