@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from coordd.errors import CoorddError, InternalError, InvalidError, NoPathError, RequestError
+from coordd.errors import ConflictError, CoorddError, InternalError, InvalidError, NoPathError, RequestError
 from coordd.gateway import failover
 from coordd.gateway.addresses import AddressAnnouncer
 from coordd.gateway.local_server import LocalServer
@@ -31,6 +31,7 @@ from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
+from coordd.messages.query import KvList
 from coordd.messages.reasons import reply_of
 from coordd.transport.pipe import Pipe, wait_for_hangup
 
@@ -144,7 +145,11 @@ class Gateway:
     async def _forward(self, link: WanLink, body: Body, token: str, request: gateway.Forward) -> ReplyBody:
         budget = request.budget_ms / 1000
         if isinstance(body, Read) and (request.choice is not None or body.consistency == "stale"):
-            return await self._cache.read(link, body, token, budget, request.choice)
+            try:
+                return await self._cache.read(link, body, token, budget, request.choice)
+            except ConflictError:  # a list that spans Raft groups can be read, but not subscribed to
+                if not isinstance(body.query, KvList):
+                    raise
         return await link.forward(body, token, budget)
 
     def _report_links(self) -> None:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from coordd.access.builtin import ANONYMOUS
+from coordd.client.freshness import Freshness
 from coordd.errors import BusyError, CoorddError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Read, ReadResult, View
@@ -78,12 +79,22 @@ class _Entry:
         self.result: _Result | None = None
         self.known_at = 0.0
         """Unix time of a result loaded from the file; 0 once the remote side has responded."""
+        self.freshness = Freshness()
         self.error: CoorddError | None = None
         self.changed = asyncio.Event()
         """Set when the result or the error changes, and then replaced by a new event."""
         self.used_at = time.monotonic()
         self.link: WanLink | None = None
         self.task: asyncio.Task[None] | None = None
+
+    @property
+    def age(self) -> float:
+        """Return for how many seconds changes may be missing. A subscription can stall while the
+        link is up, for example if its keys are in a Raft group that is unreachable."""
+        if self.known_at:
+            return time.time() - self.known_at
+        stalled = self.freshness.age() if self.freshness.is_confirmed else 0.0
+        return max(stalled, self.link.silence if self.link is not None else 0.0)
 
     def wake(self) -> None:
         self.changed.set()
@@ -141,7 +152,7 @@ class StaleCache:
         for entry in list(self._entries.values()):
             if now - entry.used_at < _UNUSED_S:
                 break
-            if entry.link is not None and entry.link.up:
+            if entry.link is not None and entry.link.up and not entry.readers:
                 self._evict(entry)
 
     def save(self) -> None:
@@ -210,7 +221,9 @@ class StaleCache:
 
     async def _subscribe(self, entry: _Entry, link: WanLink, query: Query, token: str) -> None:
         try:
-            async with contextlib.aclosing(link.client.subscribe(query, token=token)) as views:
+            async with contextlib.aclosing(
+                link.client.subscribe(query, token=token, freshness=entry.freshness)
+            ) as views:
                 async for view in views:
                     self._store(entry, _result(view), is_empty=not any(msgspec.structs.astuple(view.value)))
                     entry.known_at = 0.0
@@ -236,17 +249,16 @@ def _read_result(entry: _Entry, result: _Result, link: WanLink, choice: Prepared
     value: Any = msgspec.Raw(result.value)
     if choice is not None:
         value = Health(select_instances(choice, _health.decode(result.value)))
-    age = time.time() - entry.known_at if entry.known_at else link.silence
+    age_ms = max(0, int(entry.age * 1000))
     return ReadResult(
-        result.changed, value, age_ms=max(0, int(age * 1000)), known_leader=link.up, filtered=result.filtered
+        result.changed, value, age_ms=age_ms, known_leader=link.up and not age_ms, filtered=result.filtered
     )
 
 
 def _as_saved(entry: _Entry) -> Saved | None:
     if entry.result is None:
         return None
-    known_at = entry.known_at or time.time() - (entry.link.silence if entry.link is not None else 0.0)
-    return Saved(entry.key, *entry.result, known_at)
+    return Saved(entry.key, *entry.result, entry.known_at or time.time() - entry.age)
 
 
 def _result(view: View) -> _Result:

@@ -16,7 +16,7 @@ from coordd.messages.client import Info, InfoRequest, Read, ReadResult
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.command import AclPutPolicy, AclPutToken, KvPut, Register, ServiceDefinition
 from coordd.messages.datacenter import Datacenters, DatacentersRequest
-from coordd.messages.query import Health, KvGet, KvPairs, ListTokens, ServiceHealth
+from coordd.messages.query import Health, Keys, KvGet, KvList, KvPairs, ListTokens, ServiceHealth
 from coordd.processes.children import program
 from coordd.testing import Cluster
 from tests.e2e.datacenters.support import child_pids, datacenter, get_remote, join, wait_for_remote
@@ -248,6 +248,28 @@ def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tu
         again = wait_for(lambda: health(here), "an answer after the restart")
         assert again.value == fresh.value
         assert again.age_ms > cached.age_ms
+
+
+def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tuple[Cluster, Cluster]) -> None:
+    dc1, dc2 = pair
+    with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
+
+        def listed() -> list[str]:
+            keys, after = list[str](), ""
+            while True:
+                read = request_types.read(KvList("", keys_only=True, after=after), consistency="stale")
+                page = request_types.expect(here.ask(request_types.forward_to_datacenter("dc2", read)).value, Keys)
+                keys += page.keys
+                if not (after := page.next):
+                    return keys
+
+        remote.kv_put("a", "1")
+        wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
+        assert listed() == ["a"]
+        run_coordctl(dc2, "group", "add", "metrics", "--prefix", "m/")
+        remote.kv_put("m/1", "1")
+        remote.kv_put("z", "1")
+        wait_for(lambda: listed() == ["a", "m/1", "z"], "the keys of both clusters")
 
 
 def test_template_keeps_the_last_remote_value_during_a_partition(pair: tuple[Cluster, Cluster], tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any, ClassVar
 
+from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
 from coordd.gateway.stale_cache import StaleCache
 from coordd.messages import gateway as g
@@ -32,7 +33,8 @@ class FakeLink:
         self.requests: list[tuple[Query, str]] = []
         self.views: list[asyncio.Queue[View | CoorddError]] = []
 
-    async def subscribe(self, query: Query, *, token: str) -> AsyncGenerator[View]:
+    async def subscribe(self, query: Query, *, token: str, freshness: Freshness | None = None) -> AsyncGenerator[View]:
+        self.freshness = freshness or Freshness()
         self.requests.append((query, token))
         queue: asyncio.Queue[View | CoorddError] = asyncio.Queue()
         self.views.append(queue)

@@ -44,7 +44,7 @@ class Remote(FakeLink):
         self.requests.append((query, token))
         return ReadResult(1, self.harness.value(query))
 
-    async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:
+    async def subscribe(self, query: Query, *, token: str, freshness: object) -> AsyncIterator[View]:
         yield View(1, 1, 0, (await self.forward(Read(query), token, 1)).value)
         await asyncio.Event().wait()
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from coordd.client import settings
 from coordd.errors import DeniedError, NoPathError
 from coordd.gateway import stale_cache as module
 from coordd.gateway.stale_cache import StaleCache
@@ -58,6 +59,29 @@ async def test_answer_reports_its_age_during_a_partition() -> None:
     assert (result.age_ms, result.known_leader) == (42_000, False)
     with pytest.raises(NoPathError):
         await read(cache, link, Read(KvGet("other"), "stale"))
+
+
+async def test_stalled_subscription_ages_although_the_link_is_up() -> None:
+    cache, link = StaleCache(None), FakeLink()
+    reading = asyncio.ensure_future(read(cache, link))
+    await link.send(view(5))
+    await reading
+    link.freshness.confirm(settings.clock() - 42, 3)
+    result = await read(cache, link)
+    assert (result.age_ms >= 42_000, result.known_leader) == (True, False)
+    link.freshness.confirm(settings.clock(), 3600)
+    result = await read(cache, link)
+    assert (result.age_ms, result.known_leader) == (0, True)
+
+
+async def test_result_does_not_expire_while_a_read_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_UNUSED_S", -1.0)
+    cache, link = StaleCache(None), FakeLink()
+    waiting = asyncio.ensure_future(read(cache, link, Read(KvGet("a"), "stale", index=5, wait_ms=9_000)))
+    await link.send(view(5))
+    cache.tick()
+    await link.send(view(6, b"2"))
+    assert value(await waiting) == b"2"
 
 
 async def test_blocking_read_reports_a_change_or_none() -> None:
