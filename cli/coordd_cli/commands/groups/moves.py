@@ -215,6 +215,9 @@ class Clusters:
 
     def _arrive(self, prefix: str, source: Side, target: Side) -> None:
         """Wait until the new owner has taken over and the previous owner has deleted its keys."""
+        copy = target.copy(prefix)
+        if (copy is None or copy.stopped) and not source.home(prefix).stage:  # no cluster serves the keys
+            target.write(FollowKeys(prefix, source.name, deletions=True))
         wait(self._call, lambda: _to_take(prefix, source, target))
         wait(self._call, lambda: _to_delete(prefix, source, target), _DELETION_S)
 

@@ -13,7 +13,8 @@ from coordd.messages.client import Body, Info, Read, ReadResult, ServerInfo, Ser
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import command_decoder
 from coordd.messages.datacenter import Elsewhere, RenewDatacenter, ServerElsewhere
-from coordd.messages.groups import AddGroup, BelongTo, EndMove
+from coordd.messages.groups import AddGroup, BelongTo, EndMove, MoveKeys
+from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopyKeys, FollowKeys, ListCopies, MirrorInfo, Mirrors
 from coordd.messages.two_phase import ResolveIntent
 from coordd.types import ServerId
@@ -163,6 +164,16 @@ def test_keys_of_a_session_stay_and_can_move_later() -> None:
     main.done(c.KvPut(f"{P}0", b"0", release="s1"))
     MOVES["metrics"](grouped.clusters())
     grouped.require("metrics")
+
+
+def test_move_resumes_if_the_mirror_was_removed_during_the_cutover(monkeypatch: pytest.MonkeyPatch) -> None:
+    grouped = GroupedCluster()
+    MOVES["metrics"](grouped.clusters())
+    grouped.states["metrics"].done(SetHistory())
+    grouped.states["metrics"].done(MoveKeys(P, "main"))
+    monkeypatch.setattr(moves, "wait", lambda call, missing, *_: any(not missing() for _ in range(100)))
+    MOVES["main"](grouped.clusters())
+    grouped.require("main")
 
 
 def test_group_is_not_addressed_as_the_root_cluster() -> None:
