@@ -462,6 +462,8 @@ def conflicts(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: 
         if bytes_left < 0 and page and page[-1].key != row.key:
             break
         page.append(row)
+    if len(page) < len(candidates):  # the next page begins after the last key, so that key must be complete
+        page = [row for row in page if row.key != candidates[len(page)].key] or page
     keys = (
         m.ConflictingKey(row.key, None if row.deleted else row.value, kv.unsigned(row.flags), row.modify_index)
         for row in page

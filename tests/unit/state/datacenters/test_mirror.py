@@ -504,6 +504,22 @@ def test_large_values_are_split_across_chunks(local: StateHarness, source: State
     assert (len(page.keys), page.more) == (2, True)
 
 
+def test_page_of_conflicts_has_all_conflicts_of_its_last_key(
+    local: StateHarness, source: StateHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirror, "_MAX_LISTED_CONFLICTS", 3)
+    for value in (b"first", b"second"):
+        for number in range(3):
+            local.done(c.KvPut(f"app/{number}", value))
+        local.done(FollowKeys(APP, "dc1"))
+        pull(local, source)
+        local.done(UnfollowKeys(APP))
+    pages = [local.get(Conflicts, ListAside(APP))]
+    while pages[-1].more:
+        pages.append(local.get(Conflicts, ListAside(APP, pages[-1].keys[-1].key)))
+    assert [conflict.value for page in pages for conflict in page.keys] == [b"first", b"second"] * 3
+
+
 def test_mirror_needs_read_permission_on_the_whole_prefix(source: StateHarness) -> None:
     assert source.machine.required(ReadCopy(APP, CopiedTo())) == (Permission("key", APP, "read", prefix=True),)
 
