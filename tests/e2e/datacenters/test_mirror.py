@@ -112,6 +112,8 @@ def test_former_source_becomes_read_only_after_a_promotion(pair: tuple[Cluster, 
             assert b"%d" % number == kept[f"app/{key}"] or str(number) == conflicts[f"app/{key}"]
         assert mirror_status(dc1)["datacenter"] == "dc2"
         assert mirror_status(dc2)["in_charge"]
+    assert "warning: if dc2 has promoted app/" in coordctl_output(dc1, "kv", "unfollow", "app/")
+    assert "warning" not in coordctl_output(dc2, "kv", "unfollow", "app/")
 
 
 def test_restore_at_the_source_deletes_mirrored_keys_only_after_confirmation(

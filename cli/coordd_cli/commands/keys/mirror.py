@@ -1,11 +1,12 @@
 """The `coordctl kv` commands for mirrors: prefixes that are replicated from another datacenter."""
 
 import time
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 
-from coordd.errors import ConflictError
+from coordd.errors import ConflictError, CoorddError
 from coordd.messages.command import Command, Done
 from coordd.messages.mirror import (
     ConflictingKey,
@@ -80,8 +81,17 @@ def promote(
 @command
 def unfollow(call: Call, prefix: Copied) -> None:
     """Stop mirroring a prefix. Its keys are kept, and become writable here."""
+    mirrors: tuple[MirrorInfo, ...] = ()
+    with suppress(CoorddError):  # only the warning needs it
+        mirrors = call.link.read(ListCopies(prefix), Mirrors).copies
     while not call.link.write(UnfollowKeys(prefix), Done).ok:
         pass
+    for mirror in mirrors:
+        if mirror.epoch and not mirror.in_charge:
+            call.render.note(
+                f"warning: if {mirror.datacenter} has promoted {prefix}, it will make these keys a mirror again,"
+                f" and replace writes to them. Unfollow the prefix in {mirror.datacenter}, and then here again"
+            )
     call.render.done(f"{prefix} is no longer mirrored", prefix=prefix)
 
 
