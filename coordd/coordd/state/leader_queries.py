@@ -195,6 +195,10 @@ class LeaderQueries:
         )
         return min((time for time in times if time is not None), default=None)
 
+    def last_delay_end(self) -> int:
+        """Return the state time at which the last delay of a lock or key ends, or 0."""
+        return locks.last_delay_end(self._rows)
+
     def lost_locks(self, among: Iterable[str]) -> tuple[LostLock, ...]:
         """Return the force-released locks of these sessions whose loss they have not yet
         acknowledged."""

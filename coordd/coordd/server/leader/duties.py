@@ -132,6 +132,8 @@ class LeaderDuties:
         """Term and clock of the last `NoteLeader` that this server has proposed."""
         self._renew_from: Index = 0
         """Index that must be applied before sessions are renewed again."""
+        self._has_unread_delays = False
+        """Whether a revocation or an earlier leader may have started delays that `_time` does not know."""
 
     def use(self, settings: ClientSettings) -> None:
         self._settings = settings
@@ -168,6 +170,7 @@ class LeaderDuties:
         if not self._term or not self._node.ready:
             return
         self._ticked_at = now
+        self._read_delays()
         self._sync_slow_changes(now)
         timed = (
             self._sessions.due(own_time),
@@ -220,6 +223,7 @@ class LeaderDuties:
         self._tokens_changed = True
         self._admission_due = self._admit
         self._renew_from = 0
+        self._has_unread_delays = True
         self._term = term  # Set last: if anything above fails, the next iteration retries it.
 
     def _first_admission(self) -> SetAutopilot | None:
@@ -263,6 +267,14 @@ class LeaderDuties:
             self._sessions.sync(self._node.machine.sessions_alive(unread), self._led_since, unread)
             for session in unread:
                 del self._unread_sessions[session]
+
+    def _read_delays(self) -> None:
+        """Keep the replicated time from running fast while a revoked holder may still be working. One
+        percent of a long TTL exceeds the margin by which a holder stops early."""
+        machine = self._node.machine
+        if self._has_unread_delays and self._time is not None and machine.applied >= self._renew_from:
+            self._time.steady_until = machine.last_delay_end()
+            self._has_unread_delays = machine.has_ending_sessions
 
     def _reread_nodes(self) -> None:
         machine = self._node.machine
@@ -476,3 +488,4 @@ class LeaderDuties:
         outcome is either among them or will never be in the log."""
         self._pending_revocations -= 1
         self._renew_from = self._node.raft.replica.log.last
+        self._has_unread_delays = True

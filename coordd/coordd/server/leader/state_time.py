@@ -28,6 +28,8 @@ class StateTime:
         # A new cluster begins with the wall clock of its first leader.
         self._last = applied + 1 if applied else int(wall * 1e9)
         self._since = since
+        self.steady_until = 0
+        """The time does not catch up before this time, because that would shorten a lock's delay."""
 
     def at(self, now: float, wall: float) -> int:
         """Return the time for a command that is proposed now."""
@@ -36,6 +38,8 @@ class StateTime:
         passed = int((now - self._since) * 1e9)
         self._since = now
         behind = int(wall * 1e9) - (self._last + passed)
+        if self._last < self.steady_until:
+            behind = min(behind, 0)
         maximum = int(passed * _SLEW)
         self._last += passed + max(-maximum, min(maximum, behind))
         return self._last

@@ -359,6 +359,15 @@ def next_due(rows: Rows) -> int | None:
     return min((time for time in (delay, deadline, lock_holders.next_due(rows)) if time), default=None)
 
 
+def last_delay_end(rows: Rows) -> int:
+    """Return when the last delay of a lock, slot or key is over, or 0."""
+    return max(
+        rows.locks.scalar("max(delayed_until)", "WHERE delayed_until > 0"),
+        rows.lock_grants.scalar("max(place_until)", "WHERE place_until > 0 AND place_until < ?", (NEVER,)),
+        rows.kv_delays.scalar("max(delayed_until)"),
+    )
+
+
 # --- granting ----------------------------------------------------------------------------------------------------------
 
 

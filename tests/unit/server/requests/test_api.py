@@ -684,6 +684,38 @@ def test_renewal_reports_a_forced_release(guarded: RequestHarness) -> None:
     assert guarded.request(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
 
 
+@pytest.mark.parametrize("has_new_leader", [False, True])
+@pytest.mark.parametrize("kind", ["exclusive", "shared", "key"])
+def test_forced_release_lasts_a_full_ttl_while_replicated_time_is_behind(
+    server: RequestHarness, kind: str, has_new_leader: bool
+) -> None:
+    """The time catches up at one percent, which exceeds the holder's margin if the TTL is long."""
+    support.upgrade(server)
+    server.wall += 3600
+    server.write_all(
+        c.CreateSession("old", "", ttl_ms=30_000, node_checks=()),
+        c.CreateSession("new", "", ttl_ms=600_000, node_checks=()),
+        c.KvPut("l", b"", acquire="old")
+        if kind == "key"
+        else c.AcquireLocks("old", (WantedLock("l", kind == "shared"),)),
+        c.ForceLockRelease("l", "it hangs", of_key=kind == "key"),
+    )
+    if has_new_leader:
+        server.depose()
+        server.become_leader()
+    server.advance(1.0)
+
+    def gain_s(seconds: float) -> float:
+        """Return by how much the replicated time outruns the monotonic clock in this period."""
+        start = server.duties.state_time(server.now, server.wall)
+        server.advance(seconds)
+        return (server.duties.state_time(server.now, server.wall) - start) / 1e9 - seconds
+
+    assert gain_s(27.0) == pytest.approx(0.0, abs=0.001)
+    server.advance(3.0)
+    assert gain_s(5.0) == pytest.approx(0.05, abs=0.001)
+
+
 def test_renewal_is_busy_during_a_forced_release(guarded: RequestHarness) -> None:
     """Waiters get the lock one TTL after the release was proposed, however long it takes to apply."""
     guarded.write_all(

@@ -358,6 +358,7 @@ LEADER: dict[str, Lookup] = {
     "proves_host": Lookup(lambda machine: machine.proves_host("node-7", ("a proof",))),
     "lives_for": Lookup(lambda machine: machine.lives_for("node-7", uuid(7), "run-7")),
     "lock_deadlines": Lookup(Machine.lock_deadlines),
+    "last_delay_end": Lookup(Machine.last_delay_end),
     "lost_locks": Lookup(lambda machine: machine.lost_locks(("session-7",))),
     "token_expiry": Lookup(Machine.token_expiry),
     "has_expired": Lookup(lambda machine: machine.has_expired("token-7", NOW)),

@@ -20,6 +20,7 @@ def test_waiter_gets_the_lock_after_the_holders_ttl(many: StateHarness, kind: st
     assert locks_of(many, "s1").lost == (LostLock("s1", "l", token, "it hangs"),)
     assert many.machine.lost_locks(["s1", "s2"]) == locks_of(many, "s1").lost
     assert "it hangs" in many.failed(lock_request("s1", kind), "lock-lost")
+    assert many.machine.last_delay_end() == many.time + 10 * 10**9
     many.tick(9)
     assert holders(many) == {}, "the TTL of its session is 10 s"
     many.tick(1)
