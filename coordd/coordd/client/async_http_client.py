@@ -135,7 +135,14 @@ class AsyncHttpClient(AsyncRequests):
         the agent. `freshness.age()` is the age of the last view. Raises: a permanent RequestError,
         or TransportError if the client was closed."""
         token = request_types.subscription_token(query, token, freshness)
-        state = BlockingQuery(query, settings.clock(), token=token, freshness=freshness, log=self._query_log)
+        state = BlockingQuery(
+            query,
+            settings.clock(),
+            token=token,
+            freshness=freshness,
+            log=self._query_log,
+            default_token=self._http.default_token,
+        )
         async with aclosing(views(self.ask, state)) as changed:
             async for view in changed:
                 yield view

@@ -267,7 +267,9 @@ class HttpClient(AnyClient):
         it is final. Each subscription has a thread and a connection of its own."""
         self._check_process()
         token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
-        state = BlockingQuery(query, settings.clock(), token=token, log=self._query_log.get())
+        state = BlockingQuery(
+            query, settings.clock(), token=token, log=self._query_log.get(), default_token=self._http.default_token
+        )
         cancellations = defaultdict(_Cancellation, {os.getpid(): _Cancellation()})
 
         def poll(read: ClientRequest[ReadResult]) -> ReadResult:

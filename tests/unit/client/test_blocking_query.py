@@ -8,6 +8,7 @@ from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.client import AsyncHttpClient, Client
 from coordd.client.connections.long_poll import LongPoll
@@ -86,6 +87,21 @@ def test_lagging_agent_does_not_replay_changes_after_an_equal_view(index: int, r
     assert sent(query, 102.0) == Read(KvGet("a"))
     view = query.received(ReadResult(index, B if resets else A), 102.0)
     assert view == (View(1, 40, 50, B, changed=40, reset=True) if resets else None)
+
+
+def test_result_is_read_again_with_a_new_token_until_that_succeeds() -> None:
+    token = "old"
+    query = BlockingQuery(KvGet("a"), 100.0, default_token=lambda: token)
+    query.request(100.0)
+    query.received(ReadResult(50, A, filtered=True), 100.0)
+    assert sent(query, 100.0).seen is not None
+    token = "new"
+    query.received(replace(unchanged(), filtered=True), 102.0)
+    assert sent(query, 102.0) == Read(KvGet("a"))
+    query.failed(NoLeaderError(), 103.0)
+    assert sent(query, 103.0) == Read(KvGet("a"))
+    assert query.received(ReadResult(40, B, filtered=True), 103.0) == View(1, 50, 50, B, True, 50)
+    assert sent(query, 103.0).seen is not None
 
 
 @pytest.mark.parametrize(("accepts_stale", "consistency"), [(True, "stale"), (False, "default")])

@@ -161,6 +161,10 @@ class HttpAgent:
         if auth or own_auth:
             self._headers["Authorization"] = f"Basic {base64.b64encode((auth or own_auth).encode()).decode()}"
 
+    def default_token(self) -> str:
+        """Return the token of requests that have none of their own."""
+        return self._token if self.rotation is None else self.rotation.token
+
     def encode(self, ask: ClientRequest[Any], timeout: float) -> tuple[dict[str, str], bytes]:
         """Return the headers and the body of a request. Raises: a RequestError if it can't be sent."""
         token = self._token if ask.token is None else ask.token

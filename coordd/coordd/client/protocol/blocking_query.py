@@ -24,6 +24,7 @@ The contract:
 """
 
 import threading
+from collections.abc import Callable
 
 import msgspec
 
@@ -224,11 +225,16 @@ class BlockingQuery(RepeatedRead):
         survives_cuts: bool = False,
         freshness: Freshness | None = None,
         log: QueryLog | None = None,
+        default_token: Callable[[], str] = lambda: "",
     ) -> None:
-        """Raises: InvalidError if the query can't be sent."""
+        """`default_token` returns the client's own token, which may change. Raises: InvalidError if
+        the query can't be sent."""
         super().__init__(now, wait_s=wait_s, survives_cuts=survives_cuts, freshness=freshness, log=log)
         self._query = request_types.require_readable(Read(query, consistency)).query
         self._token = token
+        self._default_token = default_token
+        self._sent_token = self._read_token = ""
+        """The token of the last request, and of the last whole result from a server."""
         self._consistency: Consistency = consistency
         self._accepts_stale = accepts_stale
         self._sent = Read(query)
@@ -246,6 +252,9 @@ class BlockingQuery(RepeatedRead):
     def request(self, now: float) -> ClientRequest[ReadResult]:
         """Return the next request."""
         query, consistency, wait_s = self._query, self._consistency, 0.0
+        self._sent_token = self._default_token() if self._token is None else self._token
+        if self._view is not None and self._sent_token != self._read_token:
+            self._must_read = True  # another token may see other rows at the same index
         if self._view is None and not self._must_read:
             consistency = "stale"
         elif self._view is not None and not self._must_read:
@@ -264,13 +273,15 @@ class BlockingQuery(RepeatedRead):
 
     def received(self, result: ReadResult, now: float) -> View | None:
         self._must_read, self._is_answered = False, True
+        if self._view is None:
+            self._read_token = self._sent_token
         if result.view is not None:
             return self._view_received(result, result.view, now)
         self._is_plain |= self._sent.seen is not None
         if self._sent.query is not self._query:
             self._index_received(result, now)
             return None
-        self._is_outdated = False
+        self._is_outdated, self._read_token = False, self._sent_token
         view = super().received(result, now)
         self._seen = SeenView(self.index, result.filtered, self._seen.cluster_id)
         return view
