@@ -305,6 +305,11 @@ class Client(AnyClient):
     def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed or the reply has the wrong type."""
+        if threading.current_thread() is self._thread:
+            raise TransportError(
+                "the client's own thread can't wait for a reply, as in a future's callback: "
+                "call `start`, or use another thread"
+            )
         # A signal handler may raise here at any moment. Inside the Python code of the future's
         # condition, that would leave its lock held and deadlock the client's thread.
         ended = threading.Lock()

@@ -73,6 +73,7 @@ TRANSFER_S = 8.0
 _LEAVE_S = 0.2
 _CONSISTENCIES: tuple[Consistency, ...] = get_args(Consistency)
 _queries: "msgspec.msgpack.Decoder[Query]" = msgspec.msgpack.Decoder(Query)
+_strings = msgspec.msgpack.Decoder(str)
 
 
 @dataclass(frozen=True)
@@ -97,7 +98,9 @@ class ClientRequest(Generic[T]):
 
     def __post_init__(self) -> None:
         if self.timeout is not None:
-            as_seconds("timeout", self.timeout)
+            object.__setattr__(self, "timeout", as_seconds("timeout", self.timeout))
+        if self.wait < 0:  # the request would be late before it is sent, and be hedged without end
+            object.__setattr__(self, "wait", 0.0)
 
     def total_timeout(self, default: float) -> float:
         """Return the seconds until the deadline, including `wait`. `default` is the client's timeout."""
@@ -273,6 +276,7 @@ def create_session(
 
 def renew_session(session: str, timeout: float | None = None) -> ClientRequest[float]:
     body = RenewSession(as_str("session", session))
+    require_decodable("session", body.session, _strings)
     return ClientRequest(body, lambda reply: expect(reply, Renewed).ttl_ms / 1000, timeout=timeout)
 
 

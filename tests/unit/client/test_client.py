@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from decimal import Decimal
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -675,3 +676,42 @@ def test_invalid_duration_is_refused_at_once(wrong: Any) -> None:
     if wrong is not None:
         with pytest.raises(InvalidError, match="seconds"):
             request_types.transact((), timeout=wrong)
+
+
+@pytest.mark.parametrize("wait", [-0.5, -1.0, -60.0])
+def test_negative_wait_counts_as_none(wait: float) -> None:
+    """A request is hedged after 1 s plus its wait. If that time had passed, the client would hedge forever."""
+    read = request_types.read(KvGet("k"), index=5, wait=wait)
+    relayed = request_types.relay(request_types.forward_to_datacenter("other", read).body, "", 10.0)
+    assert [(ask.wait, ask.total_timeout(10.0)) for ask in (read, relayed)] == [(0.0, 10.0)] * 2
+
+
+def test_timeout_may_be_a_decimal() -> None:
+    timeout: Any = Decimal(60)
+    assert request_types.read(KvGet("k"), timeout=timeout).total_timeout(10.0) == 60.0
+
+
+def test_session_that_cannot_be_encoded_fails_only_its_call() -> None:
+    with fake_server(pair_reader) as server, Client([server.target]) as client:
+        with pytest.raises(InvalidError, match="session"):
+            client.renew_session("\udc80")
+        assert client.kv_get("k") == PAIR
+
+
+def test_request_from_a_done_callback_fails_instead_of_deadlocking() -> None:
+    errors: list[TransportError] = []
+
+    def read_again(_: object) -> None:
+        try:
+            client.kv_get("k")
+        except TransportError as error:
+            errors.append(error)
+
+    with fake_server(pair_reader) as server:
+        client = Client([server.target])
+        resume = pause_thread(client)
+        client.start(request_types.read(KvGet("k"))).add_done_callback(read_again)
+        resume.set()
+        assert "own thread" in str(wait_for(lambda: errors)[0])
+        with client:
+            assert client.kv_get("k") == PAIR

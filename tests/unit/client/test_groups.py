@@ -387,6 +387,16 @@ def test_root_cluster_index_is_not_used_in_a_group(fixture: RoutingFixture) -> N
         assert (read.index, read.wait_ms) == (understood, 5 if understood else 0)
 
 
+def test_read_in_a_group_with_a_negative_wait_is_not_hedged_at_once(fixture: RoutingFixture) -> None:
+    fixture.move()
+    fixture.request(Read(KvGet(A)))
+    fixture.fault = lambda: "silence"
+    call = fixture.submit(Read(KvGet(A), index=INDEXES + 1, wait_ms=-1000))
+    attempt = fixture.core._routed[call].attempt
+    assert attempt is not None
+    assert attempt.late_at > fixture.now
+
+
 def test_write_sequenced_by_another_client_is_left_to_that_client(fixture: RoutingFixture) -> None:
     fixture.main.results[7] = {}
     fixture.move()

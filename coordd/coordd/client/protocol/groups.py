@@ -259,7 +259,7 @@ class CoreWithGroups:
     def _send(self, call: Call, routed: _RoutedCall, route: Route, now: float) -> None:
         core = self.root if route.group is None else self._core_of(route.group, now)
         body = route.body
-        patience = ATTEMPT_TIMEOUT_S + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
+        patience = ATTEMPT_TIMEOUT_S + (max(0, body.wait_ms) / 1000 if isinstance(body, Read) else 0.0)
         # A write for a group by name could not get a sequence number while it was wrapped.
         is_unwrapped = type(call.body) is Elsewhere and call.or_once and is_unnumbered_write(body)
         policy = Policy.NUMBER if is_unwrapped else call.policy
