@@ -217,6 +217,17 @@ class Cache:
         """Return whether the negative cache is full."""
         return len(self._absent) >= self._settings.max_absent
 
+    def is_loading(self, query: AnyQuery) -> bool:
+        """Return whether `wait_for` would wait for this query."""
+        pin = self._find(query)
+        return pin is None or not pin.settled.is_set()
+
+    def prefetch(self, queries: Iterable[AnyQuery]) -> None:
+        """Pin the views without waiting for them. The next `wait_for` or result enforces the limits."""
+        for query in queries:
+            if self._find(query) is None:
+                self._add(query)
+
     async def wait_for(self, queries: Iterable[AnyQuery]) -> None:
         pins = [self._find(query) or self._add(query) for query in queries]
         for pin in pins:

@@ -282,7 +282,9 @@ class Resolution:
         if not chosen and not lookup.datacenter:
             is_unknown = False
             for target in dict.fromkeys(target for instance in registered for target in instance.failover):
-                if instances := self._failover_instances(lookup, target):
+                with self.views.as_fallback():
+                    instances = self._failover_instances(lookup, target)
+                if instances:
                     return instances
                 is_unknown |= instances is None
             self._switch_datacenter("")
@@ -335,7 +337,8 @@ class Resolution:
         names = (local, *(name for name in joined if name != origin)) if origin else joined
         for name in failover_order(prepared.query, names):
             self._switch_datacenter(name if name in joined else "")
-            verdicts = self.views.verdicts(prepared, origin)
+            with self.views.as_fallback():
+                verdicts = self.views.verdicts(prepared, origin)
             if chosen := [instance for instance, reason in verdicts or () if not reason]:
                 return chosen
         self._switch_datacenter(origin)

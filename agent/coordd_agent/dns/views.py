@@ -9,7 +9,8 @@ outage, the overlay corrects a cached result, and this host's registrations stan
 one. Such a partial result proves nothing about other hosts.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -180,6 +181,16 @@ class Views:
     def reject_partial(self) -> None:
         """Count the partial results as missing, because they have no usable instance."""
         self.missing.update(self._partial)
+
+    @contextmanager
+    def as_fallback(self) -> Iterator[None]:
+        """Prefetch the views that the block misses, instead of adding them to `missing`, while a
+        preferred view is still loading. The answer may not need them, so it must not wait for them."""
+        preferred = set(self.missing)
+        yield
+        if any(self._source.is_loading(query) for query in preferred):
+            self._source.prefetch(self.missing - preferred)
+            self.missing = preferred
 
     def node(self, name: str) -> tuple[NodeView, ...] | None:
         query = self._in_datacenter(NodeCatalog(name))

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from coordd.messages.client import ReplyBody, Request
+from coordd.errors import DeniedError
+from coordd.messages.client import Error, ReplyBody, Request
 from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from tests.unit.agent.dns.prepared import READ_ALL, over_dns, over_http
@@ -57,6 +58,34 @@ async def test_datacenter_that_does_not_answer_is_skipped_but_proves_nothing(
     reply = await (await cluster.start_agent()).dns(name)
     answer = reply.header.rcode, sorted(str(rr.rdata) for rr in reply.rr)
     assert answer == ((0, ALL) if "dc2" in targets else (2, []))
+
+
+@pytest.mark.parametrize("name", ["web.service.coord", "main.query.coord"])
+async def test_answer_does_not_wait_for_a_later_datacenter(
+    cluster: UnitCluster, gateway: Gateway, start_cluster: StartCluster, name: str
+) -> None:
+    """A wait would use up `max_wait_ms`, so that the target of the CNAME could not be fetched."""
+    gateway.remotes["silent"] = silent = await start_cluster()
+    await silent.disconnect()
+    alias = ServiceDefinition("web", "web", (), "far.node.dc2.coord")
+    gateway.remotes["dc3"] = dc3 = await start_cluster()
+    dc3.state.done(Register("n3", "10.3.0.1", services=(alias,)))
+    register_failed(cluster, "dc3", "silent")
+    cluster.state.done(PutPreparedQuery("id", PreparedQuery("web", "main", datacenters=("dc3", "silent"))))
+    reply = await (await cluster.start_agent()).dns(name)
+    assert [str(rr.rdata) for rr in reply.rr] == ["far.node.dc2.coord.", "10.2.0.9"]
+
+
+async def test_first_answer_waits_for_the_next_datacenter_after_a_denial(
+    cluster: UnitCluster, gateway: Gateway, start_cluster: StartCluster
+) -> None:
+    def deny(request: Request, reply: ReplyBody) -> ReplyBody:
+        return Error(DeniedError.code, "permission denied")
+
+    gateway.remotes["closed"] = closed = await start_cluster()
+    closed.proxy.on_reply = deny
+    register_failed(cluster, "closed", "dc2")
+    assert sorted(await (await cluster.start_agent()).resolve("web.service.coord")) == ALL
 
 
 async def test_template_without_a_service_sends_no_local_token(cluster: UnitCluster, gateway: Gateway) -> None:
