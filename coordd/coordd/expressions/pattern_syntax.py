@@ -60,6 +60,9 @@ _ANCHORS = {"A": r"(?:\A)", "z": r"(?:\Z)", "Z": r"(?:\Z)", "b": r"(?a:\b)", "B"
 _METACHARACTERS = {".": ("s", r"[\s\S]", r"[^\n]"), "^": ("m", "(?m:^)", r"(?:\A)"), "$": ("m", "(?m:$)", r"(?:\Z)")}
 """For each metacharacter: the flag that affects it, and its translation with and without that
 flag."""
+_NO_FIRST_SET = "(?=.?)"
+"""`regex` skips ahead to a character that can begin a match, and folds all such characters if one part
+ignores case. That would undo `_folded`. It does not skip if a match can begin with this lookahead."""
 _CONTROLS = {"a": 7, "f": 12, "t": 9, "n": 10, "r": 13, "v": 11}
 
 _GROUP = re.compile(
@@ -151,7 +154,10 @@ class _Translation:
                 yield from self._quoted()
             else:
                 self._add(1)
-                yield self._part(char)
+                atom = self._part(char)
+                if self._has_complement and "i" in self._flags and atom.text.startswith("[^"):
+                    yield Part(Kind.OTHER, _NO_FIRST_SET)
+                yield atom
         if self._groups:
             raise _syntax_error("missing closing )", self._text)
 

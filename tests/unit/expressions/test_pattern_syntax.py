@@ -57,6 +57,7 @@ def test_negated_class_ignores_case_like_go(members: str) -> None:
         (r"(?i)\W+admin", ["db-admin"]),
         (r"(?i)\Wé", ["db-É"]),
         (r"\W(?i)é", ["db-É"]),
+        (r"(?i)^-?[^\W_]+$", ["Admin", "sysadmin", "admins"]),
     ],
 )
 def test_letter_is_no_separator_if_case_is_ignored(pattern: str, matching: list[str]) -> None:
