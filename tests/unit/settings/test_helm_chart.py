@@ -318,6 +318,12 @@ def test_all_servers_bootstrap_the_cluster(replicas: int, monkeypatch: pytest.Mo
     assert settings.expected_names == tuple(f"blue-{number}" for number in range(replicas))
 
 
+def test_null_removes_a_variable() -> None:
+    assert render(
+        "servers.env.COORDD_AUTO_BOOTSTRAP=null", "agents.env.COORDD_AGENT_LOG_FORMAT=null", "secrets.create=false"
+    ) == render("secrets.create=false")
+
+
 def test_options_reach_the_pods() -> None:
     text = "".join(
         render(

@@ -28,7 +28,11 @@ join = [{{ join ", " $hosts }}]
 {{/* The servers' variables, as JSON. An older image ignores an unknown variable, but refuses an unknown key in its file. */}}
 {{- define "coordd.serverVariables" -}}
 {{- $variables := dict -}}
-{{- $own := deepCopy (.Values.servers.env | default dict) -}}
+{{- $own := dict -}}
+{{- /* Helm removes a null value only if the chart has a default for it. */ -}}
+{{- range $name, $value := .Values.servers.env -}}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $own $name $value }}{{ end -}}
+{{- end -}}
 {{- if .Values.servers.upgradeHold -}}
 {{- $_ := set $variables "COORDD_UPGRADE_HOLD" true -}}
 {{- end -}}
