@@ -41,7 +41,7 @@ export class ApiError extends Error {
  */
 export async function request(path, options = {}, allowed = []) {
   const headers = token() ? { "X-Consul-Token": token() } : {};
-  const response = await fetch(`..${path}`, { ...options, headers, cache: "no-store", credentials: "omit" });
+  const response = await fetch(`..${path}`, { ...options, headers, cache: "no-store" });
   if (!response.ok && !allowed.includes(response.status)) throw new ApiError(response.status, (await response.text()).slice(0, 500));
   return response;
 }
@@ -70,7 +70,7 @@ const rest = (response) => Math.min(MAX_DELAY_MS, Math.max(MIN_INTERVAL_MS, Numb
 /**
  * Watch `path` with blocking queries until `signal` is aborted, and call `show` with each version (null for 404).
  * `report(path, error)` is called on failure, and `report(path, null)` when it works again. Any server may answer, so that the last known
- * state is shown while there is no leader. A hidden tab sends no requests: a browser has few
+ * state is shown while there is no leader. A hidden tab cancels its query and sends no more: a browser has few
  * connections for all its tabs.
  */
 export async function follow(path, show, report, signal) {
@@ -79,17 +79,24 @@ export async function follow(path, show, report, signal) {
   const mark = path.includes("?") ? "&" : "?";
   while (!signal.aborted) {
     await visible(signal);
+    if (signal.aborted) return;
+    const attempt = new AbortController();
+    const cancel = () => attempt.abort();
+    signal.addEventListener("abort", cancel, { signal: attempt.signal });
+    document.addEventListener("visibilitychange", cancel, { signal: attempt.signal });
     let response, body;
     try {
-      response = await request(`${path}${mark}stale${index ? `&index=${index}&wait=${WAIT}` : ""}`, { signal }, [404]);
+      response = await request(`${path}${mark}stale${index ? `&index=${index}&wait=${WAIT}` : ""}`, { signal: attempt.signal }, [404]);
       body = response.status === 404 ? null : await parse(response);
     } catch (error) {
-      if (signal.aborted) return;
+      if (attempt.signal.aborted) continue;
       report(path, error);
       index = 0;
       await sleep(backoff);
       backoff = Math.min(2 * backoff, MAX_DELAY_MS);
       continue;
+    } finally {
+      cancel(); // removes the listeners
     }
     const now = Number(response.headers.get("X-Consul-Index"));
     if (!index || now !== index) show(body);

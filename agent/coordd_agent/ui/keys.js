@@ -13,8 +13,9 @@ import { deletedKeys, versions } from "./versions.js";
 const FIRST_KEYS = 100;
 const [MIN_ROWS, MAX_ROWS] = [6, 16]; // a short value leaves room for its versions
 const TYPING_MS = 200;
+const CHANGED = "This key changed while you were editing. Compare before you save.";
 
-/** Unsaved edits by key, so that they survive a switch to another view. */
+/** Unsaved edits by key, each with the value that it began with, so that they survive a switch to another view. */
 const drafts = new Map();
 addEventListener("beforeunload", (event) => drafts.size && event.preventDefault());
 
@@ -151,7 +152,7 @@ function edit(main, key, report, signal) {
   function keep() {
     area.rows = Math.min(MAX_ROWS, Math.max(area.rows, area.value.split("\n", MAX_ROWS).length + 1, Math.ceil(area.value.length / 80)));
     if (area.value === known) drafts.delete(key);
-    else drafts.set(key, area.value);
+    else drafts.set(key, { draft: area.value, base: drafts.get(key)?.base ?? known });
   }
 
   function take(found) {
@@ -172,10 +173,11 @@ function edit(main, key, report, signal) {
     }
     const shown = withEnds(value, "\n");
     if (first && drafts.has(key)) {
-      area.value = drafts.get(key);
-      note.textContent = "Restored your unsaved draft.";
+      const { draft, base } = drafts.get(key);
+      area.value = draft;
+      note.textContent = `Restored your unsaved draft. ${shown === base ? "" : CHANGED}`;
     } else if (area.value === known) area.value = shown;
-    else if (shown !== known) note.textContent = "This key changed while you were editing. Compare before you save.";
+    else if (shown !== known) note.textContent = CHANGED;
     known = shown;
     keep();
   }
@@ -192,8 +194,14 @@ function edit(main, key, report, signal) {
     const index = stored?.ModifyIndex ?? 0;
     const opener = method === "PUT" ? save : remove;
     const close = () => (changes.replaceChildren(), opener.focus());
+    const previewed = area.value;
     const act = async () => {
       close();
+      if (method === "PUT" && area.value !== previewed) {
+        compare();
+        note.textContent = "Not saved: you edited the value after comparing. Check the new changes.";
+        return;
+      }
       try {
         const flags = method === "PUT" && stored?.Flags ? `&flags=${stored.Flags}` : "";
         const answer = await request(`${path}&cas=${index}${flags}`, { method, body: method === "PUT" ? body : undefined });

@@ -15,7 +15,7 @@ from selenium.webdriver.remote.webelement import WebElement
 
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, retry_stale
-from tests.support.nginx import proxy
+from tests.support.nginx import proxy, serving
 from tests.support.shells import ODD_NAMES, operands, pasted
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -82,6 +82,48 @@ def test_ui_works_below_a_proxy_path(page: Page, cluster: DevCluster, tmp_path: 
         below.wait_for_text("Saved.")
 
 
+@pytest.mark.needs("nginx")
+def test_ui_works_behind_a_proxy_that_requires_a_login(page: Page, cluster: DevCluster, tmp_path: Path) -> None:
+    locations = f"""
+        proxy_set_header Host $http_host;
+        location = /login {{ add_header Set-Cookie "user=ann"; return 302 /ui/; }}
+        location / {{ if ($cookie_user != ann) {{ return 401; }} proxy_pass {cluster.page.removesuffix("/ui/")}; }}"""
+    with serving(tmp_path, locations) as url:
+        page.driver.get(f"{url}/login")
+        wait_for(lambda: "web" in page.text() or page.text("#state"), "the services or an error")
+        assert page.text("#state") == ""
+
+
+def test_hidden_tab_frees_its_connections(page: Page) -> None:
+    """A browser has six connections to a host for all tabs, so a few blocking queries would stall every request."""
+    page.open("services")
+    page.wait_for_text("web")
+    page.driver.execute_script(
+        """const send = fetch;
+        window.blocking = 0;
+        fetch = (path, options) => {
+          if (!path.includes("&wait=")) return send(path, options);
+          blocking += 1;
+          return send(path.replace(/wait=\\w+/, "wait=10m"), options).finally(() => (blocking -= 1));
+        };
+        new BroadcastChannel("question").onmessage = () => new BroadcastChannel("answer").postMessage(blocking);"""
+    )
+    page.go("nodes")
+    wait_for(lambda: page.driver.execute_script("return blocking") == 3, "the blocking queries")
+    first = page.driver.current_window_handle
+    page.driver.switch_to.new_window("tab")
+    try:
+        page.open("search")
+        count = """new BroadcastChannel("answer").onmessage = ({ data }) => arguments[0](data);
+            new BroadcastChannel("question").postMessage("");"""
+        wait_for(lambda: page.driver.execute_async_script(count) == 0, "the hidden tab to cancel its queries")
+    finally:
+        page.driver.close()
+        page.driver.switch_to.window(first)
+    wait_for(lambda: page.driver.execute_script("return blocking") == 3, "the queries to resume")
+    assert page.text("#state") == ""
+
+
 def test_changes_appear_without_a_reload(page: Page, cluster: DevCluster) -> None:
     page.open("services")
     page.wait_for_text("web")
@@ -144,6 +186,34 @@ def test_unsaved_draft_survives_navigation(page: Page) -> None:
     area = page.driver.find_element(By.TAG_NAME, "textarea")
     assert area.get_property("value") == "half a thought"
     area.clear()
+
+
+def test_restored_draft_warns_of_a_concurrent_change(page: Page, cluster: DevCluster) -> None:
+    cluster.coordctl("kv", "put", "config/draft", "old")
+    page.open("keys/config/draft")
+    page.wait_for_text("Changed at index")
+    page.driver.find_element(By.TAG_NAME, "textarea").send_keys(" mine")
+    page.go("services")
+    page.wait_for_text("web")
+    cluster.coordctl("kv", "put", "config/draft", "theirs")
+    page.go("keys/config/draft")
+    page.wait_for_text("Restored your unsaved draft")
+    assert "This key changed while you were editing" in page.text()
+
+
+def test_input_after_the_preview_is_not_lost(page: Page, cluster: DevCluster) -> None:
+    page.open("keys/config/typo")
+    page.wait_for_text("There is no such key")
+    area = page.driver.find_element(By.TAG_NAME, "textarea")
+    area.send_keys("port = 80")
+    page.click("Compare and save…")
+    area.send_keys("80")
+    page.click("Save it")
+    wait_for(lambda: "Saved." in page.text() or "8080" in page.text(".difference"), "a result")
+    assert "Saved." not in page.text()
+    page.click("Save it")
+    page.wait_for_text("Saved.")
+    assert cluster.coordctl("kv", "get", "config/typo").strip() == "port = 8080"
 
 
 def test_edit_preserves_line_endings(page: Page, cluster: DevCluster) -> None:
