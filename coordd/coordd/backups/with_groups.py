@@ -9,7 +9,8 @@ and send their requests through an `Ask` function.
   are staged first. Commits across groups are then paused while the clusters switch to them.
 
 A backup therefore stays usable after keys have moved, and a new cluster without groups receives all
-keys. A group that has no key in the backup is left unchanged.
+keys. A group that has no key in the backup is left unchanged. The keys that a partial backup lacks
+keep their current values, whichever cluster owns them now.
 """
 
 import shutil
@@ -17,7 +18,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple, Protocol, TypeVar
 
@@ -375,8 +376,8 @@ def restore(ask: Ask, backup: Backup) -> tuple[Index, list[str]]:
     _require_matching_cluster(meta, shards, own)
     if shards.moving:
         raise ConflictError(f"the keys below {shards.moving} are being moved to another cluster: try again")
-    chunks = _chunks(backup, "", shards) if backup.groups or shards.with_keys else backup.first.chunks()
-    finish_root = _follow(ask, None, archives.stage(meta.info, chunks))
+    chunks = _chunks(backup, "", shards) if meta.groups or shards.with_keys else backup.first.chunks()
+    finish_root = _follow(ask, None, archives.stage(meta.info, chain(chunks, _kept_keys(ask, backup, "", shards))))
     staged: list[tuple[GroupInfo | None, FinishRestore]] = [(None, finish_root)]
     unchanged = []
     try:
@@ -387,7 +388,9 @@ def restore(ask: Ask, backup: Backup) -> tuple[Index, list[str]]:
             if (content := _content_of(backup, group.name, shards)) is None:
                 unchanged.append(group.name)
             else:
-                staged.insert(0, (group, _follow(ask, group, archives.stage(*content))))
+                info, chunks = content
+                chunks = chain(chunks, _kept_keys(ask, backup, group.name, shards))
+                staged.insert(0, (group, _follow(ask, group, archives.stage(info, chunks))))
         if meta.cluster_id not in ("", own.cluster_id):
             _import_timeline(ask, backup.first)
         return _switch(ask, staged, shards), unchanged
@@ -458,6 +461,27 @@ def _chunks(backup: Backup, target: str, shards: ShardMap) -> Iterator[bytes]:
             return then(key) == source and present(key) == target
 
         yield from archive.chunks_with(belongs, others=source == target)
+
+
+def _kept_keys(ask: Ask, backup: Backup, target: str, shards: ShardMap) -> Iterator[bytes]:
+    """Return chunks with one cluster's current keys under the prefixes that a partial backup lacks.
+    A restore replaces all keys of a cluster, so it would otherwise delete them."""
+    missing = tuple(prefix for group in backup.first.meta.groups for prefix in group.prefixes if backup.missing(prefix))
+    present = owners(shards.with_keys)
+    moved = (prefix for group in shards.with_keys for prefix in group.prefixes if prefix.startswith(missing))
+    if target not in map(present, chain(missing, moved)):
+        return iter(())
+
+    def read_current() -> Iterator[bytes]:
+        with synced_file.temporary() as spool:
+            download = _Download(ask, shards.groups.get(target), SaveRequest(), spool)
+            while download.advance():
+                pass
+            current = download.writer.unpacked(download.info)
+            yield from current.chunks_with(lambda key: key.startswith(missing) and present(key) == target, others=False)
+
+    chunks = read_current()
+    return chain(list(islice(chunks, 1)), chunks)  # download now, because the leader clears an idle upload
 
 
 def _require_matching_cluster(meta: Meta, shards: ShardMap, own: Servers) -> None:

@@ -180,3 +180,13 @@ def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
         assert run("kv", "get", "m/a").strip() == "1"
         run("backup", "save", "--keep", "1", directory)
         assert [file.suffix for file in directory.iterdir()] == [".snap"]
+
+        run("kv", "put", "n/a", "1")
+        save_without_the_group(nightly)
+        for change in (("move", "n/", "--to", "g"), ("merge", "g")):  # the owner of m/ is restored too
+            run("group", *change)
+            for key in ("m/a", "n/a", "n/new"):
+                run("kv", "put", key, change[0])
+            run("backup", "restore", incomplete)
+            keys = {row["key"]: row["value"] for row in json.loads(run("kv", "list", "-o", "json"))}
+            assert keys == {"app/a": "1", "m/a": change[0], "n/a": "1"}
