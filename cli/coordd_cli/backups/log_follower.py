@@ -15,7 +15,7 @@ from coordd.backups.archive_file import meta_of
 from coordd.backups.log_file import BackupLog, Start, log_of
 from coordd.client.procedures import archives
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
-from coordd.messages.groups import GroupInfo
+from coordd.messages.groups import AddGroup, GroupInfo
 from coordd.processes.file_access import exists
 from coordd.types import Index
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_in
@@ -253,8 +253,10 @@ class Followers:
         poll."""
         try:
             shard_map = places(self._link)
-            if shard_map is None:
-                return _BETWEEN_S
+            if shard_map is None:  # a timeout, or servers that are too old to answer
+                metas = (group_in(backup, "") for backup in kept_in(self._directory))
+                supports_groups = any(meta and meta.feature_level >= AddGroup.introduced for meta in metas)
+                return _RETRY_S if supports_groups else _BETWEEN_S
             wanted = {group.cluster_id: shard_map.groups[group.name] for group in shard_map.with_keys}
             for ended in self._groups.keys() - wanted.keys():
                 self._groups.pop(ended).link.close()

@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from coordd.backups.log_file import BackupLog, Start, cluster_in, log_of, read_e
 from coordd.messages.archive import FollowLog
 from coordd.messages.client import Error
 from coordd.messages.command import KvPut
+from coordd_cli.backups import log_follower
 from coordd_cli.backups.files import kept_in
 from tests.support.moments import time_between_writes
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -247,3 +249,17 @@ def test_two_clusters_in_one_directory_keep_separate_backups(
 def owner(backup: Path) -> str:
     with backup.open("rb") as file:
         return read_meta(file).cluster_id
+
+
+def test_groups_are_polled_again_soon_after_a_timeout(cli: Cli, tmp_path: Path) -> None:
+    cli("backup", "save", "--keep", "1", str(tmp_path))
+    with (
+        mock.patch.object(log_follower, "LogFollower"),
+        mock.patch.object(log_follower, "places", return_value=None) as fetch_shard_map,
+        mock.patch.object(log_follower, "time") as clock,
+    ):
+        followers = log_follower.Followers(mock.Mock(), tmp_path, mock.Mock())
+        for now in (0.0, 60.0):
+            clock.monotonic.return_value = now
+            followers.run_once()
+    assert fetch_shard_map.call_count == 2
