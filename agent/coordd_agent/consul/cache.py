@@ -5,6 +5,7 @@ coordinates. It is a hit only if all of them are, and it is as old as the oldest
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 
 from coordd.messages.client import ReadResult
@@ -16,6 +17,8 @@ from coordd_agent.requests.dispatch import Cached
 
 _REVALIDATION_SHARE = 0.5
 """The share of a request's remaining time that a revalidation gets if `stale-if-error` applies."""
+_CATCH_UP_S = 0.5
+"""Timeout for a read that only `min_index` requires. Hung servers delay a response by this much."""
 
 Fetch = Callable[[], Awaitable[ReadResult]]
 """Reads a query from the servers."""
@@ -38,8 +41,10 @@ class CachedReads:
         """Return the cached result, or the result of `fetch` if `Cache-Control` or `min_index` requires
         a newer one. Raises: CoorddError."""
         is_required = self._control.requires_revalidation(cached.age_s)
-        if is_required or (cached.result.index < self.min_index and not isinstance(query, ListCoordinates)):
-            if not is_required or self._control.allows_stale(cached.age_s):
+        if is_required or (self._may_lag(cached) and not isinstance(query, ListCoordinates)):
+            if not is_required:
+                result = await self._try_fetch(cached, fetch, min(_CATCH_UP_S, budget_s))
+            elif self._control.allows_stale(cached.age_s):
                 result = await self._try_fetch(cached, fetch, budget_s * _REVALIDATION_SHARE)
             else:
                 result = await fetch()
@@ -47,6 +52,14 @@ class CachedReads:
                 cached = Cached(result, False, result.age_ms / 1000)
         self.record(query, cached)
         return cached.result
+
+    def _may_lag(self, cached: Cached) -> bool:
+        """Return whether a view may lack the change of `min_index`. It can't if a server has confirmed
+        the view since that change arrived in another one."""
+        if cached.result.index >= self.min_index:
+            return False
+        arrivals = (read.received_at for read in self._reads.values() if read.result.index >= self.min_index)
+        return cached.current_at <= min(arrivals, default=math.inf)
 
     async def _try_fetch(self, cached: Cached, fetch: Fetch, timeout_s: float) -> ReadResult | None:
         """Return None after a transient error, or at once if the cluster is known to be unavailable."""

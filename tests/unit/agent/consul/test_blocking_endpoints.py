@@ -12,6 +12,7 @@ from coordd.messages import levels
 from coordd.messages.query import ListChecks, ListNodes, ServiceHealth
 from coordd.state.machine import Machine
 from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.routes import ENDPOINTS, Routes
 from tests.support.state.empty import open_state
 from tests.unit.agent.consul.served import ConsulApi, Response
@@ -274,3 +275,24 @@ async def test_cached_response_has_the_change_of_its_index_if_one_view_is_late(
     woken, expected = await (waiter or consul.get(blocking)), await consul.get(target)
     assert expected.json
     assert (woken.index, woken.json) == (expected.index, expected.json)
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(("quiet_s", "max_delay_s"), [(0.1, 0.6), (5, 0.01)])
+@pytest.mark.parametrize("target", ["/v1/health/state/any?", "/v1/health/node/n1?", f"/v1/catalog/services?{PROD}&"])
+async def test_cached_read_with_an_old_index_waits_for_hung_servers_only_briefly_after_a_change(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str, quiet_s: float, max_delay_s: float
+) -> None:
+    async def register(name: str) -> None:
+        node = {"Node": "n1", "Address": "10.0.0.2", "Service": {"Service": name}, "Check": {"Name": name}}
+        assert (await consul.put("/v1/catalog/register", node)).json is True
+
+    for name in ("web", "db"):
+        await register(name)
+        await asyncio.sleep(0.1)
+        before = await consul.get(f"{target}cached")
+    await asyncio.sleep(quiet_s)
+    monkeypatch.setattr(Caller, "ask", lambda *_: asyncio.Future())
+    async with asyncio.timeout(max_delay_s):  # in virtual time
+        after = await consul.get(f"{target}cached&index=1")
+    assert (after.index, after.json) == (before.index, before.json)
