@@ -87,17 +87,18 @@ def held_keys(old: OldState) -> Iterator[Loss]:
     """Yield the keys that a session holds. They are imported without it."""
     for key, session_id in old.held_keys.items():
         name = key.encode(errors="surrogateescape").decode(errors="replace")
-        delete = shell_command("coordctl kv delete {}", name)
+        # A later deletion would take the lock from its new holder.
+        delete = "before a program locks it in coordd, run: " + shell_command("coordctl kv delete {}", name)
         if (session := old.sessions.get(session_id)) is None:
             reason = (
                 "it is unlocked here, and its session has expired or the token lacks session:read: stop its holder,"
-                f" and if Consul then deletes the key, run: {delete}"
+                f" and if Consul then deletes the key, {delete}"
             )
             yield Loss("locked keys", name, reason)
             continue
         holder = f"its holder on {session['Node']}"
         if session.get("Behavior") == "delete":
-            reason = f"Consul deletes it with its session, but here it stays: stop {holder}, then run: {delete}"
+            reason = f"Consul deletes it with its session, but here it stays: stop {holder}, and {delete}"
             yield Loss("ephemeral keys", name, reason)
         else:
             yield Loss("locked keys", name, f"it is unlocked here: stop {holder} before a program locks it in coordd")
