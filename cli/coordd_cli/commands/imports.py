@@ -115,6 +115,11 @@ def _existing(file: Path) -> dict[str, Any] | None:
 def _state_warnings(old: "OldState", agent: dict[str, Any] | None) -> Iterator[str]:
     if old.has_acl and not old.acl_default:
         yield "Consul's default policy is unknown, as with any snapshot, so it is not imported; coordd's default is deny"
+    if old.has_hidden_acl:
+        yield (
+            "this Consul client has ACLs disabled, but its servers enforce ACLs: no policy or token was read, keys may be"
+            " missing, and the import does not enable access control; import the state from a Consul server"
+        )
     if agent is not None:
         yield from _datacenter_warning(old, agent)
 
@@ -135,8 +140,8 @@ _ALL_SOURCES = "pass every path that `systemctl cat consul` shows, and a file wi
 def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     from coordd_cli.connect import tls_of
     from coordd_cli.consul.snapshot_file import from_file
-    from coordd_cli.consul.source_permissions import OldPermissions
-    from coordd_cli.consul.source_state import from_http
+    from coordd_cli.consul.source_permissions import OldPermissions, with_acl_of_servers
+    from coordd_cli.consul.source_state import from_http, probe_servers
 
     if is_file(Path(source)):
         with progress.phase("reading Consul's snapshot"):
@@ -145,7 +150,8 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
         raise UsageError(f"--from {source}: there is no such file")
     secret = _secret(token_file)
     with progress.phase("reading Consul's state"):
-        old = from_http(source, secret, tls_of(call.settings))
+        tls = tls_of(call.settings)
+        old = with_acl_of_servers(from_http(source, secret, tls), lambda token: probe_servers(source, token, tls))
     if old.has_acl and not OldPermissions(old).sees_all(secret):
         raise DeniedError("Consul hides data that this token can't read: use a management token")
     return old

@@ -1,7 +1,9 @@
-"""Find out what the tokens of the old Consul cluster may do. Pure."""
+"""Find out what the tokens of the old Consul cluster may do."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Literal
 
 from coordd.access.authorizer import Authorizer
@@ -10,7 +12,7 @@ from coordd.access.consul_rules import rules_of
 from coordd.access.rules import parse_rules
 from coordd.errors import InvalidError
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
-from coordd_cli.consul.source_state import Document, OldState
+from coordd_cli.consul.source_state import HIDDEN, Document, OldState
 
 
 class OldPermissions:
@@ -88,6 +90,26 @@ class OldPermissions:
         first = [self._tokens[secret]] if secret in self._tokens else []
         lasting = (token for token in (*first, *self._state.tokens) if not token.get("ExpirationTime"))
         return next((token for token in lasting if self.authorizer(token).allows("acl", "", "write")), None)
+
+
+def with_acl_of_servers(state: OldState, probe: Callable[[str], str]) -> OldState:
+    """Return the state with the servers' ACL settings in place of a Consul client's own. A client
+    that lacks `acl.default_policy` reports "allow", even if its servers deny. `probe` is
+    `probe_servers` for a secret."""
+    if not state.is_from_client:
+        return state
+    if not state.has_acl:
+        return replace(state, has_hidden_acl="ACL not found" in probe(str(uuid.uuid4())))
+    if state.acl_default != "allow":
+        return state
+    allowing, denying = OldPermissions(state), OldPermissions(replace(state, acl_default="deny"))
+    for token in sorted(state.tokens, key=lambda token: token["SecretID"] != ANONYMOUS):
+        if token["SecretID"] == HIDDEN or token.get("Rules") or token.get("Type") == "management":
+            continue  # its secret or its permissions are not known here
+        if len({each.authorizer(token).allows("operator", "", "read") for each in (allowing, denying)}) > 1:
+            error = probe(token["SecretID"])  # only the default policy decides for this token
+            return replace(state, acl_default="deny" if "Permission denied" in error else "" if error else "allow")
+    return replace(state, acl_default="")
 
 
 def _rules(policy: Document) -> str:

@@ -62,6 +62,10 @@ class OldState:
     has_key_list_policy: bool = False
     autopilot: Document | None = field(default_factory=dict, compare=False)
     """Autopilot's settings, or None if they can't be read."""
+    is_from_client: bool = field(default=False, compare=False)
+    """Whether a Consul client was read. Its ACL settings may differ from those of the servers."""
+    has_hidden_acl: bool = False
+    """Whether the servers enforce ACLs, which that client has disabled and therefore does not list."""
 
     def add_key(self, key: Key, record: Document) -> None:
         self.keys.append(key)
@@ -128,9 +132,20 @@ def from_http(address: str, token: str, tls: Tls) -> OldState:
             raise TransportError(f"unexpected response from {address} ({error!r:.200}): is it Consul?") from error
 
 
+def probe_servers(address: str, token: str, tls: Tls) -> str:
+    """Send a request that only the servers authorize, and that needs `operator:read`. Return its
+    error message, or "" if it succeeds."""
+    with closing(_Consul(address, token, tls)) as consul:
+        try:
+            consul.get("operator/raft/configuration", absent=())
+        except CoorddError as error:
+            return str(error)
+    return ""
+
+
 def _read(consul: _Consul) -> OldState:
     about = consul.get("agent/self")
-    state = OldState(str(about["Config"]["Datacenter"]))
+    state = OldState(str(about["Config"]["Datacenter"]), is_from_client=about["Config"].get("Server") is False)
     for pair in consul.get("kv/?recurse") or []:
         state.add_key(Key(_key_name(consul, pair), base64.b64decode(pair["Value"] or ""), pair["Flags"]), pair)
     without_acl = () if _deep(about, "DebugConfig", "ACLsEnabled") else (_NO_ACL, _NOT_FOUND)

@@ -139,10 +139,18 @@ def _transfer(
             yield Change("tokens", "default policy", "refused", reason=reason)
         elif old.acl_default == "allow" and not dry_run:
             link.write(AclConfigure("allow"), Done)
+        elif old.acl_default == "deny" and _allows_by_default(link):
+            reason = 'it is "deny" in Consul, but stays "allow" here: run `coordctl acl default deny`'
+            yield Change("tokens", "default policy", "refused", reason=reason)
         if extra is not None:
             extra += _only_here(link, old, present)
     finally:
         link.close()
+
+
+def _allows_by_default(link: Link) -> bool:
+    rules = link.read(ResolveToken(), TokenRules)
+    return rules.enabled and rules.default == "allow"
 
 
 def _only_here(link: Link, old: OldState, present: Present) -> list[Loss]:

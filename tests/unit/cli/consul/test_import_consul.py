@@ -543,6 +543,8 @@ def test_default_policy_allows_only_after_the_anonymous_token_has_its_policies(
     assert any(change.name == "default policy" for change in list(outcomes)) != is_open
     assert cli.run("kv", "put", "secret", "x").returncode != 0
     assert (cli.run("kv", "put", "other", "x").returncode == 0) == is_open
+    old.acl_default = "deny"
+    assert any(change.name == "default policy" for change in transfer(old, resolved, "", dry_run=False)) == is_open
 
 
 def test_legacy_token_is_not_imported_without_its_rules_if_the_default_allows() -> None:

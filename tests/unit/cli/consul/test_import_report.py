@@ -16,7 +16,7 @@ from coordd_cli.consul.source_state import Key
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import resolve
 from tests.unit.cli.consul.consul_settings import PAGE
-from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, consul
+from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, WITHOUT_ACL, consul
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 
 _SECTION = (
@@ -186,7 +186,7 @@ def test_key_of_a_hidden_session_may_be_ephemeral(server: SmallCluster, environm
         rows = report_of(environment, *server.option, "--from", address, "--dry-run")["held_keys"]
     (reason,) = (row["reason"] for row in rows if row["name"] == "workers/1")
     assert "session:read" in reason
-    assert reason.endswith("coordctl kv delete workers/1")
+    assert reason.endswith("before a program locks it in coordd, run: coordctl kv delete workers/1")
 
 
 @pytest.mark.processes
@@ -292,3 +292,46 @@ def test_setting_is_not_reported_as_written_to_a_file_that_is_left_alone(
         (tmp_path / "a.json").write_text(json.dumps({"node_name": "h1", "datacenter": datacenter}))
         rows = report_of(environment, tmp_path, "--out", tmp_path / "out", "--server", SERVER)["settings"]
         assert [row["setting"] for row in rows if row["part"] == MISSING] == ["datacenter"] * (datacenter == "west")
+
+
+PROBE = "operator/raft/configuration"
+
+
+def through_client(responses: dict[str, Any], has_acl: bool, probe: tuple[int, Any]) -> dict[str, Any]:
+    """Return the responses of a Consul client that lacks `acl.default_policy`, which means "allow"."""
+    about = {
+        "Config": {"Datacenter": "dc1", "Server": False},
+        "DebugConfig": {"ACLsEnabled": has_acl, "ACLDefaultPolicy": "allow"},
+    }
+    return responses | {"agent/self": (200, about), PROBE: probe}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("probe", "is_open", "is_unknown"),
+    [
+        ((200, {}), True, False),
+        ((403, "rpc error making call: Permission denied"), False, False),
+        ((403, "Endpoint is blocked by agent configuration"), False, True),
+    ],
+)
+def test_default_policy_is_that_of_the_servers_and_not_of_a_consul_client(
+    server: SmallCluster, environment: dict[str, str], probe: tuple[int, Any], is_open: bool, is_unknown: bool
+) -> None:
+    (secret,) = (
+        body["SecretID"] for path, (_, body) in WITH_ACL.items() if "/token/" in path and "Master" in str(body)
+    )
+    with consul(through_client(WITH_ACL, True, probe)) as address:
+        report = report_of(environment | {"CONSUL_HTTP_TOKEN": secret}, "--from", address, *server.option)
+    assert ("default policy is unknown" in str(report["warnings"])) == is_unknown
+    assert (coordctl("kv", "put", "a", "x", *server.option, environment=environment).returncode == 0) == is_open
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("probe", [(200, {}), (403, "rpc error making call: ACL not found")])
+def test_consul_client_that_hides_the_acls_of_its_servers_is_reported(
+    server: SmallCluster, environment: dict[str, str], probe: tuple[int, Any]
+) -> None:
+    with consul(through_client(WITHOUT_ACL, False, probe)) as address:
+        report = report_of(environment, "--from", address, "--dry-run", *server.option)
+    assert ("its servers enforce ACLs" in str(report["warnings"])) == (probe[0] == 403)
