@@ -131,7 +131,7 @@ def test_migration_and_rollback_are_safe_under_a_workload(manual: ManualCluster,
     manual.shell("\n".join(create_token))
     prelude = f"""
         export PATH={etcd.parent}:{etcdctl.parent}:$PATH ETCDCTL_COMMAND_TIMEOUT={TIMEOUT_S:g}s
-        export ETCDCTL_ENDPOINTS={new[0]}
+        export ETCDCTL_ENDPOINTS={old}  # as in the profile of an operator of etcd
         {snippet("from-etcd.md", "Enable the etcd API", "ETCDCTL_USER").splitlines()[0]}
         {define_old}
     """
