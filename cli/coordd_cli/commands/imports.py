@@ -282,13 +282,20 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
 
 
 def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
+    from coordd.resolver.host_address import is_assigned
+    from coordd.settings.config import is_ip
     from coordd_cli.consul.addresses import find_address, interfaces
     from coordd_cli.consul.conversion import Host, convert
 
     known = list(interfaces())
     servers = tuple((server.address, server.public_key) for server in call.resolved.servers)
     host = Host(
-        socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_directory
+        socket.gethostname(),
+        lambda text: find_address(text or address, known),
+        public_key,
+        servers,
+        _read_directory,
+        lambda own: not is_ip(own) or is_assigned(own),
     )
     try:
         return convert(config.settings, host)

@@ -51,6 +51,7 @@ class Host(NamedTuple):
     """Address and public key of each server that exists already."""
     read_directory: Callable[[str], str] = lambda folder: ""
     """Returns the concatenated contents of all files in a directory, or "" if there are none."""
+    has_address: Callable[[str], bool] = lambda address: True
 
 
 class Converted(NamedTuple):
@@ -124,9 +125,11 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     if has_server:
         _complete_server(host, files)
         more += _shortened_name(host, files)
+        more += _listen_behind_nat(source, host, files)
     else:
         remarks = [_without_server(remark) if remark.here.startswith("server.toml") else remark for remark in remarks]
-    for address, key in host.servers or [(files["server"].get("client_address", ""), host.public_key)]:
+    own = files["server"].get("client_advertise") or files["server"].get("client_address", "")
+    for address, key in host.servers or [(own, host.public_key)]:
         if key:
             files["agent"].setdefault("servers", []).append({"address": address, "public_key": key})
     explained = {remark.setting for remark in more if not remark.here and not remark.note.startswith("dropped: ")}
@@ -151,6 +154,18 @@ def _shortened_name(host: Host, files: Mapping[str, dict[str, Any]]) -> Iterator
     if node != server:
         note = f"the server is named {server}, also in /v1/operator/raft/configuration; the node stays {node}"
         yield Remark(DIFFERS, "node_name", "server.toml: name", note)
+
+
+def _listen_behind_nat(given: _Given, host: Host, files: Mapping[str, dict[str, Any]]) -> list[Remark]:
+    """Let the server listen on all addresses if Consul only advertises its address, and the host lacks it."""
+    address, setting, server = files["agent"]["address"], given.first(*_OWN_ADDRESS), files["server"]
+    if not setting or given.text(setting) == given.text("bind_addr") or host.has_address(address):
+        return []
+    for name, port in (("raft", RAFT_PORT), ("client", CLIENT_PORT)):
+        server[f"{name}_advertise"] = server[f"{name}_address"]
+        server[f"{name}_address"] = joined("::" if ":" in address else "0.0.0.0", port)  # noqa: S104
+    note = f"this host lacks the address {address}, so the server advertises it and listens on all addresses"
+    return [Remark(DIFFERS, setting, "server.toml: raft_advertise", note)]
 
 
 def _lost_protections(given: _Given, agent: Mapping[str, Any]) -> Iterator[str]:

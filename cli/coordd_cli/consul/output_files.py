@@ -117,11 +117,12 @@ def next_steps(
             yield Step("here", import_with("ADDRESS@PUBLIC KEY"), 2)
         return
     join = server.get("join")
+    raft, client = (server.get(f"{name}_advertise") or server[f"{name}_address"] for name in ("raft", "client"))
     if has_acl and not join:
         yield from (Step("here", command, 2) for command in _ENABLE_ACL)
     yield Step("here", "systemctl enable --now coordd", 2)
     if join:
-        own = server["name"], server["raft_address"], server["client_address"], public_key
+        own = server["name"], raft, client, public_key
         add = "coordctl operator raft add-peer {} --raft {} --client {} --public-key {} --server {}"
         first = f"{join['address']}@{join['public_key']}"
         yield Step("on a server of the cluster", shell_command(add, *own, first) + token, 2)
@@ -131,7 +132,7 @@ def next_steps(
         yield Step("here", shell_command("coordctl import consul --from {}", source) + token, 4, when)
     yield Step("here", _SWITCH, 6, "after the state is imported and all Consul clients are switched")
     if not join:
-        yield Step("on the other hosts", import_with(f"{server['client_address']}@{public_key}"), 2)
+        yield Step("on the other hosts", import_with(f"{client}@{public_key}"), 2)
 
 
 def enables_acl(settings: Mapping[str, Any]) -> bool:

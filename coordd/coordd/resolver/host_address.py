@@ -32,7 +32,7 @@ def await_bind_address(
     while True:
         try:
             resolved = _resolve_local(address, look_up)
-            if not _is_assigned(split_address(resolved)[0]):
+            if not is_assigned(split_address(resolved)[0]):
                 raise ConfigError(f"this host does not have the address {split_address(resolved)[0]}")
         except ConfigError as error:
             if (reason := str(error)) != logged_reason:
@@ -63,7 +63,7 @@ def _resolve_local(address: str, look_up: LookUp) -> str:
     return min(local, key=_is_loopback)
 
 
-def _is_assigned(host: str) -> bool:
+def is_assigned(host: str) -> bool:
     """Return whether a socket can be bound to this IP address. The list of interfaces can't tell: it
     includes IPv6 addresses that are still tentative, and omits those that `ip_nonlocal_bind` allows."""
     try:

@@ -36,7 +36,7 @@ class FakeResolver:
 @pytest.fixture(autouse=True)
 def _interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1", "10.0.0.1"})
-    monkeypatch.setattr(host_address, "_is_assigned", lambda host: True)
+    monkeypatch.setattr(host_address, "is_assigned", lambda host: True)
 
 
 def test_host_address_is_that_of_the_default_route(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -193,6 +193,20 @@ def test_next_steps_name_this_server() -> None:
     assert f"add-peer h1 --raft 10.0.0.5:8310 --client 10.0.0.5:8311 --public-key '{KEY}'" in added.command
 
 
+@pytest.mark.parametrize("servers", [(), (("10.0.0.1:8311", KEY),)])
+def test_server_behind_nat_advertises_an_address_on_which_it_does_not_listen(servers: Any) -> None:
+    host = {"public_key": KEY, "servers": servers, "has_address": lambda address: address == "10.0.0.5"}
+    conversion = converted({"server": True, "advertise_addr": "203.0.113.9"}, **host)
+    server = conversion.server
+    assert (server["raft_address"], server["client_address"]) == ("0.0.0.0:8310", "0.0.0.0:8311")
+    assert (server["raft_advertise"], server["client_advertise"]) == ("203.0.113.9:8310", "203.0.113.9:8311")
+    steps = str(list(next_steps(conversion.agent, server, KEY, [])))
+    assert "203.0.113.9:8311" in steps
+    assert "0.0.0.0" not in steps + str(conversion.agent["servers"])
+    for same in ({"advertise_addr": "10.0.0.5"}, {"bind_addr": "10.0.0.6"}, {}):
+        assert "raft_advertise" not in converted({"server": True, **same}, **host).server
+
+
 def test_consul_client_becomes_an_agent_and_a_further_server_joins(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"node_name": "h_2", "addresses": {"http": "0.0.0.0 unix:///run/x"}}
     client = converted(settings, servers=(("10.0.0.1:8311", KEY),))

@@ -124,7 +124,7 @@ def virtual_platform(loop: VirtualLoop, switch: Switch) -> Iterator[None]:
             _addresses_by_interface=lambda: {"eth0": [_own_ip()]},
             _default_interfaces=lambda: ["eth0"],
             find_host_address=_own_ip,
-            _is_assigned=lambda host: True,
+            is_assigned=lambda host: True,
         ),
         mock.patch.multiple(time, sleep=sleep, perf_counter=loop.time),
         mock.patch.object(Connection, "to_server", to_server),
