@@ -6,6 +6,7 @@ is not written. If the command fails, it is run again, even after a restart of c
 command has succeeded, an empty file named `.NAME.due` lies beside the file.
 """
 
+import os
 import time
 from contextlib import closing, nullcontext, suppress
 from functools import cache, partial
@@ -135,6 +136,8 @@ class _Target:
         self._due = real.with_name(f".{real.name}.due") if real else None
         """A file that exists from before the target changes until the command has succeeded. The
         next start of coordctl finds it."""
+        self.marker_warning = ""
+        """Set while the command is due, and that file could not be created."""
 
     def read_again(self) -> None:
         """Read the template's file again. Raises: ConfigError. The template then stays as it was."""
@@ -146,6 +149,7 @@ class _Target:
         return self._due is not None and exists(self._due)
 
     def done(self) -> None:
+        self.marker_warning = ""
         if self._due is not None:
             with suppress(OSError):
                 self._due.unlink()
@@ -175,8 +179,14 @@ class _Target:
             if hidden:
                 raise DeniedError(f"the token may not read all of {hidden}, so {self.path} stays as it is")
         if self._due is not None:
-            with suppress(OSError):  # `replace_file` reports it if nothing can be written
+            try:
                 self._due.touch()
+            except OSError as error:  # the output may still be writable in place
+                if not os.access(self._due, os.F_OK):
+                    self.marker_warning = (
+                        f"warning: {self._due} can't be created ({error.strerror}), so the next start of coordctl "
+                        "will not retry the command; make the directory writable"
+                    )
         return True
 
 
@@ -302,6 +312,9 @@ class _Run:
         error = (
             run_handler(self._arguments, timeout_s=self._timeout_s, meanwhile=self._step) if self._arguments else None
         )
-        for target in self._targets if error is None else ():
-            target.done()
+        for target in self._targets:
+            if error is None:
+                target.done()
+            elif target.marker_warning:
+                self._call.render.note(target.marker_warning)
         self._core.command_ended(error, self._subscriber.now())

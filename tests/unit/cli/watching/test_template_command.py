@@ -200,6 +200,16 @@ def test_failed_command_is_run_again_at_the_next_start(cli: Cli, tmp_path: Path)
     assert sorted(path.name for path in tmp_path.iterdir() if "out" in path.name) == ["out"]
 
 
+def test_failed_command_without_a_marker_gets_a_warning(cli: Cli, tmp_path: Path) -> None:
+    source, target = tmp_path / "in.j2", tmp_path / "out"
+    for command, status in (("true", 0), ("false", 1)):
+        (tmp_path / ".out.due").symlink_to("missing/marker")  # unlike a read-only directory, this also stops root
+        source.write_text(command)
+        done = cli.run("template", f"{source}:{target}", "--once", "--", command)
+        assert (done.returncode, target.read_text()) == (status, command)
+        assert (".out.due can't be created" in done.stderr) == bool(status), done.stderr
+
+
 def test_unwritable_file_is_reported_before_anything_is_done(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "loop").symlink_to("loop")
