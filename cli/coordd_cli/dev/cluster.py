@@ -117,7 +117,11 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
         except _ShutdownError:
             pass
         finally:
-            _end(running)
+            try:
+                _end(running)
+            except _ShutdownError:  # a second Ctrl-C
+                for program in running:
+                    program.kill()
 
 
 def _save_foreign_configs(render: Renderer, directory: Path) -> None:
@@ -228,7 +232,7 @@ def _node(directory: Path, domain: str) -> str:
     """Return the agent's node name. An existing directory keeps its name, because its tokens refer
     to it. With --domain consul it is the host name, as with `consul agent -dev`."""
     if exists(known := directory / "agent.toml"):
-        return str(read_toml(known)["node"])
+        return dev_servers.read_setting(known, "node")
     host = socket.gethostname()
     return host if domain == _CONSUL_DOMAIN and NAME.find_error(host) is None else NODE
 

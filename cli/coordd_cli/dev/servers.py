@@ -43,10 +43,9 @@ def kept_ports(home: Path, wanted: tuple[int, int]) -> tuple[int, int] | None:
     Raises: ConfigError if another one is wanted."""
     if not exists(home / _CONFIG):
         return None
-    before = read_toml(home / _CONFIG)
 
     def kept(kind: str, requested: int) -> int:
-        port = int(str(before[f"{kind}_address"]).rpartition(":")[2])
+        port = int(read_setting(home / _CONFIG, f"{kind}_address").rpartition(":")[2])
         if requested not in (0, port):
             raise ConfigError(f"option --{kind}-port {requested}: the cluster in {home} keeps its port {port}")
         return port
@@ -57,7 +56,14 @@ def kept_ports(home: Path, wanted: tuple[int, int]) -> tuple[int, int] | None:
 def kept_setting(home: Path, setting: str, otherwise: str) -> str:
     """Return a server setting. An existing directory keeps its value, because the stored data
     contains it."""
-    return str(read_toml(home / _CONFIG)[setting]) if exists(home / _CONFIG) else otherwise
+    return read_setting(home / _CONFIG, setting) if exists(home / _CONFIG) else otherwise
+
+
+def read_setting(file: Path, setting: str) -> str:
+    """Return a setting that an earlier run has written. Raises: ConfigError."""
+    if (value := read_toml(file).get(setting)) is None:
+        raise ConfigError(f"{file} has no `{setting}`: restore the file, or give --data-dir an empty directory")
+    return str(value)
 
 
 def configure(servers: Sequence[LocalServer], datacenter: str) -> None:

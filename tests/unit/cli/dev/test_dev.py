@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import dns.message
 import dns.query
@@ -108,6 +109,19 @@ def test_server_crash_is_reported_and_stops_dev(environment: dict[str, str], sho
     finally:
         process.kill()
         process.communicate()
+
+
+def test_second_signal_kills_the_programs(short_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    programs = [mock.Mock(LocalProgram), mock.Mock(LocalProgram)]
+    programs[1].stop.side_effect = lambda timeout: signal.raise_signal(signal.SIGINT)
+
+    def start(directory: Path, options: dev_cluster.DevOptions, running: list[LocalProgram]) -> None:
+        running += programs
+        signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr(dev_cluster, "_start_both", start)
+    dev_cluster.run(mock.Mock(Renderer), dev_cluster.DevOptions(data_dir=short_dir), verbose=False)
+    assert [program.kill.call_count for program in programs] == [1, 1]
 
 
 @pytest.mark.parametrize(

@@ -74,6 +74,20 @@ def test_cluster_in_a_data_dir_keeps_its_ports(short_dir: Path) -> None:
         dev_cluster._place(short_dir, dev_cluster.DevOptions(1, 2, client_port=5))
 
 
+@pytest.mark.parametrize(
+    ("file", "content", "setting"),
+    [
+        ("agent.toml", "", "node"),
+        ("server.toml", "", "raft_address"),
+        ("server.toml", 'raft_address = "127.0.0.1:3"\nclient_address = "127.0.0.1:4"', "name"),
+    ],
+)
+def test_incomplete_configuration_is_reported(short_dir: Path, file: str, content: str, setting: str) -> None:
+    (short_dir / file).write_text(content)
+    with pytest.raises(ConfigError, match=f"{file} has no `{setting}`"):
+        dev_cluster._place(short_dir, dev_cluster.DevOptions(1, 2, etcd_port=0, raft_port=3, client_port=4))
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("own_file", ["server/main.py", "notes/main.py"])
 def test_taken_port_deletes_no_file_of_the_user(environment: dict[str, str], short_dir: Path, own_file: str) -> None:
