@@ -130,6 +130,7 @@ FAILOVER_TARGETS = Feature(15, "Prepared queries return `Failover.Targets` as wr
 
 NAMED_GRANTS = Feature(16, "A release, upgrade or downgrade can name its grant, so a late one spares later grants.")
 ETCD_PUT_KEEPS_LOCKS = Feature(16, "An etcd put keeps the Consul lock of a session with the behaviour `delete`.")
+RECREATED_LOCK_KEYS = Feature(16, "A lock whose key was deleted before etcd's API was enabled excludes etcd clients.")
 
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""

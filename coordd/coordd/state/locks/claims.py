@@ -58,11 +58,14 @@ def since(rows: Rows, name: str) -> Index:
 
 
 def close_free_locks(rows: Rows) -> None:
-    """Create the key of every delayed or reserved lock, because claims are about to take effect."""
+    """Create the key of every delayed or reserved lock, and from level 16 on the deleted key of a held
+    lock, because claims are about to take effect."""
     lacks_key = (
-        "SELECT name FROM locks WHERE holder = '' AND NOT EXISTS (SELECT 1 FROM kv WHERE key = name || ? AND flags = ?)"
+        "SELECT name FROM locks WHERE (holder = '' OR (? AND mode <> ?))"
+        " AND NOT EXISTS (SELECT 1 FROM kv WHERE key = name || ? AND flags = ?)"
     )
-    rows.unsettled.update(name for (name,) in rows.look(lacks_key, (LOCK_KEY, LOCK_FLAGS)))
+    with_held = rows.feature_level >= levels.RECREATED_LOCK_KEYS
+    rows.unsettled.update(name for (name,) in rows.look(lacks_key, (with_held, BY_KEY, LOCK_KEY, LOCK_FLAGS)))
 
 
 def note_change(rows: Rows, key: str, session: str) -> None:

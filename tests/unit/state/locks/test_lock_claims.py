@@ -158,6 +158,20 @@ def test_reserved_locks_block_claims_once_the_history_is_enabled(state: StateHar
     assert not acquire(state, "1", WantedLock("free"))
 
 
+@pytest.mark.parametrize("level", [15, 16])
+def test_held_lock_without_its_key_blocks_claims_from_level_16(state: StateHarness, level: int) -> None:
+    with_sessions(state, level)
+    acquire(state, "a")
+    state.done(KvDelete("job/.lock"))
+    state.done(SetHistory())
+    if level == 15:
+        assert oldest(state) == ""
+        state.raise_level(16)
+    assert not acquire(state, "1")
+    release(state, "a")
+    assert holders(state) == "1"
+
+
 def test_order_changes_without_scanning_each_shared_lock(state: StateHarness) -> None:
     """Such a scan could take longer than the election timeout."""
     with_sessions(state, 5)
