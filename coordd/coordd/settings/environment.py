@@ -91,7 +91,7 @@ def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[
         if text:
             text = without_quotes(text) if source == name else text
             value = (
-                Path(text).expanduser().absolute()
+                Path(os.path.expanduser(text)).absolute()
                 if row.kind in (Path, Path | None) and text
                 else from_string(row.kind, _lines_as_items(cls, row, text))
             )

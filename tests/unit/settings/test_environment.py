@@ -87,6 +87,10 @@ def test_variables_of_each_type_are_parsed(tmp_path: Path, monkeypatch: pytest.M
     assert settings.token_file == tmp_path / "agent.token"
 
 
+def test_home_of_an_unknown_user_is_a_plain_name_as_in_a_file() -> None:
+    assert agent(COORDD_AGENT_TOKEN_FILE="~no such user/token").token_file == Path.cwd() / "~no such user/token"
+
+
 def test_quotes_in_an_env_file_are_not_part_of_the_value(tmp_path: Path) -> None:
     """Docker passes the quotes on, whereas systemd strips them."""
     (tmp_path / "name").write_text('"h1"')
