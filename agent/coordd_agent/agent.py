@@ -331,7 +331,8 @@ class Agent:
     def reload(self) -> None:
         """Reload the configuration, token and service files. A file with errors is logged and keeps
         its previous content."""
-        self._start(self._control.reload_and_log())
+        with contextlib.suppress(TransportError):  # the agent is stopping
+            self._start(self._control.reload_and_log())
 
     @property
     def _dns_token(self) -> str:
