@@ -443,6 +443,41 @@ def _inner(body: Elsewhere) -> Body:
     return decode_body(body.body)
 
 
+def add_remote_datacenter(fixture: RoutingFixture) -> None:
+    """Turn the fixture's clusters into a remote datacenter, behind a local cluster without groups."""
+    fixture.move()
+
+    class LocalCluster(ModelCluster):
+        def answer(self, request: Request) -> ReplyBody:
+            if not isinstance(request.body, Elsewhere):
+                return super().answer(request)
+            body = _inner(request.body)
+            is_routed = isinstance(body, Write) and not body.client and body.command == put(A).command
+            remote = fixture.group if is_routed else fixture.main  # a gateway routes only unnumbered writes
+            return remote.answer(msgspec.structs.replace(request, body=body))
+
+    fixture.clusters["main:1"] = LocalCluster("local", 10)
+
+
+def test_relayed_shard_map_of_a_remote_datacenter_does_not_route_local_keys(fixture: RoutingFixture) -> None:
+    add_remote_datacenter(fixture)
+    assert isinstance(fixture.request(wrap_for_forwarding("dc2", Read(ListGroups()))), ReadResult)
+    assert isinstance(fixture.request(put(A)), Written)
+    assert (fixture.clusters["main:1"].applied, fixture.group.applied) == ([KvPut(A, b"v")], [])
+
+
+@pytest.mark.parametrize("loses_reply", [False, True])
+def test_write_reaches_a_group_of_a_remote_datacenter_once(fixture: RoutingFixture, loses_reply: bool) -> None:
+    add_remote_datacenter(fixture)
+    fixture.core.first.datacenter = "dc2"
+    fixture.request(put(B))  # registers the client
+    faults = iter(["", "reply" if loses_reply else ""])
+    fixture.fault = lambda: next(faults, "")
+    result = fixture.request(put(A))
+    assert fixture.group.applied == [KvPut(A, b"v")]
+    assert isinstance(result, OutcomeUnknownError) if loses_reply else result == Written(Done(fixture.group.index))
+
+
 # --- lists --------------------------------------------------------------------------------------------------------------
 
 

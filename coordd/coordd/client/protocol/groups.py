@@ -207,7 +207,8 @@ class CoreWithGroups:
 
     def _on_root_result(self, call: Call, result: Result, now: float) -> None:
         if type(result) is ReadResult:
-            if isinstance(result.value, Groups) and not call.datacenter and result.index >= self._router.index:
+            is_local = not (call.datacenter or isinstance(call.body, Elsewhere))
+            if isinstance(result.value, Groups) and is_local and result.index >= self._router.index:
                 self._update_shard_map(
                     result.value, result.index, now
                 )  # a program of this agent needs them, or an operator
@@ -216,9 +217,21 @@ class CoreWithGroups:
                 self._routed[call] = _RoutedCall(call.body)
                 self._on_routed_result(call, result, now)
                 return
+            if call.datacenter and call.policy is Policy.NUMBER:
+                self._resend_unnumbered(call, now)
+                return
             if not self._router.groups and not self.root.servers.agent:
                 self._refresh_at = min(self._refresh_at, now)  # the program will ask for this group by name
         self._completed.append((call, result))
+
+    def _resend_unnumbered(self, call: Call, now: float) -> None:
+        """Send a write for a remote datacenter's group again, without a sequence number. This
+        client is not registered in that group, so the gateway must number and route the write."""
+        attempt = Call(call.body, Policy.ONCE, call.token, call.deadline, call.patience, datacenter=call.datacenter)
+        attempt.rotation = call.rotation
+        routed = self._routed[call] = _RoutedCall(call.body)
+        routed.core, routed.attempt = self.root, attempt
+        self.root.start(attempt, now, lambda result, now: self._finish(call, result))
 
     def _on_routed_result(self, call: Call, result: Result, now: float) -> None:
         routed = self._routed[call]
