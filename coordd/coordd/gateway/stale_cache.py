@@ -24,6 +24,7 @@ import msgspec
 
 from coordd.access.builtin import ANONYMOUS
 from coordd.client.freshness import Freshness
+from coordd.client.protocol.routing import cluster_of
 from coordd.errors import BusyError, CoorddError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Read, ReadResult, View
@@ -141,7 +142,8 @@ class StaleCache:
                 if entry.result is None:
                     raise NoPathError(NO_PATH)
             left = until - time.monotonic()
-            if entry.result.changed > read.index or left <= 0:
+            has_moved = cluster_of(entry.result.changed) != cluster_of(read.index)  # the index may have fallen
+            if entry.result.changed > read.index or has_moved or left <= 0:
                 return entry.result
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left):

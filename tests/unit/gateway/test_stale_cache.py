@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from coordd.client import settings
+from coordd.client.protocol.routing import INDEXES
 from coordd.errors import DeniedError, NoPathError
 from coordd.gateway import stale_cache as module
 from coordd.gateway.stale_cache import StaleCache
@@ -92,6 +93,16 @@ async def test_blocking_read_reports_a_change_or_none() -> None:
     await link.send(view(6, b"2"))
     assert value(await waiting) == b"2"
     assert (await read(cache, link, Read(KvGet("a"), "stale", index=6, wait_ms=10))).index == 6
+
+
+async def test_blocking_read_returns_when_its_key_moves_to_the_root_cluster() -> None:
+    cache, link = StaleCache(None), FakeLink()
+    waiting = asyncio.ensure_future(read(cache, link, Read(KvGet("a"), "stale", index=INDEXES + 5, wait_ms=9_000)))
+    await link.send(view(INDEXES + 5))
+    assert not waiting.done()
+    await link.send(view(70, b"2"))
+    assert waiting.done()
+    assert value(await waiting) == b"2"
 
 
 async def test_saved_results_are_served_after_a_restart_until_refreshed(tmp_path: Path) -> None:
