@@ -272,6 +272,17 @@ def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tup
         wait_for(lambda: listed() == ["a", "m/1", "z"], "the keys of both clusters")
 
 
+def test_coordctl_reaches_the_groups_of_a_remote_datacenter(pair: tuple[Cluster, Cluster]) -> None:
+    dc1, dc2 = pair
+    run_coordctl(dc2, "group", "add", "metrics", "--prefix", "m/")
+    (group,) = json.loads(run_coordctl(dc1, "--datacenter", "dc2", "group", "list", "-o", "json"))
+    assert (group["fault"], len(group["servers"])) == ("", 1)
+    run_coordctl(dc1, "--datacenter", "dc2", "kv", "put", "m/1", "1")
+    run_coordctl(dc1, "--datacenter", "dc2", "group", "merge", "metrics")
+    with dc2.client(timeout=TIMEOUT_S) as remote:
+        assert get_value(remote, "m/1") == b"1"
+
+
 def test_template_keeps_the_last_remote_value_during_a_partition(pair: tuple[Cluster, Cluster], tmp_path: Path) -> None:
     dc1, dc2 = pair
     source, output = tmp_path / "in.ctmpl", tmp_path / "made"

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from coordd.backoff import RetryPolicy
-from coordd.client import request_types
+from coordd.client import Client, request_types
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     ConflictError,
@@ -91,7 +91,20 @@ class Side:
         self._first = first
 
     def ask(self, ask: ClientRequest[T]) -> T:
+        if self._call.settings.datacenter and not self._first:
+            return self._ask_directly(ask)
         return self._call.link.client.ask(ask if self._first else request_types.forward_to_datacenter(self.name, ask))
+
+    def _ask_directly(self, ask: ClientRequest[T]) -> T:
+        """Connect to the servers of a remote datacenter's group, because a request is forwarded only once."""
+        groups = self._call.link.read(ListGroups(), Groups).groups
+        servers = [
+            (row.address, row.public_key) for group in groups if group.name == self.name for row in group.servers
+        ]
+        if not servers:
+            raise NotFoundError(f"there is no group {self.name}")
+        with Client(servers, timeout=self._call.settings.timeout_s, **self._call.resolved.token_arguments()) as direct:
+            return direct.ask(ask)
 
     def read(self, query: Query, kind: type[T]) -> T:
         return request_types.expect(self._retrying(request_types.read(query, timeout=_ANSWER_S)).value, kind)

@@ -52,7 +52,7 @@ class GroupedCluster:
 
     def clusters(self) -> Clusters:
         link = SimpleNamespace(client=self, request=lambda body, kind: self._answer("main", body))
-        settings = SimpleNamespace(timeout_s=10.0)
+        settings = SimpleNamespace(timeout_s=10.0, datacenter="")
         notes = SimpleNamespace(note=lambda text: None)
         return Clusters(cast(Any, SimpleNamespace(link=link, settings=settings, render=notes)))
 
