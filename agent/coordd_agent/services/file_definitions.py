@@ -6,7 +6,8 @@ content keeps its ids.
 1. An id stays with the file that had it, as long as that file defines it. The order of the files
    decides among new ids, and so among all ids at startup.
 2. Services come before checks. A check whose service is not registered is an error, but waits for
-   that service. Its file is rejected only if the edit also removes a definition, as a typo does.
+   that service. Its file is rejected only if one edit both leaves the check without a service and
+   removes a definition, as a typo does.
 3. Accepted files replace what requests and containers have registered under the same ids.
 
 These functions are pure.
@@ -131,15 +132,24 @@ def _id_conflicts(accepted: _ByFile, candidates: _ByFile) -> dict[str, str]:
 
 
 def _lossy_edits(accepted: _ByFile, candidates: _ByFile, other_services: Set[str]) -> dict[str, str]:
-    """Return an error for each candidate that has a check without a service, and removes a definition."""
+    """Return an error for each candidate that leaves a check without a service, and removes a definition."""
     existing = {*other_services, *(key for current in {**accepted, **candidates}.values() for key in current.services)}
     return {
         file: error
         for file, current in candidates.items()
         if file in accepted
-        and (error := _orphan_error(current, existing))
+        and (error := _orphan_error(_without_earlier_checks(current, accepted[file]), existing))
         and not _ids(accepted[file], existing) <= _ids(current, existing)
     }
+
+
+def _without_earlier_checks(current: FileDefinitions, previous: FileDefinitions) -> FileDefinitions:
+    """Leave out the standalone checks that the file already had for the same service from elsewhere."""
+    earlier = {
+        (check.spec.id, check.service_id) for check in previous.standalone if check.service_id not in previous.services
+    }
+    added = (check for check in current.standalone if (check.spec.id, check.service_id) not in earlier)
+    return replace(current, standalone=tuple(added))
 
 
 def _ids(definitions: FileDefinitions, existing: Set[str]) -> set[str | tuple[str, str]]:

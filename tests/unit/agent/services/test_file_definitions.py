@@ -134,6 +134,17 @@ def test_typo_in_a_service_id_keeps_the_running_check() -> None:
     )
 
 
+def test_waiting_check_does_not_block_other_edits_of_its_file() -> None:
+    known, _ = apply_files(NO_REGISTRATIONS, [file("main", service("db"), service("old"), health="web")])
+    changed, errors = apply_files(known, [file("main", service("db"), service("new"), health="web")])
+    assert (list(changed.services), list(errors)) == (["db", "new"], ["main"])
+
+
+def test_typo_in_a_service_keeps_it_and_its_standalone_check() -> None:
+    known = loaded(NO_REGISTRATIONS, file("main", service("web"), health="web"))
+    assert apply_files(known, [file("main", service("wbe"), health="web")])[0] == known
+
+
 # --- startup with an invalid file -------------------------------------------------------------------------------------
 
 
@@ -229,10 +240,12 @@ class Host:
             assert name not in errors or errors[name].endswith("which is not registered")
             self.assert_in_effect(self.directory[name])
         after = self.known
+        rejected = after.files.rejected
+        assert all(name in rejected or error.endswith("which is not registered") for name, error in errors.items())
         for key, entry in before.services.items():
-            assert entry.file not in errors or after.services[key].file == entry.file
+            assert entry.file not in rejected or after.services[key].file == entry.file
         for key, check in before.checks.items():
-            if check.file in errors and check.service_id in ("", *after.services):
+            if check.file in rejected and check.service_id in ("", *after.services):
                 assert (after.checks[key].file, after.checks[key].service_id) == (check.file, check.service_id)
 
     def restart(self) -> None:
