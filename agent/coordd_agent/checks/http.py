@@ -10,11 +10,14 @@ metadata services serve credentials there.
 
 import asyncio
 import base64
+import contextlib
 import re
 import string
 from collections.abc import AsyncIterator, Mapping
 from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
+
+import msgspec
 
 from coordd.messages.check import CheckSpec
 from coordd.settings.passwords import MASK, mask_invalid_url, mask_url, query_secrets
@@ -63,15 +66,29 @@ async def http(spec: CheckSpec, network: Network) -> Outcome:
     url = _split(_without_brackets(spec.http))
     try:
         response = await _final_response(spec, network)
-    except ValueError as error:
-        if (text := _without_echo(str(error), url)) != str(error):
+    except (OSError, ValueError, EOFError) as error:
+        if outcome := await _at_default_port(spec, url, network):
+            return outcome
+        if isinstance(error, ValueError) and (text := _without_echo(str(error), url)) != str(error):
             raise ValueError(text) from None
         raise
+    if response.status == 404 and (outcome := await _at_default_port(spec, url, network)):
+        return outcome
     answer = _without_echo(f"{response.reason} Output: {response.body.decode(errors='replace')}", url)
     text = f"HTTP {spec.method} {mask_url(spec.http)}: {response.status} {answer}"
     if response.status == 429:
         return Outcome("warning", text)
     return Outcome("passing" if 200 <= response.status < 300 else "critical", text)
+
+
+async def _at_default_port(spec: CheckSpec, url: SplitResult, network: Network) -> Outcome | None:
+    """Return the result at port 80 or 443, or None if it is critical or the check may not use that port."""
+    if spec.tries_default_port:
+        target = url._replace(netloc=url.netloc.removesuffix(f":{url.port}")).geturl()
+        with contextlib.suppress(OSError, ValueError, EOFError):
+            outcome = await http(msgspec.structs.replace(spec, http=target, tries_default_port=False), network)
+            return None if outcome.status == "critical" else outcome
+    return None
 
 
 async def _final_response(spec: CheckSpec, network: Network) -> _HttpResponse:

@@ -185,6 +185,9 @@ def _service(
         service = from_table(build(ServiceTable, values, ""))
     except ConfigError as error:
         raise ConfigError(str(error).removeprefix(": ")) from None
+    if not reached and _omits_default_port(container, labels, checked_port):
+        checks = tuple(msgspec.structs.replace(spec, tries_default_port=True) for spec in service.checks)
+        service = msgspec.structs.replace(service, checks=checks)
     if container.health in NOT_HEALTHY:
         checks = (*service.checks, _healthcheck(values["id"], container.health))
         service = msgspec.structs.replace(service, checks=checks)
@@ -204,6 +207,12 @@ def _port_to_check(container: Container, labels: Mapping[str, str]) -> int:
     url = translated.get("check.http", "")
     default = 443 if url.startswith("https:") else 80
     return default if url and default in exposed else min(exposed, default=0)
+
+
+def _omits_default_port(container: Container, labels: Mapping[str, str], port: int) -> bool:
+    """Return whether an HTTP check has only a path, and `port` is not its scheme's default."""
+    url = registrator_labels.with_check(labels, container.name, "", 0).get("check.http", "")
+    return (url.startswith("/") and port not in (0, 80)) or (url.startswith("https://:0") and port not in (0, 443))
 
 
 def _without_general_kind(check: dict[str, Any], own_check: Mapping[str, Any]) -> dict[str, Any]:

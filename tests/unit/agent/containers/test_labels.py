@@ -1,5 +1,6 @@
 """Which services a container's labels define, and at which addresses. Each container varies a recorded inspection."""
 
+import contextlib
 import json
 from typing import Any
 
@@ -8,6 +9,8 @@ import pytest
 
 from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
+from coordd_agent.checks import http
+from coordd_agent.checks.network import Network as CheckNetwork
 from coordd_agent.containers import inventory
 from coordd_agent.containers.addresses import HOST
 from coordd_agent.containers.inventory import Host, Snapshot, Wanted, wanted_services
@@ -15,6 +18,7 @@ from coordd_agent.containers.labels import Description
 from coordd_agent.containers.replies import Container, Network, read_inspection, read_summaries
 from coordd_agent.services.registrations import ServiceWithChecks
 from tests.compat.engines.replay import recording_of, state_of
+from tests.support.check_targets import answering, listening, refusing
 
 Ports = dict[str, list[dict[str, str]] | None]
 
@@ -272,6 +276,31 @@ def test_ports_kind_of_check_replaces_the_general_one(
 def test_plain_name_is_checked_at_an_exposed_port(label: str, text: str, exposed: tuple[str, ...], target: str) -> None:
     web = services({"coordd.name": "web", label: text}, **mode("host", *exposed))["web"]
     assert (web.definition.port, [check.tcp or check.udp or check.http for check in web.checks]) == (0, [target])
+
+
+@pytest.mark.parametrize(
+    ("exposed", "default", "is_full_url", "status"),
+    [
+        (None, "200 OK", False, "passing"),
+        ("404 Not Found", "200 OK", False, "passing"),
+        ("200 OK", "500 Error", False, "passing"),
+        ("503 Down", "200 OK", False, "critical"),
+        ("404 Not Found", None, False, "critical"),
+        ("404 Not Found", "200 OK", True, "critical"),
+    ],
+)
+async def test_plain_name_may_be_served_at_an_unexposed_default_port(
+    monkeypatch: pytest.MonkeyPatch, exposed: str | None, default: str | None, is_full_url: bool, status: str
+) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        port, default_port = [
+            await stack.enter_async_context(listening(answering(reply))) if reply else stack.enter_context(refusing())
+            for reply in (exposed, default)
+        ]
+        monkeypatch.setitem(http._DEFAULT_PORTS, "http", default_port)
+        labels = {"coordd.name": "web", "coordd.check.http": f"http://localhost:{port}/" if is_full_url else "/"}
+        (check,) = services(labels, **mode("host", f"{port}/tcp", "65535/tcp"))["web"].checks
+        assert (await http.http(check, CheckNetwork(allow_link_local=False))).status == status
 
 
 @pytest.mark.parametrize("bound", [on(("", 53)), None])
