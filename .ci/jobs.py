@@ -176,6 +176,7 @@ SUBJECTS = (
         "the alerts and the dashboard, in a real Prometheus",
         8,
         (
+            "configs/prometheus-rules.yml",
             "configs/helm/coordd/files/prometheus-rules.yml",
             "configs/grafana.json",
             *agent("metrics"),

@@ -42,7 +42,7 @@ FILES = {
     "configs/agent.toml": "usr/share/coordd/agent.toml",
     "configs/coordctl.toml": "usr/share/coordd/coordctl.toml",
     "configs/grafana.json": "usr/share/coordd/grafana.json",
-    "configs/helm/coordd/files/prometheus-rules.yml": "usr/share/coordd/prometheus-rules.yml",
+    "configs/prometheus-rules.yml": "usr/share/coordd/prometheus-rules.yml",
     "configs/server.toml": "usr/share/coordd/server.toml",
     "configs/services.d/web.toml": "usr/share/coordd/services.d/web.toml",
     "release/debian/lintian-overrides": "usr/share/lintian/overrides/coordd",

@@ -263,3 +263,10 @@ def test_wheel_has_the_rules_and_the_dashboard() -> None:
     for file in (RULES, DASHBOARD):
         source = file.resolve().relative_to(ROOT.resolve()).as_posix()
         assert build["targets"]["wheel"]["shared-data"][source] == f"share/coordd/{file.name}"
+
+
+def test_chart_has_a_copy_of_the_rules() -> None:
+    """A link would dangle in a copy of either, and a download of a link has only its target's path."""
+    copy = ROOT / "configs/helm/coordd/files/prometheus-rules.yml"
+    assert not any(file.is_symlink() for file in (RULES, copy))
+    assert copy.read_bytes() == RULES.read_bytes()
