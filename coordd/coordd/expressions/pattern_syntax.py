@@ -155,7 +155,7 @@ class _Translation:
             else:
                 self._add(1)
                 atom = self._part(char)
-                if self._has_complement and "i" in self._flags and atom.text.startswith("[^"):
+                if self._has_complement and "i" in self._flags and self._text.startswith("[^", begin):
                     yield Part(Kind.OTHER, _NO_FIRST_SET)
                 yield atom
         if self._groups:
