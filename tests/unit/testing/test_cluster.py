@@ -209,3 +209,5 @@ def test_local_checks_are_selected_by_service_name_or_id(coordd_server: Cluster)
         coordctl("services", "register", "web", "--id", "web-1", "--ttl", "1h")
         for service, count in ("web", 1), ("web-1", 1), ("db", 0):
             assert coordctl("checks", "list", "--local", "--service", service).count("service:web-1") == count
+        coordctl("services", "register", "web")  # an instance without checks, whose id is the service's name
+        assert coordctl("checks", "list", "--local", "--service", "web", "--output", "json") == "[]\n"

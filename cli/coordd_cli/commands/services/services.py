@@ -211,13 +211,14 @@ def list_checks(
     Long results are truncated in a table. The time is missing if the status has not changed since all servers were
     upgraded to this version.
 
-    With --local, --service is an instance's id, or a service's name if no check belongs to such an id.
+    With --local, --service is an instance's id, or a service's name if no instance has that id.
     """
     if status not in ("", *get_args(CheckStatus)):
         raise UsageError(f"--status {status}: a check is passing, warning or critical")
     if local:
         listed = call.link.local_read(ListLocalChecks(service), Checks).checks
-        if service and not listed:  # the agent selects by id
+        # The agent selects by id.
+        if service and not listed and all(entry.service.id != service for entry in call.link.local_services()):
             local_checks = call.link.local_read(ListLocalChecks(), Checks).checks
             listed = tuple(info for info in local_checks if info.service_name == service)
     else:
