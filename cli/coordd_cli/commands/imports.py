@@ -113,6 +113,9 @@ def _existing(file: Path) -> dict[str, Any] | None:
 
 
 def _state_warnings(old: "OldState", agent: dict[str, Any] | None) -> Iterator[str]:
+    from coordd_cli.consul.losses import possible_losses
+
+    yield from possible_losses(old)
     if old.has_acl and not old.acl_default:
         yield "Consul's default policy is unknown, as with any snapshot, so it is not imported; coordd's default is deny"
     if old.has_hidden_acl:

@@ -37,15 +37,22 @@ class Loss(NamedTuple):
 def not_imported(old: OldState) -> Iterator[Loss]:
     """Yield the parts of Consul's state that the import does not write."""
     yield from (Loss(kind, f"all {count}", "they are not imported") for kind, count in old.left.items() if count)
-    for check in old.agent_checks:
-        if is_maintenance(check):
-            yield _maintenance(check)
-        elif check["Status"] == "critical":
-            reason = "unless a file defines this check, register it again, or what it keeps out of DNS returns"
-            yield Loss("critical checks", f"{check['CheckID']} on {check['Node']}", reason)
-    yield from _autopilot(old.autopilot)
+    yield from map(_maintenance, filter(is_maintenance, old.agent_checks))
+    yield from _autopilot(old.autopilot or {})
     if old.has_key_list_policy:
         yield Loss("access control", "enable_key_list_policy", KEY_LIST_POLICY)
+
+
+def possible_losses(old: OldState) -> Iterator[str]:
+    """Yield warnings for state that may be lost. A script may treat any row of `not_imported` as a failure."""
+    for check in old.agent_checks:
+        if check["Status"] == "critical" and not is_maintenance(check):
+            yield (
+                f"the check {check['CheckID']} on {check['Node']} is critical: unless a file defines this check,"
+                " register it again, or what it keeps out of DNS returns"
+            )
+    if old.autopilot is None:
+        yield "Consul's autopilot settings can't be read: compare them with `consul operator autopilot get-config`"
 
 
 def is_maintenance(check: Document) -> bool:
@@ -64,11 +71,7 @@ def _maintenance(check: Document) -> Loss:
     return Loss("maintenance", name, f"it returns to DNS when the agent starts; {advice}")
 
 
-def _autopilot(settings: Document | None) -> Iterator[Loss]:
-    if settings is None:
-        reason = "they can't be read: compare them with `consul operator autopilot get-config`"
-        yield Loss("autopilot", "all settings", reason)
-        return
+def _autopilot(settings: Document) -> Iterator[Loss]:
     changed: dict[str, Any] = {}
     for name, default in _AUTOPILOT_DEFAULTS.items():
         value = settings.get(name, default)

@@ -169,12 +169,13 @@ def test_state_of_a_cluster_in_use_is_reported(
         assert shlex.split(command) == ["coordctl", "maint", *options, "--enable"]
     autopilot = reasons.pop(("autopilot", "CleanupDeadServers ServerStabilizationTime"))
     assert '{"CleanupDeadServers": false, "ServerStabilizationTime": "1m30s"}' in autopilot
-    assert set(reasons) == {("sessions", "all 2"), ("critical checks", f"drained on {node}")}
+    assert set(reasons) == {("sessions", "all 2")}
     assert {row["name"]: row["kind"] for row in report["held_keys"]} == {
         "leader": "locked keys",
         "workers/1": "ephemeral keys",
     }
-    datacenter, check = (row["warning"] for row in report["warnings"])
+    datacenter, check, critical = (row["warning"] for row in report["warnings"])
+    assert f"the check drained on {node} is critical" in critical
     assert "datacenter is dc1, but agent.toml has west" in datacenter
     assert "no file defines the check drained" in check
 
@@ -195,7 +196,8 @@ def test_unreadable_autopilot_settings_do_not_fail_the_import(
 ) -> None:
     with consul(RECORDED["empty"] | {"operator/autopilot/configuration": (403, "Permission denied")}) as address:
         report = report_of(environment, *server.option, "--from", address)
-    assert [(row["kind"], row["name"]) for row in report["refused"]] == [("autopilot", "all settings")]
+    assert report["refused"] == []
+    assert ["autopilot" in row["warning"] for row in report["warnings"]] == [True]
 
 
 @pytest.mark.processes
