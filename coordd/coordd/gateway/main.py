@@ -31,7 +31,7 @@ from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
-from coordd.messages.query import KvList
+from coordd.messages.query import KvList, ReadTransaction
 from coordd.messages.reasons import reply_of
 from coordd.transport.pipe import Pipe, wait_for_hangup
 
@@ -147,8 +147,8 @@ class Gateway:
         if isinstance(body, Read) and (request.choice is not None or body.consistency == "stale"):
             try:
                 return await self._cache.read(link, body, token, budget, request.choice)
-            except ConflictError:  # a list that spans Raft groups can be read, but not subscribed to
-                if not isinstance(body.query, KvList):
+            except ConflictError:  # keys that span Raft groups can be read, but not subscribed to
+                if not isinstance(body.query, KvList | ReadTransaction):
                     raise
         return await link.forward(body, token, budget)
 

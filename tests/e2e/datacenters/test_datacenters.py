@@ -14,9 +14,19 @@ from coordd.client.http_client import HttpClient
 from coordd.errors import DeniedError, LockTakenError, NoPathError, OutcomeUnknownError
 from coordd.messages.client import Info, InfoRequest, Read, ReadResult
 from coordd.messages.codec import wrap_for_forwarding
-from coordd.messages.command import AclPutPolicy, AclPutToken, KvPut, Register, ServiceDefinition
+from coordd.messages.command import AclPutPolicy, AclPutToken, KvPut, Look, Register, ServiceDefinition, Step
 from coordd.messages.datacenter import Datacenters, DatacentersRequest
-from coordd.messages.query import Health, Keys, KvGet, KvList, KvPairs, ListTokens, ServiceHealth
+from coordd.messages.query import (
+    Health,
+    Keys,
+    KvGet,
+    KvList,
+    KvPairs,
+    ListTokens,
+    ReadTransaction,
+    ServiceHealth,
+    Transacted,
+)
 from coordd.processes.children import program
 from coordd.testing import Cluster
 from tests.e2e.datacenters.support import child_pids, datacenter, get_remote, join, wait_for_remote
@@ -270,6 +280,10 @@ def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tup
         remote.kv_put("m/1", "1")
         remote.kv_put("z", "1")
         wait_for(lambda: listed() == ["a", "m/1", "z"], "the keys of both clusters")
+        steps = tuple(Step(look=Look("key", key)) for key in ("a", "m/1"))
+        both = request_types.read(ReadTransaction(steps), consistency="stale")
+        result = here.ask(request_types.forward_to_datacenter("dc2", both)).value
+        assert [pair.key for _, pair in request_types.expect(result, Transacted).keys] == ["a", "m/1"]
 
 
 def test_coordctl_reaches_the_groups_of_a_remote_datacenter(pair: tuple[Cluster, Cluster]) -> None:
