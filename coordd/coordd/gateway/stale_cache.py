@@ -25,7 +25,7 @@ import msgspec
 from coordd.access.builtin import ANONYMOUS
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.routing import cluster_of
-from coordd.errors import BusyError, CoorddError, NoPathError
+from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
@@ -116,11 +116,16 @@ class StaleCache:
     ) -> ReadResult:
         """Serve a `stale` read. With an index, block until the result changes. With `choice`,
         return only the instances that this prepared query selects. Raises: NoPathError if nothing
-        is cached and there is no path; the remote side's error."""
+        recent enough is cached and there is no path; NoLeaderError if the result exceeds
+        `max_stale_ms` although there is a path; the remote side's error."""
         entry = self._find(link, read.query, token)
         entry.readers += 1
         try:
-            return _read_result(entry, await self._read(entry, link, read, budget), link, choice)
+            reply = _read_result(entry, await self._read(entry, link, read, budget), link, choice)
+            if 0 < read.max_stale_ms < reply.age_ms:
+                text = f"the result from {link.joined.name} may be older than {read.max_stale_ms} ms"
+                raise NoLeaderError(text) if link.up else NoPathError(NO_PATH)
+            return reply
         finally:
             entry.readers -= 1
             if not (entry.readers or entry.charge[1]):

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.client import settings
 from coordd.client.protocol.routing import INDEXES
-from coordd.errors import DeniedError, NoPathError
+from coordd.errors import DeniedError, NoLeaderError, NoPathError
 from coordd.gateway import stale_cache as module
 from coordd.gateway.stale_cache import StaleCache
 from coordd.messages.client import Read, ReadResult, View
@@ -60,6 +60,23 @@ async def test_answer_reports_its_age_during_a_partition() -> None:
     assert (result.age_ms, result.known_leader) == (42_000, False)
     with pytest.raises(NoPathError):
         await read(cache, link, Read(KvGet("other"), "stale"))
+
+
+async def test_result_older_than_max_stale_is_refused() -> None:
+    cache, link = StaleCache(None), FakeLink()
+    bounded = Read(READ.query, "stale", max_stale_ms=30_000)
+    reading = asyncio.ensure_future(read(cache, link, bounded))
+    await link.send(view(5))
+    await reading
+    link.partition(29)
+    assert value(await read(cache, link, bounded)) == b"1"
+    link.partition(31)
+    with pytest.raises(NoPathError):
+        await read(cache, link, bounded)
+    link.up = True
+    with pytest.raises(NoLeaderError):
+        await read(cache, link, bounded)
+    assert value(await read(cache, link)) == b"1"
 
 
 async def test_stalled_subscription_ages_although_the_link_is_up() -> None:
