@@ -447,7 +447,12 @@ HISTORY: list[c.Command] = [
     k.KvChange(k.DeleteRange("h/1", "h/3", previous=True)),
     k.KvChange(k.DeleteRange("h/1", "h/3")),
 ]
-STORY += HISTORY
+STORY += [  # from level 16 on, enabling the history recreates the deleted key of a held lock
+    c.CreateSession("keyless", "", ttl_ms=10_000, lock_delay_ms=0, node_checks=()),
+    c.LockAcquire("keyless", "keyless"),
+    c.KvDelete("keyless/.lock"),
+]
+STORY += [*HISTORY, c.DestroySession("keyless")]
 STORY += [
     k.CompactHistory(index_of(HISTORY[-2])),
     k.CompactHistory(index_of(HISTORY[-2])),
