@@ -286,7 +286,6 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
 
 def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
     from coordd.resolver.host_address import is_assigned
-    from coordd.settings.config import is_ip
     from coordd_cli.consul.addresses import find_address, interfaces
     from coordd_cli.consul.conversion import Host, convert
 
