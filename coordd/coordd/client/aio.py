@@ -354,6 +354,7 @@ class AsyncClient(AsyncRequests):
                 view = await views.get()
                 if isinstance(view, CoorddError):
                     raise view
+                subscription.dequeued()
                 yield view
                 del view  # it may be large, and the next one far away
                 self._core.taken(subscription, settings.clock())
@@ -438,6 +439,8 @@ class AsyncClient(AsyncRequests):
         more = self._links.run_once(settings.clock(), woken)
         for subscription, view in self._core.take_views():  # first: a write's changes precede its reply
             if isinstance(subscription.context, asyncio.Queue):
+                if not isinstance(view, CoorddError):
+                    subscription.queued_at.append(settings.clock())
                 subscription.context.put_nowait(view)
             elif subscription.context is not None:
                 self._deliver(subscription.context, view)

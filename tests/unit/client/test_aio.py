@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import uvloop
 
-from coordd.client import aio
+from coordd.client import Freshness, aio, settings
 from coordd.client.aio import AsyncClient
 from coordd.client.request_types import ClientRequest, read, relay
 from coordd.errors import (
@@ -26,6 +26,7 @@ from coordd.messages.client import (
     Error,
     Keepalive,
     Ok,
+    Progress,
     Read,
     ReadResult,
     ReplyBody,
@@ -318,3 +319,30 @@ for _ in range(3):
 def test_garbage_collection_of_an_unclosed_client_does_not_hang() -> None:
     """The test uses its own process, since a hang would block every thread."""
     subprocess.run([sys.executable, "-c", FORGETFUL], check=True, timeout=60)
+
+
+async def test_view_ages_while_the_next_one_waits_for_its_consumer(monkeypatch: pytest.MonkeyPatch) -> None:
+    real_clock, skipped_s = settings.clock, 0.0
+    monkeypatch.setattr(settings, "clock", lambda: real_clock() + skipped_s)
+
+    def answer(request: Request) -> list[ReplyBody] | ReplyBody:
+        if isinstance(request.body, Subscribe):
+            return [View(1, 7, 0, KvPairs(())), View(1, 8, 7, KvPairs(()))]
+        return Ok(progress=Progress(client.cluster_id, 0, 1))
+
+    freshness = Freshness()
+    with fake_server(answer) as server:
+        async with (
+            AsyncClient([server.target], timeout=TIMEOUT_S) as client,
+            contextlib.aclosing(client.subscribe(KvGet("k"), freshness=freshness)) as views,
+        ):
+            assert (await anext(views)).index == 7
+            await client.request(Keepalive(progress=True))  # its reply follows the second view
+            skipped_s = 20.0
+            [(_, link)] = client._core.root.servers.links()
+            await eventually(lambda: link.report and link.report.current_at > real_clock() + 10)
+            assert link.report
+            now = link.report.current_at
+            assert freshness.age(now) > 10
+            assert (await anext(views)).index == 8
+            assert freshness.age(now) == 0

@@ -101,13 +101,22 @@ class Subscription:
     denied: tuple[str, ...] = ()
     """The tokens that were denied since the last view."""
     queued_at: deque[float] = field(default_factory=deque)
-    """The arrival times of the views that wait for a callback thread. The shell's threads maintain them."""
+    """The arrival times of the views that wait for their consumer. The shell maintains them."""
+    confirmation: tuple[float, float] = -math.inf, 0.0
+    """The last arguments of `confirm`. They apply in full once no view is queued."""
 
     def confirm(self, current_at: float, grace_s: float) -> None:
+        self.confirmation = current_at, grace_s
         with suppress(IndexError):  # another thread may empty the queue at any moment
             current_at = min(current_at, self.queued_at[0])
         if current_at > -math.inf:
             self.freshness.confirm(current_at, grace_s)
+
+    def dequeued(self) -> None:
+        """Record that the consumer has received the oldest queued view. Only for the core's thread."""
+        self.queued_at.popleft()
+        if self.freshness.grace_s > -math.inf and self.confirmation[0] > self.freshness.current_at:
+            self.confirm(*self.confirmation)
 
     def backdate(self, current_at: float) -> None:
         """Record that a view which was never confirmed may be as old as that."""
