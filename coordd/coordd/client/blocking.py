@@ -254,6 +254,8 @@ class Client(AnyClient):
                 return
             self._closing = True
             self._wakeup.wake()  # under the lock, since the thread may see `_closing` and close the wakeup
+        if self._thread is threading.current_thread():  # in a future's callback
+            return
         self._thread.join()
         for thread in (self._caches_thread, self._views_thread):
             if thread is threading.current_thread():

@@ -348,6 +348,16 @@ def test_close_fails_pending_calls() -> None:
             assert (caught.value.may_have_taken_effect, caught.value.retryable) == (has_effect, False)
 
 
+def test_callback_of_a_future_can_close_the_client() -> None:
+    closed: list[None] = []
+    with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
+        resume = pause_thread(client)
+        client.start(request_types.read(KvGet("k"))).add_done_callback(lambda _: closed.append(client.close()))
+        resume.set()
+        client._thread.join()
+    assert closed
+
+
 def test_closing_notifies_subscribers() -> None:
     views: list[View | CoorddError] = []
     with fake_server(silent) as server, Client([server.target]) as client:
