@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from copy import copy
-from typing import TypeVar
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from coordd.client import request_types, settings
@@ -126,6 +126,8 @@ class HttpClient(AnyClient):
         """Subscriptions whose thread is still running."""
         self._query_log = PatchLocal(QueryLog)
         self._executor = PatchLocal(_create_executor)
+        self._futures: set[Future[Any]] = set()
+        """The unfinished futures of `start`."""
         self.renewer = Renewer(lambda ask: begin(self.ask, ask), resends=True)  # renewals don't wait for the executor
 
     def after_fork(self) -> None:
@@ -171,7 +173,9 @@ class HttpClient(AnyClient):
         for subscribed in tuple(self._subscribed):
             subscribed.close()
         executor, self._executor = self._executor, PatchLocal(_create_executor)  # a closed client still makes calls
-        executor.get().shutdown(wait=False, cancel_futures=True)
+        for future in self._futures.copy():  # after `cancel_futures`, `concurrent.futures.wait` would never return
+            future.cancel()
+        executor.get().shutdown(wait=False)
         self._pool.close()
         self._connected = frozenset()
 
@@ -184,7 +188,10 @@ class HttpClient(AnyClient):
             forks.require_process(process)
             return self.ask(ask)
 
-        return self._executor.get().submit(run)
+        future = self._executor.get().submit(run)
+        self._futures.add(future)
+        future.add_done_callback(self._futures.discard)
+        return future
 
     def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the

@@ -1,6 +1,7 @@
 """Tests the contract in `connections/pool.py`, with both HTTP clients and a real agent."""
 
 import asyncio
+import concurrent.futures
 import socket
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from coordd.client import AsyncHttpClient, HttpClient, Tls
+from coordd.client import AsyncHttpClient, HttpClient, KvGet, Tls, request_types
 from coordd.client.connections import http_exchange, pool
 from coordd.errors import AgentUnreachableError, NoLeaderError, OutcomeUnknownError
 from coordd.testing import Cluster, LocalAgent
@@ -241,6 +242,14 @@ async def test_unclosed_client_survives_forks_and_exits_quietly(site: Site, prox
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=4 * TIMEOUT_S)
     assert (done.returncode, done.stderr) == (0, "")
     assert proxy.accepted == 1 + 4 + 2  # the parent, the children that make calls, and the calls at exit
+
+
+def test_wait_returns_the_futures_that_close_has_cancelled() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        with HttpClient(f"127.0.0.1:{silent.getsockname()[1]}", timeout=TIMEOUT_S) as client:
+            futures = [client.start(request_types.read(KvGet("k"))) for _ in range(20)]
+        assert futures[-1].cancelled()
+    assert not concurrent.futures.wait(futures, TIMEOUT_S).not_done
 
 
 def test_connection_of_eventlet_can_be_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
