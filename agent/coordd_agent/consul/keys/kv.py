@@ -178,12 +178,11 @@ def _delete(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
 
 async def _delete_tree(request: Request, prefix: str, until: int) -> Answer:
     async def ask(step: ClientRequest[Any]) -> Done | LockGrant | wire.ReadResult:
+        request.cluster.allow(step.total_timeout(_PART_S))
         if isinstance(step.body, wire.Read):
             return await request.cluster.ask(step.body, wire.ReadResult)
         assert isinstance(step.body, wire.Write)
-        done = await request.cluster.write(command_decoder.decode(step.body.command))
-        request.cluster.allow(_PART_S)
-        return done
+        return await request.cluster.write(command_decoder.decode(step.body.command))
 
     await follow_async(delete_tree(prefix, until), ask)
     return Answer(True)
