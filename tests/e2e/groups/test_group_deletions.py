@@ -1,4 +1,4 @@
-"""A recursive deletion whose prefix moves between two of its steps."""
+"""A recursive deletion whose prefix moves between two of its steps, or whose root cluster has no leader."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -9,8 +9,9 @@ from coordd.client import Client
 from coordd.client._sync.run import follow
 from coordd.client.procedures.deletion import delete_tree
 from coordd.client.request_types import ClientRequest
-from coordd.errors import ConflictError
-from coordd.messages.client import Write
+from coordd.errors import ConflictError, NoLeaderError
+from coordd.messages.client import Read, Write
+from coordd.messages.groups import ListGroups
 from tests.support.agents import run_coordctl
 from tests.support.deletions import fill
 from tests.support.group_cluster import GroupCluster
@@ -78,3 +79,19 @@ def test_move_of_another_prefix_does_not_fail_a_complete_deletion(cluster: Group
     with cluster.client() as client:
         fill_and_delete(client, "stays/", 2, lambda: move(cluster, "other/", "g"))
         assert client.kv_keys("stays/") == ()
+
+
+@pytest.mark.parametrize("count", [1, _KEYS])
+def test_deletion_in_a_group_needs_no_root_leader(cluster: GroupCluster, count: int) -> None:
+    move(cluster, prefix := f"outage{count}/", "g")
+    with cluster.client() as client:
+        for transaction in fill(prefix, count):
+            client.transact(transaction.steps)
+
+        def ask(request: ClientRequest[Any]) -> Any:
+            if isinstance(request.body, Read) and isinstance(request.body.query, ListGroups):
+                raise NoLeaderError("the root cluster has no leader")
+            return client.ask(request)
+
+        follow(delete_tree(prefix), ask)
+        assert client.kv_keys(prefix) == ()

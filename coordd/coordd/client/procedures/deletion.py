@@ -9,6 +9,7 @@ the deletion spares newer keys, and ends while others keep writing:
 
 Each Raft group has its own log, so `until` means nothing once the keys have moved. The result of a
 write does not name its cluster, so the deletion reads the shard map before and between its steps.
+A group also works while the root has no leader, so the deletion continues if it can't read the map.
 """
 
 from typing import NamedTuple
@@ -16,7 +17,7 @@ from typing import NamedTuple
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
 from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT
-from coordd.errors import ConflictError, DeniedError, InvalidError, RequestError
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError
 from coordd.messages import reasons
 from coordd.messages.command import Done, KvDeleteTree
 from coordd.messages.groups import Groups, ListGroups
@@ -26,6 +27,8 @@ from coordd.types import Index
 
 _MAX_OFFSET_INDEX = 1 << 53
 """An index with a Raft group's offset fits in a JavaScript number. A higher `until` is no index."""
+_LOOKUP_S = 1.0
+"""Timeout for the shard map, unless the previous read of it has succeeded."""
 _UNSUPPORTED = (reasons.FEATURE_LEVEL_TOO_LOW, reasons.UNREADABLE_COMMAND)
 
 
@@ -48,18 +51,20 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
     """
     if until < _MAX_OFFSET_INDEX:
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
-    first = latest = yield from _placement(prefix)
+    first = latest = yield from _placement(prefix, _LOOKUP_S)
     done = yield from _step(prefix, until)
     bound = min(until or done.index, done.index)
-    while not done.ok and latest.owner == first.owner:
+    while not done.ok and (first is None or latest is None or latest.owner == first.owner):
         try:
             done = yield from _step(prefix, bound)
         except RequestError as error:
             if until or not bound or error.reason not in _UNSUPPORTED:
                 raise
             bound = 0
-        latest = yield from _placement(prefix)
-    if not done.ok or (latest != first and (yield from _may_have_keys(prefix))):
+        if done.ok or latest is not None:  # in an outage, only the last step waits for the map again
+            latest = yield from _placement(prefix, _LOOKUP_S if latest is None else None)
+    may_have_moved = (latest or _Placement()) != (first or _Placement())
+    if not done.ok or (may_have_moved and (yield from _may_have_keys(prefix))):
         raise ConflictError(
             f"keys remain under {prefix[:64]!r}, and may have moved to another Raft group during the deletion:"
             " repeat the deletion"
@@ -67,11 +72,14 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
     return done
 
 
-def _placement(prefix: str) -> Steps[_Placement]:
+def _placement(prefix: str, timeout: float | None) -> Steps[_Placement | None]:
+    """Return None if the root cluster does not respond. No keys can move without that cluster."""
     try:
-        result = yield request_types.read(ListGroups())
+        result = yield request_types.read(ListGroups(), timeout=timeout)
     except (InvalidError, ConflictError, DeniedError):  # a version without groups, or an error that the step reports
         return _Placement()
+    except CoorddError:
+        return None
     shards = request_types.expect(result.value, Groups)
     if not shards.groups:
         return _Placement()

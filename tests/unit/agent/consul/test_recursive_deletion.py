@@ -6,8 +6,9 @@ import pytest
 
 from coordd.client.protocol.routing import INDEXES
 from coordd.errors import OutcomeUnknownError
-from coordd.messages.client import ReplyBody, Request, Written
+from coordd.messages.client import ReadResult, ReplyBody, Request, Written
 from coordd.messages.command import CreateSession, Done, KvDeleteTree, KvPut, Step, Transaction
+from coordd.messages.groups import Groups
 from coordd.messages.query import Keys, KvList
 from tests.support.deletions import ATOMIC_KEYS, fill
 from tests.unit.agent.consul.served import ConsulApi
@@ -78,6 +79,22 @@ async def test_higher_until_of_the_caller_is_lowered(consul: ConsulApi) -> None:
     last = consul.cluster.proxy.commands[-1]
     assert isinstance(last, KvDeleteTree)
     assert first < last.until < consul.cluster.state.machine.applied
+
+
+@APIS
+async def test_deletion_spares_later_writes_without_the_shard_map(virtual_time: None, api: str) -> None:
+    async with UnitCluster() as cluster:
+        for transaction in fill("d/", 300):
+            cluster.state.run(transaction)
+
+        def drop_shard_map(request: Request, reply: ReplyBody) -> ReplyBody | None:
+            if isinstance(command_of(request), KvDeleteTree):
+                cluster.state.done(KvPut("d/later", b""))
+            return None if isinstance(reply, ReadResult) and isinstance(reply.value, Groups) else reply
+
+        cluster.proxy.on_reply = drop_shard_map
+        await delete(ConsulApi(cluster), api)
+        assert keys(cluster) == {"d/later"}
 
 
 @APIS
