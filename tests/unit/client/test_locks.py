@@ -317,6 +317,21 @@ def test_session_is_destroyed_with_its_last_lock() -> None:
     assert commands == [[], [], [DestroySession(first.session)], [DestroySession(alone.session)]]
 
 
+def test_session_of_a_lost_lock_can_be_shared_until_its_release() -> None:
+    held = renewals.Renewals(Clock())
+    first = new_hold(LockSettings("first"), Clock())
+    second, third = (new_hold(LockSettings(name, session=first.session, joins=True), Clock()) for name in "bc")
+    held.add(first, list)
+    held.lose(first, "released by an operator")
+    assert held.take_lost() == [list]
+    held.add(second, list)
+    held.remove(first)
+    assert (first.ends_session, second.ends_session) == (False, True)
+    held.remove(second)
+    with pytest.raises(NotFoundError, match="has ended"):
+        held.add(third, list)
+
+
 def test_partly_refused_set_of_locks_leaves_nothing_held() -> None:
     held = renewals.Renewals(Clock())
     outer = new_hold(LockSettings("b"), Clock())

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from coordd.client import request_types
 from coordd.client.recipes.locks import PAUSE_S, Hold, Phase
@@ -75,6 +76,8 @@ class Renewals:
         self._held: dict[Hold, Callable[[], None]] = {}
         self._sessions: dict[str, dict[str, Hold]] = {}
         """The same locks as session → name → hold."""
+        self._unreleased: WeakSet[Hold] = WeakSet()
+        """The lost locks whose release has not begun. Their sessions may still be valid."""
         self._maximum = MAX_TOGETHER
         """Number of sessions in one request: 1 for legacy servers, from before feature level 2 (release 2143993)."""
         self._in_flight: list[tuple[set[str], float]] = []
@@ -94,7 +97,7 @@ class Renewals:
         release both. NotFoundError if the last lock of a shared session is gone: the session may be
         destroyed at any moment."""
         names = hold.names
-        if hold.settings.joins and hold.phase < Phase.WAITING and hold.session not in self._sessions:
+        if hold.settings.joins and hold.phase < Phase.WAITING and self._is_ending(hold.session):
             raise NotFoundError(f"lock {hold.settings.name!r}: the session that it should share has ended")
         of_session = self._sessions.setdefault(hold.session, {})
         for name in names:
@@ -106,8 +109,14 @@ class Renewals:
         # A waiter's session may have ended a moment after its lock was granted.
         self._loss_at = min(self._loss_at, -math.inf if hold.guard.lost else hold.guard.safe_until)
 
+    def _is_ending(self, session: str) -> bool:
+        return session not in self._sessions and not any(
+            hold.ends_session and hold.session == session for hold in self._unreleased
+        )
+
     def remove(self, hold: Hold) -> None:
         """Stop renewing a lock's session. If it has other locks, the last of them ends it."""
+        self._unreleased.discard(hold)
         if hold in self._held:
             self._pop(hold)
         if hold.ends_session and (others := self._sessions.get(hold.session)):
@@ -187,7 +196,9 @@ class Renewals:
     def take_lost(self) -> list[Callable[[], None]]:
         if self._clock() < self._loss_at:
             return []
-        lost = [self._pop(hold) for hold in list(self._held) if hold.guard.lost]
+        holds = [hold for hold in self._held if hold.guard.lost]
+        self._unreleased.update(holds)
+        lost = [self._pop(hold) for hold in holds]
         self._loss_at = min((hold.guard.safe_until for hold in self._held), default=math.inf)
         return lost
 
