@@ -101,7 +101,7 @@ def run(
         return _check(settings, warnings, with_files=not options.no_files)
     # Keep SQLite's temporary files here: the default directory may be full or missing. SQLite reads
     # the variable only once, when `sqlite3` is imported.
-    os.environ["SQLITE_TMPDIR"] = str(settings.data_dir)
+    os.environ["SQLITE_TMPDIR"] = os.environ.get("SQLITE_TMPDIR") or str(settings.data_dir)
     if options.resync:
         return _prepare_resync(settings)
     from coordd.access.logins import preload_libraries

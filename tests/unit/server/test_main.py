@@ -1,5 +1,6 @@
 """Tests the startup and exit of the server process."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -94,6 +95,14 @@ def test_exit_code_is_3_only_for_damaged_or_failed_storage(
         process = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert process.returncode == code, process.stderr
     assert message in process.stdout + process.stderr
+
+
+def test_sqlite_tmpdir_of_the_operator_is_kept(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
+        command = [sys.executable, "-c", FAILING.format(failure=TEMPORARY_FILE), str(cluster.servers[0].config)]
+        environment = os.environ | {"SQLITE_TMPDIR": str(tmp_path)}
+        process = subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment)
+    assert f"{tmp_path}/etilqs" in process.stdout + process.stderr
 
 
 SMALL_VOLUME = """
