@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.client import Client
 from coordd.client._sync.run import follow
@@ -95,3 +96,21 @@ def test_deletion_in_a_group_needs_no_root_leader(cluster: GroupCluster, count: 
 
         follow(delete_tree(prefix), ask)
         assert client.kv_keys(prefix) == ()
+
+
+def test_rising_topic_floor_is_not_taken_for_a_move(cluster: GroupCluster) -> None:
+    """After many deletions, the shard map has the index of the oldest remembered change."""
+    floors = iter(range(1, 100))
+    with cluster.client() as client:
+        for transaction in fill("floor/", _KEYS):
+            client.transact(transaction.steps)
+
+        def ask(request: ClientRequest[Any]) -> Any:
+            result = client.ask(request)
+            if isinstance(request.body, Write):
+                client.kv_put("floor/new", str(result.index))
+                return result
+            return replace(result, index=next(floors))
+
+        follow(delete_tree("floor/"), ask)
+        assert client.kv_keys("floor/") == ("floor/new",)

@@ -53,8 +53,9 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
     first = latest = yield from _placement(prefix, _LOOKUP_S)
     done = yield from _step(prefix, until)
-    bound = min(until or done.index, done.index)
+    bound, may_have_moved = min(until or done.index, done.index), False
     while not done.ok and (first is None or latest is None or latest.owner == first.owner):
+        previous, previous_step = latest, done.index
         try:
             done = yield from _step(prefix, bound)
         except RequestError as error:
@@ -63,7 +64,7 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
             bound = 0
         if done.ok or latest is not None:  # in an outage, only the last step waits for the map again
             latest = yield from _placement(prefix, _LOOKUP_S if latest is None else None)
-    may_have_moved = (latest or _Placement()) != (first or _Placement())
+            may_have_moved |= _may_have_moved(previous or _Placement(), latest or _Placement(), previous_step)
     if not done.ok or (may_have_moved and (yield from _may_have_keys(prefix))):
         raise ConflictError(
             f"keys remain under {prefix[:64]!r}, and may have moved to another Raft group during the deletion:"
@@ -85,6 +86,13 @@ def _placement(prefix: str, timeout: float | None) -> Steps[_Placement | None]:
         return _Placement()
     (owner, _), *_ = ShardMap((home.prefix, home.cluster) for home in shards.homes).owners(prefix)
     return _Placement(owner, result.index)
+
+
+def _may_have_moved(before: _Placement, after: _Placement, step_index: Index) -> bool:
+    """Return whether keys may have moved since the step with this index. The map's index also rises
+    when the root forgets old changes, but only a new change puts it above a recent step in that log."""
+    is_in_root = not before.owner and not after.owner
+    return before != after and not (is_in_root and 0 < before.map_index < after.map_index <= step_index)
 
 
 def _may_have_keys(prefix: str) -> Steps[bool]:
