@@ -332,6 +332,29 @@ def test_session_of_a_lost_lock_can_be_shared_until_its_release() -> None:
         held.add(third, list)
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_failed_release_is_retried_while_the_session_can_be_shared(is_running: bool, is_joined: bool) -> None:
+    clock = Clock()
+    held, first = renewals.Renewals(clock), new_hold(LockSettings("first"), clock)
+    released, later = (new_hold(LockSettings("b", session=first.session, joins=True), clock) for _ in range(2))
+    held.add(first, list)
+    held.add(released, list)
+    held.remove(released)
+    held.add_cleanup(released, list)
+    cleanup = held.begin_cleanup(released) if is_running else None
+    held.lose(first, "released by an operator")
+    held.take_lost()
+    if cleanup is not None:
+        held.end_cleanup(cleanup, NoAnswerError("no answer"))
+    if is_joined:
+        held.add(later, list)
+        assert held.admit(later) is not None  # the earlier release could otherwise arrive after its grant
+    held.remove(first)
+    clock.now += TTL
+    assert [cleanup.hold for cleanup in held.due_cleanups()] == ([released] if is_joined else [])
+
+
 def test_partly_refused_set_of_locks_leaves_nothing_held() -> None:
     held = renewals.Renewals(Clock())
     outer = new_hold(LockSettings("b"), Clock())

@@ -119,6 +119,8 @@ class Renewals:
         self._unreleased.discard(hold)
         if hold in self._held:
             self._pop(hold)
+        elif hold.ends_session:
+            self._drop_cleanups(hold.session)
         if hold.ends_session and (others := self._sessions.get(hold.session)):
             next(iter(others.values())).ends_session, hold.ends_session = True, False
 
@@ -152,7 +154,7 @@ class Renewals:
         cleanup.is_settled = error is None
         is_urgent = error is not None and (not isinstance(error, CoorddError) or error.retryable)
         cleanup.due_at = now + (PAUSE_S if is_urgent else hold.settings.ttl / 3)
-        if hold.session not in self._sessions or (error is None and now > hold.unanswered_at + _LATE_S):
+        if self._can_expire(hold) or (error is None and now > hold.unanswered_at + _LATE_S):
             del self._cleanups[hold]
 
     def due_cleanups(self) -> list[Cleanup]:
@@ -183,10 +185,18 @@ class Renewals:
             of_session.pop(name, None)  # a name may be missing, if the same lock was wanted twice
         if not of_session:
             self._sessions.pop(hold.session, None)
-            for cleanup in list(self._cleanups.values()):
-                if cleanup.hold.session == hold.session and cleanup.due_at < math.inf:  # not a running one
-                    del self._cleanups[cleanup.hold]
+            self._drop_cleanups(hold.session)
         return self._held.pop(hold)
+
+    def _drop_cleanups(self, session: str) -> None:
+        for hold, cleanup in list(self._cleanups.items()):
+            if hold.session == session and cleanup.due_at < math.inf and self._can_expire(hold):  # not a running one
+                del self._cleanups[hold]
+
+    def _can_expire(self, hold: Hold) -> bool:
+        """Return whether a lock's cleanup can be left to the end of its session. The session of a
+        lost lock may still be joined, and would then keep the locks that were not released."""
+        return hold.session not in self._sessions if hold.ends_session else self._is_ending(hold.session)
 
     @property
     def next_at(self) -> float:
