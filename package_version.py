@@ -46,6 +46,7 @@ HISTORY = (
     Milestone(15, "e58d4f01", "0.4.0"),
     Milestone(15, "08f928da", "0.5.0"),
     Milestone(15, "05bfb58e", "0.6.0"),
+    Milestone(16, "82f98bba"),
 )
 """Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}
