@@ -32,7 +32,7 @@ from coordd.backups.with_groups import Backup, missing_groups, read_backup, reco
 from coordd.errors import CoorddError, InvalidError
 from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
-from coordd.processes.file_access import exists, is_directory, is_replaceable
+from coordd.processes.file_access import exists, is_directory, is_file, is_replaceable
 from coordd.processes.files import replace_with, sync_directory, temporary_for
 from coordd_cli import progress
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin
@@ -297,9 +297,11 @@ def _remove_all_but(keep: int, directory: Path, cluster: Origin, saved: Path | N
         for log in (log_of(old), *directory.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
             mark_of(log).unlink(missing_ok=True)
-    for temporary in (path for path in directory.iterdir() if _TEMPORARY.fullmatch(path.name)):
+    for temporary in filter(is_file, directory.glob(".state*")):
         with suppress(FileNotFoundError):  # another save has just finished
-            if temporary.stat().st_mtime < time.time() - _ABANDONED_S:
+            status = temporary.stat()
+            is_users_data = status.st_size and not _TEMPORARY.fullmatch(temporary.name)
+            if not is_users_data and status.st_mtime < time.time() - _ABANDONED_S:
                 temporary.unlink()
 
 

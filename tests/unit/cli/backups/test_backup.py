@@ -197,13 +197,17 @@ def test_full_disk_deletes_no_backup(cli: Cli, server: SmallCluster, environment
 def test_temporary_file_of_a_killed_save_is_deleted_after_a_day(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     old = [tmp_path / name for name in (".state.0ld_0ld_", ".state-20260301T140500Z-7@metrics.log")]
     unrelated, new = [tmp_path / name for name in (".state", ".state.json")], tmp_path / ".state.new_new_"
+    empty, directory = tmp_path / ".state.old", tmp_path / ".state.d"
+    empty.touch()
+    directory.mkdir()
     for file in (*old, *unrelated):
-        file.touch()
+        file.write_text("data")
+    for file in (*old, *unrelated, empty, directory):
         os.utime(file, (0, 0))
     new.touch()
     server.seed(KvPut("a", b"1"))
     cli("backup", "save", "--keep", "1", str(tmp_path))
-    assert set(tmp_path.glob(".state*")) == {*unrelated, new}
+    assert set(tmp_path.glob(".state*")) == {*unrelated, new, directory}
 
 
 def test_ephemeral_keys_are_not_restored(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
