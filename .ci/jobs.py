@@ -359,6 +359,7 @@ JOBS = (
         "mutations",
         "a test fails for each change of a core rule",
         "python -m tests.correctness.mutation --jobs 2 --quiet",
+        minutes=13,
         paths=CONSENSUS + PROTOCOL + tests("correctness/mutation"),
     ),
     extended(
@@ -437,6 +438,7 @@ JOBS = (
         # Not a dependency of the project, because it lacks wheels for some versions of Python and some CPUs.
         "pip install --quiet --upgrade --only-binary :all: --target build/atheris atheris==3.0.0",
         "PYTHONPATH=build/atheris python -m tests.fuzz --seconds 50 --jobs 2",
+        minutes=10,
         paths=core("access backups expressions limits settings")
         + agent("dns etcd/connection httpserver services/consul_json.py")
         + cli("consul")
@@ -446,6 +448,7 @@ JOBS = (
         "bad-links",
         "leaders on bad and on saturated links",
         pytest(2, "extended and not processes", tests("unit/raft")),
+        minutes=4,
         paths=core("raft") + tests("unit/raft/test_bad_links.py"),
     ),
     extended(
@@ -533,6 +536,7 @@ JOBS = (
         "patroni",
         "Patroni's own acceptance tests",
         f"{CLIENTS} patroni",
+        minutes=3,
         paths=agent("consul/keys consul/locks etcd") + core("state/locks") + tests("compat/clients/patroni.py"),
     ),
     third_party(
@@ -548,6 +552,7 @@ JOBS = (
         "compose",
         "the image under Compose",
         f".ci/with-podman --netavark {CLIENTS} containers",
+        minutes=3,
         paths=("configs/containers", *STARTUP, *tests("compat/clients/containers.py")),
         packages=ENGINES,
     ),
@@ -555,13 +560,14 @@ JOBS = (
         "kubernetes",
         "Kubernetes on coordd",
         f".ci/with-podman {CLIENTS} kubernetes-cluster",
+        minutes=6,
         paths=("configs/containers", *STARTUP, *tests("compat/clients/kubernetes_cluster.py")),
         packages=ENGINES,
         conda_forge="micromamba",
     ),
     helm("upgrade", "upgrade", minutes=12),
     helm("pods", "single,template,pods,restricted,locks", minutes=12),
-    helm("recovery", "restore,recover,spread"),
+    helm("recovery", "restore,recover,spread", minutes=9),
     kubernetes("day", "a day of Kubernetes' controllers"),
     kubernetes("large", "Kubernetes with much data"),
     third_party(
