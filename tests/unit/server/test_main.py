@@ -72,7 +72,7 @@ main.exit_with(lambda: main.run(["--config", sys.argv[1]], created=lambda daemon
 TEMPORARY_FILE = (
     "db = sqlite3.connect(''); db.execute('PRAGMA cache_size = 1'); db.execute('CREATE TABLE t AS SELECT zeroblob(1e6)');"
     " files = [os.path.realpath(f'/proc/self/fd/{fd}') for fd in os.listdir('/proc/self/fd')];"
-    " raise StorageError(next(file for file in files if 'etilqs' in file))"
+    " raise StorageError(next(f'in {os.path.dirname(file)}!' for file in files if file.endswith('(deleted)')))"
 )
 
 
@@ -84,7 +84,7 @@ TEMPORARY_FILE = (
         ("sqlite_fails('SQLITE_BUSY')", 4, "failed"),
         ("sqlite_fails('SQLITE_IOERR_WRITE', errno.EDQUOT)", 4, "raise the quota"),
         ("sqlite_fails('SQLITE_IOERR_WRITE')", 3, "check the disk"),
-        pytest.param(TEMPORARY_FILE, 3, "data/etilqs", id="temporary files are in the data directory"),
+        pytest.param(TEMPORARY_FILE, 3, "data!", id="temporary files are in the data directory"),
     ],
 )
 def test_exit_code_is_3_only_for_damaged_or_failed_storage(
@@ -102,7 +102,7 @@ def test_sqlite_tmpdir_of_the_operator_is_kept(tmp_path: Path) -> None:
         command = [sys.executable, "-c", FAILING.format(failure=TEMPORARY_FILE), str(cluster.servers[0].config)]
         environment = os.environ | {"SQLITE_TMPDIR": str(tmp_path)}
         process = subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment)
-    assert f"{tmp_path}/etilqs" in process.stdout + process.stderr
+    assert f"in {tmp_path}!" in process.stdout + process.stderr
 
 
 SMALL_VOLUME = """
