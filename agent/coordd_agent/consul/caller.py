@@ -167,7 +167,7 @@ class Caller:
         return msgspec.structs.replace(result, index=index)
 
     def _require_cached(self, index: int) -> None:
-        """If `index` ends the request's wait, make its further cached reads include that change."""
+        """Make further cached reads include the change at `index`, if that change ends the request's wait."""
         if self.cache is not None and 0 < self.options.index < index:
             self.cache.min_index = index
 

@@ -75,7 +75,7 @@ def _metrics(client: Client, server: Server) -> Metrics:
 
 
 def _wait_for_node(agent: LocalAgent) -> None:
-    """Give the agent time to register its node, which sessions need. A failure is no error, because
+    """Give the agent time to register its node, which sessions need. Ignore a failure, because
     a test may have stopped the servers, or withheld the agent's token."""
     with contextlib.suppress(CoorddError), Client(agent=str(agent.socket), timeout=_REGISTRATION_S) as client:
 

@@ -231,7 +231,7 @@ def test_values_that_are_encoded_as_the_right_type_are_accepted(key: Any, text: 
 
 
 @pytest.mark.parametrize(("party", "count"), [(0, 1), (1, 0), ("0", 0), ("", 0), (None, 0)])
-def test_barrier_warns_that_party_zero_is_no_name(
+def test_barrier_warns_that_party_zero_is_not_a_name(
     client: Any, party: Any, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     Barrier(client, "a", 2, party=party)

@@ -60,5 +60,5 @@ def test_negated_class_ignores_case_like_go(members: str) -> None:
         (r"(?i)^-?[^\W_]+$", ["Admin", "sysadmin", "admins"]),
     ],
 )
-def test_letter_is_no_separator_if_case_is_ignored(pattern: str, matching: list[str]) -> None:
+def test_letter_is_not_a_separator_if_case_is_ignored(pattern: str, matching: list[str]) -> None:
     assert list(filter(Pattern(pattern).matches, ["Admin", "db-admin", "sysadmin", "admins", "db-É", "sé"])) == matching

@@ -15,6 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from coordd import limits
 from coordd.errors import ConfigError
 from coordd.limits.reader import read_file
+from coordd.settings.formats import is_ip
 from coordd_cli.files import write_new
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?(\.[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?)*")
@@ -51,7 +52,7 @@ def create_certificate(
     if invalid := [host for host in names if not _HOST.fullmatch(host)]:
         raise ConfigError(f"{invalid[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
     # Clients never compare an IP address with a certificate's DNS names.
-    addresses = list(dict.fromkeys([*addresses, *filter(_is_address, names)]))
+    addresses = list(dict.fromkeys([*addresses, *filter(is_ip, names)]))
     try:
         issuer = x509.load_pem_x509_certificate(read_file(authority.certificate, limits.CERTIFICATE_FILE))
         signing = serialization.load_pem_private_key(read_file(authority.key, limits.CERTIFICATE_FILE), None)
@@ -77,14 +78,6 @@ def create_certificate(
     if alt_names:
         builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), False)
     return _write(directory, name, builder.sign(signing, hashes.SHA256()), key)
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _subject(name: str) -> x509.Name:
