@@ -7,6 +7,7 @@ import stat
 import subprocess
 import sys
 import time
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -64,7 +65,10 @@ from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, KvLi
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
+from coordd_cli.call import Call
+from coordd_cli.commands.services.services import set_maintenance
 from coordd_cli.exits import ExitCode
+from coordd_cli.settings import resolve
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli
@@ -394,6 +398,13 @@ def test_maintenance_warns_of_an_empty_service_id(agent_cli: Cli, agent: SmallCl
         done = agent_cli.run(*words, "--service=" if words[0] == "maint" else "")
         assert (done.returncode, agent.seen[-1]) == (0, SetMaintenance("", ""))
         assert done.stderr.startswith("warning: the service id is empty")
+
+
+def test_set_maintenance_works_outside_a_command(agent: SmallCluster, tmp_path: Path) -> None:
+    agent.replies = {SetMaintenance: Ok(7)}
+    with closing(Call(resolve({"agent": agent.address}, {}, tmp_path / "user", tmp_path / "system"))) as call:
+        set_maintenance(call, "", "new disk")
+    assert agent.seen[-1] == SetMaintenance("", "new disk")
 
 
 def seed(server: SmallCluster) -> None:

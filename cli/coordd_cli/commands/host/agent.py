@@ -11,7 +11,7 @@ from coordd.messages.client import Ok
 from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload
 from coordd.messages.query import Checks
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.services.services import Note, set_maintenance
+from coordd_cli.commands.services.services import Note, set_maintenance, warn_of_empty_id
 from coordd_cli.parsing import completion
 from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
@@ -37,6 +37,7 @@ def maint(
     if enable and disable:
         raise UsageError("--enable and --disable are mutually exclusive")
     if enable or disable:
+        warn_of_empty_id(call, "service")
         set_maintenance(call, service, reason if enable else None)
         return
     if reason:

@@ -98,14 +98,20 @@ def maintenance(
     reason: Note = "",
 ) -> None:
     """Set maintenance mode, which removes a service of this host from DNS while it keeps running."""
+    warn_of_empty_id(call, "id")
     set_maintenance(call, id, reason if state == "on" else None)
+
+
+def warn_of_empty_id(call: Call, parameter: str) -> None:
+    """Warn if the command line sets this parameter to an empty service id."""
+    context = typer_compat.get_current_context()
+    source = context.get_parameter_source(parameter)
+    if not context.params[parameter] and source is not None and source.name == "COMMANDLINE":
+        call.render.note("warning: the service id is empty, so this applies to the whole host: is a variable not set?")
 
 
 def set_maintenance(call: Call, id_: str, reason: str | None) -> None:
     """Begin maintenance, or end it if `reason` is None. An empty `id_` means this whole host."""
-    sources = map(typer_compat.get_current_context().get_parameter_source, ("id", "service"))
-    if not id_ and any(source is not None and source.name == "COMMANDLINE" for source in sources):
-        call.render.note("warning: the service id is empty, so this applies to the whole host: is a variable not set?")
     reply = call.link.local(SetMaintenance(id_, reason), Ok)
     _print_result(call, f"maintenance of {id_ or 'this host'} is {'off' if reason is None else 'on'}", id_, reply)
 
