@@ -407,12 +407,13 @@ JOBS = (
     under_load(2, _LOADED[1], PACKAGE_TESTS, conda_forge="rclone"),
     under_load(3, _LOADED[2], (), conda_forge="helm"),
     under_load(4, (), sum(_LOADED, OWN_JOB_TESTS)),
-    matrix(1),
-    matrix(2),
+    matrix(1, minutes=17),
+    matrix(2, minutes=21),
     extended(
         "drills",
         "the manual's procedures, from each initial state",
         "python -m tests.e2e.matrix --initial all",
+        minutes=19,
         paths=MEMBERS + BACKUPS + tests("e2e/matrix"),
     ),
     extended(
@@ -420,6 +421,7 @@ JOBS = (
         "the costliest requests stay within budget, and a client at a documented limit costs others nothing",
         pytest(2, "extended and not processes", COST_TESTS),
         "pytest -q -m extended tests/e2e/neighbours",
+        minutes=20,
         paths=CONSUL
         + ETCD
         + COST_TESTS
@@ -502,6 +504,7 @@ JOBS = (
         "transfers",
         "transactions across Raft groups, under faults",
         "python -m tests.e2e.groups.bank",
+        minutes=8,
         paths=GROUPS + tests("e2e/groups/bank.py"),
     ),
     third_party(
@@ -569,7 +572,7 @@ JOBS = (
     helm("pods", "single,template,pods,restricted,locks", minutes=12),
     helm("recovery", "restore,recover,spread", minutes=9),
     kubernetes("day", "a day of Kubernetes' controllers"),
-    kubernetes("large", "Kubernetes with much data"),
+    kubernetes("large", "Kubernetes with much data", minutes=5),
     third_party(
         "partial-failures",
         "a bad server or link costs no lock and no healthy instance, on real networks",
