@@ -1038,23 +1038,33 @@ def test_waiter_interrupted_twice_leaves_no_state() -> None:
     script = LockServer()
     script.granted = False
     pressed_at: list[type] = [Read, ReleaseLocks]
+    pending: list[KeyboardInterrupt] = []
     interrupted = threading.Event()
+
+    def handler(*_: object) -> None:
+        if pending:
+            raise pending.pop()
+
+    def send_signal() -> bool:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+        return not pending
 
     def interrupting(request: Request) -> ReplyBody | None:
         answer = script(request)
         if pressed_at and isinstance(command_of(request), pressed_at[0]):
             pressed_at.pop(0)
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+            pending.append(KeyboardInterrupt())
+            wait_for(send_signal)  # a signal just before a system call does not interrupt it
             assert pressed_at or interrupted.wait(60)
         return answer
 
     with fake_server(interrupting) as server, Client([server.target]) as client:
-        earlier = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        earlier = signal.signal(signal.SIGURG, handler)
         try:
             with pytest.raises(KeyboardInterrupt):
                 client.lock("job", wait=60).acquire()
         finally:
-            signal.signal(signal.SIGUSR1, earlier)
+            signal.signal(signal.SIGURG, earlier)
         assert kinds(script)[-1] is ReleaseLocks, "the second interruption should come before the answer"
         interrupted.set()
         wait_for(lambda: kinds(script)[-1] is DestroySession)
