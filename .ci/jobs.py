@@ -366,6 +366,7 @@ JOBS = (
         "planted-bugs",
         "the simulators find each planted bug",
         f"{SIM}.planted --check --jobs 2",
+        minutes=8,
         paths=CONSENSUS + PROTOCOL + tests("correctness/sim"),
     ),
     extended(
@@ -432,6 +433,7 @@ JOBS = (
         "large-state",
         "with 2 GB of values, a new server, a backup and a large deletion cost no write and no lock",
         "pytest -q -s -m extended tests/e2e/large",
+        minutes=20,
         paths=core("state/file server/maintenance server/snapshots") + tests("e2e/large"),
     ),
     extended(
@@ -571,13 +573,14 @@ JOBS = (
     helm("upgrade", "upgrade", minutes=12),
     helm("pods", "single,template,pods,restricted,locks", minutes=12),
     helm("recovery", "restore,recover,spread", minutes=9),
-    kubernetes("day", "a day of Kubernetes' controllers"),
+    kubernetes("day", "a day of Kubernetes' controllers", minutes=11),
     kubernetes("large", "Kubernetes with much data", minutes=5),
     third_party(
         "partial-failures",
         "a bad server or link costs no lock and no healthy instance, on real networks",
         f"{BENCH}.faults --products coordd --jobs 3",
         f"{BENCH}.faults --products etcd-300ms consul --faults killed download-20 --seconds 15",
+        minutes=14,
         paths=CONSENSUS + PROTOCOL + tests("bench/faults"),
     ),
     extended(
@@ -601,6 +604,7 @@ JOBS = (
         f"{BENCH}.scale --short",
         f"{BENCH}.speed --rounds 1 --seconds 0.3 --no-settle",
         f"{BENCH}.speed --rounds 1 --seconds 0.3 --suites etcd native --against .venv/bin",
+        minutes=17,
         paths=CONSENSUS + core("server/requests state/machine") + tests("bench"),
         packages="wrk",
     ),
