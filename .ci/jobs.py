@@ -352,6 +352,7 @@ JOBS = (
         "newest",
         "the README's tests and the unit tests on the newest Python and dependencies",
         ".ci/newest",
+        minutes=19,
         paths=("pyproject.toml", "requirements.lock", "build_hook.py"),
         conda_forge="micromamba",
     ),
