@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from coordd.client import Client, request_types
+from coordd.client import request_types
 from coordd.client.protocol.routing import NO_SNAPSHOT
 from coordd.errors import (
     ConfigError,
@@ -38,6 +38,7 @@ from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_age
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from coordd.client import Client
     from coordd.client.http_client import HttpClient, Tls
 
 T = TypeVar("T")
@@ -172,7 +173,9 @@ class Link:
         entries = result.entries if isinstance(result, Catalog) else ()
         return [RegisteredService(info.service) for entry in entries for info in entry.services]
 
-    def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> Client:
+    def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> "Client":
+        from coordd.client import Client
+
         addresses = [(server.client_address, server.public_key) for server in servers]
         return Client(addresses, timeout=timeout, **self._resolved.token_arguments())
 
@@ -251,6 +254,8 @@ def _client(resolved: Resolved, *, retries_rate_limited: bool = False) -> "Clien
 
         client_class = RetryingHttpClient if retries_rate_limited else HttpClient
         return client_class(settings.http, tls=tls_of(settings), auth=settings.http_auth, **shared)
+    from coordd.client import Client
+
     if resolved.direct:
         servers = [(server.address, server.public_key) for server in resolved.servers]
         return Client(servers, name="coordctl", **shared)

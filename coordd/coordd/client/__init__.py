@@ -32,7 +32,6 @@ from coordd import aliases
 from coordd.client._sync.election import Election
 from coordd.client._sync.lock import Lock
 from coordd.client.any_client import AnyClient
-from coordd.client.blocking import Client, Subscribed
 from coordd.client.freshness import Freshness
 from coordd.client.procedures.changes import Changes
 from coordd.client.recipes.elections import Leader
@@ -91,6 +90,7 @@ if TYPE_CHECKING:
     from coordd.client.aio import AsyncClient
     from coordd.client.any_async_client import AnyAsyncClient
     from coordd.client.async_http_client import AsyncHttpClient
+    from coordd.client.blocking import Client, Subscribed
     from coordd.client.connecting import connect, connect_async
     from coordd.client.connections.http_base import Tls
     from coordd.client.http_client import HttpClient
@@ -200,6 +200,7 @@ _LAZY_TOP = {
     "aio": ("AsyncClient",),
     "any_async_client": ("AnyAsyncClient",),
     "async_http_client": ("AsyncHttpClient",),
+    "blocking": ("Client", "Subscribed"),
     "connecting": ("connect", "connect_async"),
     "connections.http_base": ("Tls",),
     "http_client": ("HttpClient",),

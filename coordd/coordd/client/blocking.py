@@ -10,7 +10,6 @@ with all earlier views.
 """
 
 import _thread
-import logging
 import os
 import queue
 import random
@@ -29,6 +28,7 @@ from coordd.client._sync.shell import CacheCallback
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function, as_label
 from coordd.client.background import subscription_log
+from coordd.client.callbacks import log_final_error, report_exit, show
 from coordd.client.connections import forks, green
 from coordd.client.connections.links import AllLinks
 from coordd.client.freshness import Freshness
@@ -57,7 +57,6 @@ from coordd.transport.clients import Poller, Wakeup, close_context, open_context
 from coordd.transport.security import generate
 
 T = TypeVar("T")
-_log = logging.getLogger(__name__)
 
 
 class _Waiting(NamedTuple):
@@ -468,27 +467,6 @@ def _start_thread(work: Callable[[], None], name: str) -> threading.Thread:
     thread = threading.Thread(target=work, name=name, daemon=True)
     thread.start()
     return thread
-
-
-def show(callback: Callable[[View | CoorddError], None], view: View | CoorddError) -> None:
-    """Call a subscription's callback, and log its exception. Otherwise one faulty callback would
-    end all subscriptions."""
-    try:
-        callback(view)
-    except Exception:
-        _log.exception("subscription callback failed")
-
-
-def report_exit(error: BaseException) -> InternalError:
-    """Log that a callback has ended its subscription, as by `sys.exit`, and return the subscription's error."""
-    failure = InternalError(f"the subscription's callback raised {error!r}")
-    log_final_error(failure)
-    return failure
-
-
-def log_final_error(error: CoorddError) -> None:
-    """Log the end of a subscription, because its callback may discard the error."""
-    subscription_log.warning("a subscription has ended: %s", error)
 
 
 def _require_threads() -> None:

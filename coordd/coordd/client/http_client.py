@@ -20,7 +20,7 @@ from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import CacheCallback, begin
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
-from coordd.client.blocking import log_final_error
+from coordd.client.callbacks import log_final_error
 from coordd.client.connections import forks
 from coordd.client.connections.green import PatchLocal, silence_exit_in_child, when_patched
 from coordd.client.connections.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls

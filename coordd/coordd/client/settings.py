@@ -10,7 +10,6 @@ from typing import Any, TypeAlias
 from coordd.client.token_rotation import TokenFile, TokenRotation, open_token_file
 from coordd.errors import ConfigError, InvalidError
 from coordd.settings.formats import SEED_ADDRESS, is_ip, without_quotes
-from coordd.transport.security import check_key
 
 _AGENT, _SERVERS, _TOKEN, _TOKEN_FILE = "COORD_AGENT", "COORD_SERVERS", "COORD_TOKEN", "COORD_TOKEN_FILE"
 _DATACENTER = "COORD_DATACENTER"
@@ -164,3 +163,9 @@ def from_environment(environ: Mapping[str, str]) -> tuple[list[tuple[str, str]],
 
 def _variable(environ: Mapping[str, str], name: str) -> str:
     return without_quotes(environ.get(name, ""))
+
+
+def check_key(key: str) -> str:
+    from coordd.transport import security  # it imports ZeroMQ, which a client over HTTP does not need
+
+    return security.check_key(key)

@@ -10,7 +10,7 @@ from typing import Self
 
 from coordd.backoff import MAX_RETRY_S
 from coordd.client import settings
-from coordd.client.blocking import report_exit, show
+from coordd.client.callbacks import report_exit, show
 from coordd.client.connections import forks, green
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog, RepeatedRead
