@@ -134,7 +134,9 @@ class SharedReads:
                 or key.direct
                 or key.consistency != "default"
                 or read.budget_s < _MIN_REPLICA_BUDGET_S
-                or not self._replicas.read(key.query, key.token, partial(self._on_replica_result, read))
+                or not self._replicas.read(
+                    key.query, key.token, partial(self._on_replica_result, read), is_alone=self._open == 1
+                )
             ):
                 self._ask(read)
         except Exception as error:  # the other due reads must still be sent

@@ -185,9 +185,9 @@ class Replicas:
     def has(self, replica: Replica) -> bool:
         return replica in self._all
 
-    def find(self, token: str, key: bytes, end: bytes | None = None) -> Replica | None:
+    def find(self, token: str, key: bytes, end: bytes | None = None, *, counts: bool = True) -> Replica | None:
         """Return a ready replica with a key or a range, whose `end` is b"" if it has none.
-        Otherwise count the read towards a replica of its directory, and return None."""
+        Otherwise return None, and if the read `counts`, count it towards a replica of its directory."""
         if (replicas := self._by_token.get(token)) is not None:
             for replica in replicas.values():
                 if (
@@ -197,15 +197,18 @@ class Replicas:
                 ):
                     replica.reads += 1
                     return replica if replica.feed.is_healthy else None
-        if len(key) <= _MAX_NAME_LENGTH:
+        if counts and len(key) <= _MAX_NAME_LENGTH:
             self._missed(token, _directory(key, end))
         return None
 
-    def read(self, query: Query, token: str, then: Callable[[ReadResult | None], None]) -> bool:
+    def read(
+        self, query: Query, token: str, then: Callable[[ReadResult | None], None], *, is_alone: bool = False
+    ) -> bool:
         """Start a linearizable read, and return whether a replica has taken it. If so, `then` gets
-        the result, or None if the servers must be asked after all."""
+        the result, or None if the servers must be asked after all. A read of one key that `is_alone`
+        loads no replica, because a sync that it shares with no other read saves nothing."""
         if type(query) is KvGet:
-            replica = self.find(token, key := bytes_of(query.key))
+            replica = self.find(token, key := bytes_of(query.key), counts=not is_alone)
             if replica is None or key not in replica.pairs:
                 return False
         elif type(query) is KvList and query == KvList(query.prefix, query.keys_only):

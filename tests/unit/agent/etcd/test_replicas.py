@@ -94,6 +94,14 @@ async def test_replica_agrees_with_the_server(etcd: EtcdWithFeeds, seed: int, mo
     assert min(hits.values()) > 100
 
 
+@pytest.mark.parametrize("readers", [1, 2])
+async def test_only_concurrent_reads_of_keys_load_a_replica(etcd: EtcdWithFeeds, readers: int) -> None:
+    await etcd.apply(KvPut("a/0", b"0"))
+    for _ in range(100):
+        await asyncio.gather(*(etcd.requests.ask(Read(KvGet(f"a/{number}")), "", 10) for number in range(readers)))
+    assert (etcd.replicas.size > 0) == (readers > 1)
+
+
 async def test_page_does_not_undo_later_writes(etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch) -> None:
     for key in ("a/1", "a/2"):
         await etcd.apply(KvPut(key, b"old"))
