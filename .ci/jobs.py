@@ -357,6 +357,12 @@ JOBS = (
         conda_forge="micromamba",
     ),
     extended(
+        "lowest",
+        "the README's tests and those of coordctl with the lowest versions of the dependencies",
+        ".ci/lowest",
+        paths=("pyproject.toml", "requirements.lock", ".ci/lowest"),
+    ),
+    extended(
         "mutations",
         "a test fails for each change of a core rule",
         "python -m tests.correctness.mutation --jobs 2 --quiet",
