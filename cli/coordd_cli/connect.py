@@ -174,10 +174,8 @@ class Link:
         return [RegisteredService(info.service) for entry in entries for info in entry.services]
 
     def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> "Client":
-        from coordd.client import Client
-
         addresses = [(server.client_address, server.public_key) for server in servers]
-        return Client(addresses, timeout=timeout, **self._resolved.token_arguments())
+        return _zeromq_client(addresses, timeout=timeout, **self._resolved.token_arguments())
 
     def send_to_each(self, servers: Sequence[ServerInfo], body: Body) -> None:
         """Send a request to one server after the other, bypassing the agent. Raises: the first error."""
@@ -254,12 +252,10 @@ def _client(resolved: Resolved, *, retries_rate_limited: bool = False) -> "Clien
 
         client_class = RetryingHttpClient if retries_rate_limited else HttpClient
         return client_class(settings.http, tls=tls_of(settings), auth=settings.http_auth, **shared)
-    from coordd.client import Client
-
     if resolved.direct:
         servers = [(server.address, server.public_key) for server in resolved.servers]
-        return Client(servers, name="coordctl", **shared)
-    return Client(agent=f"ipc://{_agent_socket(resolved)}", name="coordctl", **shared)
+        return _zeromq_client(servers, name="coordctl", **shared)
+    return _zeromq_client(agent=f"ipc://{_agent_socket(resolved)}", name="coordctl", **shared)
 
 
 def _answer(future: "Future[Info]") -> Info | None:
@@ -315,6 +311,12 @@ def _ignored_home() -> str:
         if (file := user_file({"HOME": home})) != user_file(os.environ) and exists(file):
             return home
     return ""
+
+
+def _zeromq_client(*arguments: Any, **options: Any) -> "Client":
+    from coordd.client import Client  # a command over HTTP does not need ZeroMQ
+
+    return Client(*arguments, **options)
 
 
 def _require_resolved(resolved: Resolved) -> None:

@@ -31,6 +31,11 @@ from coordd.processes.children import GUARD, READY_S, describe_exit
 from coordd_cli.signals import handled
 
 _PYTHON = (sys.executable, "-I", "-S")
+_FROM_BYTECODE = (
+    "import sys; from importlib.machinery import SourceFileLoader as Loader; "
+    "del sys.argv[0]; exec(Loader('__main__', sys.argv[0]).get_code(None))"
+)
+"""Runs a script from its cached bytecode. Python would compile it at each start."""
 _WITNESS = Path(__file__).with_name("witness.py")
 _MAX_POLL_S = 0.25
 """Maximum interval between checks of the remaining time, which can shrink at any moment."""
@@ -82,7 +87,7 @@ class Supervisor:
                 os.set_blocking(descriptor, False)
             options = [str(orders), str(reports), str(self._grace), " ".join(str(int(number)) for number in mask)]
             self._guard = subprocess.Popen(
-                [*_PYTHON, GUARD, "guard", *options, *self._arguments],
+                [*_PYTHON, "-c", _FROM_BYTECODE, GUARD, "guard", *options, *self._arguments],
                 env=self._environment,
                 pass_fds=[orders, reports, *_inherited_descriptors()],
             )

@@ -214,9 +214,13 @@ def _import_name(name: str) -> object:
         for module, names in table.items():
             if name in names:
                 return getattr(import_module(f"coordd.client.{package}{module}"), name)
-    if f"{__name__}.{name}" in aliases.MODULES:  # such as `coordd.client.locks`, after `import coordd.client`
+    if name == "blocking" or f"{__name__}.{name}" in aliases.MODULES:  # programs use these after `import coordd.client`
         return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_LAZY_TOP["blocking"]})  # as in earlier releases
 
 
 if not TYPE_CHECKING:  # a type checker would accept any name

@@ -30,7 +30,6 @@ import functools
 import os
 import re
 import sys
-import tomllib
 import types
 import typing
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -262,6 +261,8 @@ def _parse(text: str, path: Path) -> dict[str, Any]:
 
 def parse_toml(text: str, limit: Limit) -> dict[str, Any]:
     """Parse TOML within the limit on nesting. Raises: ValueError."""
+    import tomllib  # most runs of coordctl have no settings file
+
     check_toml(text, limit)
     try:
         return tomllib.loads(text)

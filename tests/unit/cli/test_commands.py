@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import socket
 import stat
 import subprocess
 import sys
@@ -711,10 +712,10 @@ main()
 """
 
 
-def loaded_by(*arguments: str, environment: Environment) -> tuple[list[str], set[str]]:
+def loaded_by(*arguments: str, environment: Environment, check: bool = True) -> tuple[list[str], set[str]]:
     """Run coordctl, and return the commands that it has built and the modules that it has imported."""
     command = [sys.executable, "-c", REPORT_LOADED, *arguments]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=check)
     built, _, modules = done.stderr.splitlines()[-1].partition("|")
     return built.split(), set(modules.split())
 
@@ -760,7 +761,23 @@ def test_command_loads_no_other_command(server: SmallCluster, environment: Envir
     built, loaded = loaded_by(*server.option, "kv", "list", environment=environment)
     assert built == ["list"]
     assert command_modules(loaded) == {"index", "keys", "keys.kv", "keys.mirror", "keys.sync", "keys.versions"}
-    assert not loaded & UNNEEDED
+    assert not loaded & {*UNNEEDED, "tomllib"}
+
+
+@pytest.mark.parametrize("command", ["kv get a", "lock a -- true"])
+def test_command_over_http_loads_no_zeromq(environment: Environment, command: str) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        address = f"http://127.0.0.1:{refusing.getsockname()[1]}"
+        _, loaded = loaded_by(
+            "--timeout",
+            "100ms",
+            *command.split(),
+            environment={**environment, "COORD_AGENT": "", "COORD_HTTP": address},
+            check=False,
+        )
+    assert "coordd.client.http_client" in loaded
+    assert not loaded & {*UNNEEDED, "zmq", "coordd.client.protocol.core"}
 
 
 def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:

@@ -128,7 +128,7 @@ def virtual_platform(loop: VirtualLoop, switch: Switch) -> Iterator[None]:
         ),
         mock.patch.multiple(time, sleep=sleep, perf_counter=loop.time),
         mock.patch.object(Connection, "to_server", to_server),
-        mock.patch.object(connect, "Client", partial(BlockingClient, loop)),
+        mock.patch.object(connect, "_zeromq_client", partial(BlockingClient, loop)),
         mock.patch.object(zmq, "curve_keypair", _key_pair),
         mock.patch.object(zmq.Context, "socket", side_effect=AssertionError("the product opens a real socket")),
     )
