@@ -5,7 +5,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeAlias
 
 from coordd import limits
@@ -23,6 +23,11 @@ class Bare(str):
 
 
 Tree: TypeAlias = "str | list[Tree] | dict[str, Tree]"
+Warn: TypeAlias = Callable[[str], None]
+
+
+def ignore_warning(_warning: str) -> None:
+    pass
 
 
 def unique_table(pairs: Iterable[tuple[str, Tree]]) -> dict[str, Tree]:
@@ -43,7 +48,12 @@ def leaves(table: dict[str, Tree], path: tuple[str, ...] = ()) -> Iterator[tuple
         if isinstance(value, dict):
             yield from leaves(value, (*path, name))
         else:
-            yield "/".join((*path, name)), value if isinstance(value, str) else _as_json(value, len(path) + 2)
+            yield "/".join((*path, name)), as_text(value, len(path) + 2)
+
+
+def as_text(value: Tree, depth: int = 1) -> str:
+    """Return a scalar's text, or else JSON. Raises: ValueError if the nesting is too deep."""
+    return value if isinstance(value, str) else _as_json(value, depth)
 
 
 def _as_json(value: Tree, depth: int) -> str:

@@ -10,7 +10,8 @@ import yaml
 
 from coordd import limits
 from coordd.settings.confusables import explain_character
-from coordd_cli.sync.tree import Bare, Tree
+from coordd_cli.render import shortened
+from coordd_cli.sync.tree import Bare, Tree, Warn, as_text, ignore_warning
 
 _NODE_SIZE = 16
 """What each node adds to the size of an alias, besides its characters."""
@@ -32,6 +33,7 @@ _HINTS = (
 )
 """Common mistakes in the line of a syntax error, and their fixes."""
 _MAX_HINTED_COLUMNS = 500
+_MAX_WARNINGS = 20
 _LOADER = yaml.CBaseLoader if yaml.__with_libyaml__ else yaml.BaseLoader
 _CONSTANTS = {
     **dict.fromkeys(("True", "TRUE"), "true"),
@@ -49,14 +51,14 @@ class _YamlBare(Bare):
         return _CONSTANTS.get(self, self)
 
 
-def parse_yaml(text: str) -> Tree:
+def parse_yaml(text: str, warn: Warn = ignore_warning) -> Tree:
     """Parse the only document that is not empty. Raises: ValueError."""
     # Concatenated files have a byte order mark in the middle, which libyaml counts as indentation.
     if position := text.find("\n\ufeff") + 1:
         line = text.count("\n", 0, position) + 1
         raise ValueError(f"line {line}: {explain_character(text, position)}")
     try:
-        return _Builder(yaml.parse(text, _LOADER)).document()
+        return _Builder(yaml.parse(text, _LOADER), warn).document()
     except yaml.MarkedYAMLError as error:
         raise ValueError(_describe(error, text)) from error
     except OverflowError as error:  # only without libyaml
@@ -94,14 +96,37 @@ def _hint(line: str) -> str:
     return ""
 
 
-def _error(event: yaml.Event, problem: str) -> ValueError:
+def _with_line(event: yaml.Event, problem: str) -> str:
     assert event.start_mark is not None
-    return ValueError(f"line {event.start_mark.line + 1}: {problem}")
+    return f"line {event.start_mark.line + 1}: {problem}"
+
+
+def _error(event: yaml.Event, problem: str) -> ValueError:
+    return ValueError(_with_line(event, problem))
+
+
+def _merge(event: yaml.Event, value: Tree) -> dict[str, Tree]:
+    """Return the keys that one `<<` merges. In a list, an earlier mapping overrides a later one."""
+    merged: dict[str, Tree] = {}
+    for table in value if isinstance(value, list) else [value]:
+        if not isinstance(table, dict):
+            raise _error(event, "<< requires a mapping or a list of mappings")
+        merged.update({key: item for key, item in table.items() if key not in merged})
+    return merged
+
+
+def _describe_value(value: Tree) -> str:
+    try:
+        return as_text(value)
+    except ValueError:  # too deep, which is an error only if the value is used
+        return "…"
 
 
 class _Builder:
-    def __init__(self, events: Iterator[yaml.Event]) -> None:
+    def __init__(self, events: Iterator[yaml.Event], warn: Warn) -> None:
         self._events = events
+        self._warn = warn
+        self._warnings = 0
         self._anchors: dict[str, tuple[Tree, int]] = {}
         """The value and expanded size of each anchor."""
         self._size = 0
@@ -157,6 +182,7 @@ class _Builder:
         """Build a mapping. Its own keys override merged ones, and an earlier merge overrides a later one."""
         own: dict[str, Tree] = {}
         merged: dict[str, Tree] = {}
+        overridden: dict[str, tuple[yaml.Event, Tree]] = {}
         for event in self._children():
             name, value = self._node(event, depth), self._node(next(self._events), depth)
             if not isinstance(name, str):
@@ -164,12 +190,24 @@ class _Builder:
             if isinstance(name, Bare) and (name[:1].isspace() or ":\xa0" in name or "\u200b" in name):
                 raise _error(event, f"the key {name!r} has a no-break or other special space; use plain spaces")
             if isinstance(name, Bare) and name == "<<":
-                for table in value if isinstance(value, list) else [value]:
-                    if not isinstance(table, dict):
-                        raise _error(event, "<< requires a mapping or a list of mappings")
-                    merged.update({key: item for key, item in table.items() if key not in merged})
+                for key, item in _merge(event, value).items():
+                    if key in merged:
+                        overridden[key] = event, item
+                    else:
+                        merged[key] = item
             elif name in own:
                 raise _error(event, f"duplicate key {name!r}")
             else:
                 own[name] = value
+        for key, (event, item) in overridden.items():
+            if key not in own:
+                self._warn_of_conflict(event, key, merged[key], item)
         return merged | own
+
+    def _warn_of_conflict(self, event: yaml.Event, key: str, first: Tree, last: Tree) -> None:
+        """Warn if a mapping's first and last `<<` disagree on a key, because PyYAML's loaders use the last."""
+        if self._warnings < _MAX_WARNINGS and (used := _describe_value(first)) != (ignored := _describe_value(last)):
+            self._warnings += 1
+            conflict = f"two << merges set '{shortened(key)}' to '{shortened(used)}' and '{shortened(ignored)}'"
+            advice = "kv sync uses the first, but other programs may use the last; write `<<: [*preferred, *fallback]`"
+            self._warn(_with_line(event, f"{conflict}; {advice}"))

@@ -45,7 +45,7 @@ def sync(
         raise UsageError("PATH is empty; use . for the current directory")
     if prune and not prefix.strip("/"):
         raise UsageError("--prune requires a prefix, or it would delete every other key")
-    source = read_source(Path(path))
+    source = read_source(Path(path), lambda warning: call.render.note(f"warning: {path}: {warning}"))
     if prune and not source.values:
         raise UsageError(f"{path} has no keys, so --prune would delete everything; use `kv delete --recurse` for that")
     if not source.values:

@@ -135,3 +135,10 @@ def test_prune_keeps_hidden_names_only_for_a_directory(cli: Cli, server: SmallCl
     for key in (*completed_runs, ".app/not.done"):
         server.seed(KvPut(key, b"1"))
     assert json.loads(cli.stdout(*sync, str(tmp_path / "repo/a.json"), ".app"))["kept"] == completed_runs
+
+
+def test_conflicting_yaml_merges_get_a_warning(cli: Cli, tmp_path: Path) -> None:
+    (file := tmp_path / "app.yaml").write_text("live:\n  <<: {host: localhost}\n  <<: {host: db.internal}\n")
+    done = cli.run("kv", "sync", str(file), "app", "--apply", "-o", "json")
+    assert (done.returncode, json.loads(done.stdout)["changes"][0]["new"]) == (0, "localhost")
+    assert f"warning: {file}: line 3: two << merges set 'host' to 'localhost' and 'db.internal'" in done.stderr
