@@ -14,11 +14,10 @@ from typing import BinaryIO
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists, is_replaceable
-from coordd.processes.files import replace_with, temporary_for, write_in_place
+from coordd.processes.files import copy_acl, replace_with, temporary_for, write_in_place
 from coordd.processes.terminal import for_stdout
 
 _NEW_FILE_MODE = 0o644
-_ACL = "system.posix_acl_access"
 
 
 def is_output(path: Path) -> bool:
@@ -143,20 +142,15 @@ def _take_over_permissions(descriptor: int, target: Path) -> None:
         os.fchmod(descriptor, _NEW_FILE_MODE & ~_umask())
         return
     for owner, group in ((-1, before.st_gid), (before.st_uid, -1)):
-        with suppress(PermissionError):  # any member may set the group, but only root the owner
+        try:
             os.fchown(descriptor, owner, group)
-    _copy_acl(descriptor, target)
+        except PermissionError:
+            pass  # any member may set the group, but only root the owner
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # EINVAL means that this user namespace does not map the id
+                raise
+    copy_acl(target, descriptor)
     os.fchmod(descriptor, before.st_mode & 0o7777)
-
-
-def _copy_acl(descriptor: int, target: Path) -> None:
-    """Copy a POSIX ACL, if there is one and this user, namespace and file system can set it."""
-    try:
-        if hasattr(os, "getxattr"):  # only on Linux
-            os.setxattr(descriptor, _ACL, os.getxattr(target, _ACL))
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
-            raise
 
 
 def _umask() -> int:

@@ -26,6 +26,7 @@ import msgspec
 
 from coordd.errors import ConfigError
 from coordd.processes.file_access import exists, is_replaceable
+from coordd.processes.files import copy_acl
 from coordd.settings.config import setting, table
 
 _MIB = 1024 * 1024
@@ -198,6 +199,8 @@ class AuditFile:
                 raise
             if self._files:
                 try:
+                    target.touch(0o600)
+                    copy_acl(file, target)
                     shutil.copy(file, target)
                 except OSError:
                     target.unlink(missing_ok=True)

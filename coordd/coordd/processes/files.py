@@ -23,6 +23,7 @@ from coordd.processes.file_access import exists, is_replaceable, own_descriptor
 _IN_PLACE = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
 """Rename errors that cause a fallback to writing in place: the file is mounted, or its directory is
 not writable."""
+_ACL = "system.posix_acl_access"
 
 
 @contextmanager
@@ -45,6 +46,28 @@ def write_atomically(path: Path, content: bytes, *, temporary: Path, sync: Calla
         file.flush()
         if sync:
             sync(file.fileno())
+
+
+def copy_acl(source: Path, target: Path | int) -> None:
+    """Give a new file the POSIX ACL of `source`, in place of the ACL inherited from its directory.
+
+    The file gets no ACL if `source` has none, or if this user, namespace or file system can't set it.
+    Call this before chmod, whose group permissions would activate the inherited entries.
+    """
+    if hasattr(os, "getxattr"):  # only on Linux
+        with _raising_only_disk_errors():
+            os.removexattr(target, _ACL)
+        with _raising_only_disk_errors():
+            os.setxattr(target, _ACL, os.getxattr(source, _ACL))
+
+
+@contextmanager
+def _raising_only_disk_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
+            raise
 
 
 def sync_directory(directory: Path) -> None:

@@ -4,11 +4,11 @@ import errno
 import grp
 import os
 import pwd
-import struct
 import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +17,7 @@ from coordd_cli import files
 from coordd_cli.commands.access.certificates import create_authority
 from coordd_cli.files import replace_file
 from tests.support.mounts import OWN_MOUNTS
+from tests.support.posix_acl import ACCESS, DEFAULT, NAMED_READER
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import Cli
@@ -137,13 +138,31 @@ def test_group_is_kept_by_a_member_who_cannot_keep_the_owner(tmp_path: Path) -> 
 
 
 def test_posix_acl_is_kept(tmp_path: Path) -> None:
-    """The ACL is user::rw-, user:UID:r--, group::---, mask::r--, other::---."""
-    entries = ((1, 6, -1), (2, 4, os.getuid()), (4, 0, -1), (16, 4, -1), (32, 0, -1))
-    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     (path := tmp_path / "file").touch()
-    os.setxattr(path, "system.posix_acl_access", acl)
+    os.setxattr(path, ACCESS, NAMED_READER)
     replace_file(path, b"new")
-    assert os.getxattr(path, "system.posix_acl_access") == acl
+    assert os.getxattr(path, ACCESS) == NAMED_READER
+
+
+def test_default_acl_applies_only_to_new_files(tmp_path: Path) -> None:
+    for name in ("single", "atomic"):
+        (tmp_path / name).touch(0o640)
+    os.setxattr(tmp_path, DEFAULT, NAMED_READER)
+    replace_file(tmp_path / "single", b"secret")
+    files.replace_files({tmp_path / "atomic": b"secret", tmp_path / "new": b""})
+    assert [path.name for path in tmp_path.iterdir() if ACCESS in os.listxattr(path)] == ["new"]
+
+
+def test_file_with_unmapped_ids_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a user namespace, Linux reports EINVAL for an owner, a group or an ACL entry that is not mapped."""
+    (path := tmp_path / "file").touch()
+    os.setxattr(path, ACCESS, NAMED_READER)
+    os.setxattr(tmp_path, DEFAULT, NAMED_READER)
+    for call in ("fchown", "setxattr"):
+        monkeypatch.setattr(os, call, Mock(side_effect=OSError(errno.EINVAL, "Invalid argument")))
+    replace_file(path, b"new")
+    assert (path.read_text(), path.stat().st_mode & 0o777) == ("new", 0o640)
+    assert ACCESS not in os.listxattr(path)
 
 
 @pytest.mark.parametrize(("call", "count"), [("fsync", 5), ("replace", 3)])

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from coordd.errors import StorageError
 from coordd.processes.file_access import exists
-from coordd.processes.files import replacing, sync_directory
+from coordd.processes.files import copy_acl, replacing, sync_directory
 from coordd.processes.free_space import free_bytes
 from coordd.processes.sqlite_errors import Failure, classify
 from coordd.state.file import free_pages
@@ -94,6 +94,7 @@ def _write_copy(source: Path, copy: Path) -> None:
     status = source.stat()
     descriptor = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, status.st_mode & 0o777)
     try:
+        copy_acl(source, descriptor)
         if os.geteuid() == 0:  # as SQLite does for its own files
             os.fchown(descriptor, status.st_uid, status.st_gid)
         with closing(sqlite3.connect(copy.absolute().as_uri(), uri=True, isolation_level=None)) as connection:

@@ -18,6 +18,7 @@ from coordd.messages.client import Read, RemoveServersRequest
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.processes.audit_file import AuditFile, AuditSettings, open_audit, require_writable
 from coordd.server.requests.audit import Audit
+from tests.support.posix_acl import ACCESS, DEFAULT, NAMED_READER
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import ROOT, SECRETS, USER, secured
@@ -132,6 +133,7 @@ def test_file_that_cannot_be_renamed_is_copied_and_truncated(tmp_path: Path, mon
 
     monkeypatch.setattr(os, "replace", replace)
     file = AuditFile(path, 10, 2)
+    os.setxattr(tmp_path, DEFAULT, NAMED_READER)
     number = path.stat().st_ino
     for line in range(4):
         assert file._append(b"line %d\n" % line)
@@ -140,6 +142,7 @@ def test_file_that_cannot_be_renamed_is_copied_and_truncated(tmp_path: Path, mon
         assert file._append(b"line 4\n")
     file.close()
     assert path.stat().st_ino == number
+    assert ACCESS not in os.listxattr(tmp_path / "audit.1")
     assert {entry.name: entry.read_bytes() for entry in tmp_path.iterdir()} == {
         "audit": b"line 3\nline 4\n",
         "audit.1": b"line 2\n",

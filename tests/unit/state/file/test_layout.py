@@ -22,6 +22,7 @@ from coordd.state.file import layout, tables
 from coordd.state.machine import Machine
 from coordd.storage.snapshot_store import SnapshotStore
 from coordd_agent.etcd.keys import range_of
+from tests.support.posix_acl import ACCESS, DEFAULT, NAMED_READER
 from tests.support.seeds import seeded_rng
 from tests.support.state.harness import StateHarness, execute_sql, rows
 from tests.support.state.layouts import ROWID_TABLES, create_old_file, open_unconverted, rowid_tables
@@ -71,11 +72,13 @@ def assert_stays_old(path: Path, before: object, reason: str) -> None:
 def test_old_file_is_converted_once(path: Path) -> None:
     before = content(path)
     path.chmod(0o640)
+    os.setxattr(path.parent, DEFAULT, NAMED_READER)
     for is_first in (True, False):
         with closing(Machine.open(str(path))) as machine:
             assert (machine.file.was_converted, machine.file.conversion_obstacle) == (is_first, "")
             assert (machine.digest, rows(machine)) == before
     assert [(file.name, file.stat().st_mode & 0o777) for file in path.parent.glob("*.db")] == [(NAME, 0o640)]
+    assert ACCESS not in os.listxattr(path)
     assert rowid_tables(path) == ROWID_TABLES
 
 
