@@ -134,7 +134,9 @@ class Template:
 
 
 def _describe_error(error: Exception) -> str:
-    """Jinja compiles a template to Python, whose limits on nesting depend on its version."""
+    if isinstance(error, jinja2.TemplateNotFound) and error.message == error.name:
+        return f"there is no template {error.name!r}: use a path below the main template's directory, without '..'"
+    # Jinja compiles a template to Python, whose limits on nesting depend on its version.
     if isinstance(error, RecursionError | SyntaxError):
         return "nesting is too deep: use fewer nested blocks, brackets, includes or elif branches"
     return "it is too large, or its nesting is too deep" if isinstance(error, MemoryError) else str(error)
@@ -227,10 +229,14 @@ class _Functions:
         named: tuple[Callable[..., Any], ...] = (*map(_computed_once, lists), self.key, self.node, self.env)
         return {function.__name__: function for function in named}
 
-    def service(self, name: str, tag: str = "", status: str = "passing") -> list[Document]:
+    def service(self, name: str, tag: object = "", status: str = "passing") -> list[Document]:
         """Return the instances of a service that are passing. With `status="any"` all are returned."""
         if status not in _STATES:
             raise CoorddError(f"{status!r} is not a service status: expected one of {', '.join(_STATES)}")
+        if tag is None or isinstance(tag, tuple):
+            self._dependencies.warnings.add(
+                f'warning: service({name!r}) looks for the tag {str(tag)!r}; pass one tag, or "" for all instances'
+            )
         instances = self._ask(q.ServiceHealth(_string(name)))
         if not instances and name.lower() == SERVERS:
             instances = self._ask(ServerInstances())

@@ -53,3 +53,9 @@ def test_blocked_pipe_is_reported_once_and_gets_all_output(monkeypatch: pytest.M
         wait_for(lambda: notes, "the warning")
         assert reader.read(size) == b"x" * size
     assert ["output is blocked" in note for note in notes] == [True]
+
+
+def test_script_without_a_shebang_runs_in_the_shell(tmp_path: Path) -> None:
+    (script := tmp_path / "script").write_text('test "$1 $(cat)" = "a b input"\n')
+    script.chmod(0o700)
+    assert handler.run_handler([str(script), "a b"], b"input") is None

@@ -219,3 +219,19 @@ def test_repeated_call_converts_its_result_once(tmp_path: Path) -> None:
         with mock.patch.object(module, name, wraps=getattr(module, name)) as convert:
             assert template.render(lambda _: web).text == "20 " * 20
         assert convert.call_count == 20
+
+
+def test_jinja_whitespace_is_as_documented(tmp_path: Path) -> None:
+    (path := tmp_path / "t.j2").write_bytes(b"  {% if 1 %}\na{# c #}\nb{% endif +%}\r\n {%+ set x = 1 %}c{# c +#}\nd\n")
+    assert Template(path).render(lambda _: None).text == "ab\n c\nd\n"
+
+
+def test_missing_include_is_explained(tmp_path: Path) -> None:
+    (path := tmp_path / "t.j2").write_text('{% include "../x.j2" %}')
+    assert "there is no template '../x.j2'" in Template(path).render(lambda _: None).fault
+
+
+@pytest.mark.parametrize(("tag", "count"), [("none", 1), ("('a', 'b')", 1), ("'none'", 0), ("5", 0)])
+def test_tag_that_is_no_single_name_gets_a_warning(tmp_path: Path, tag: str, count: int) -> None:
+    (path := tmp_path / "t.j2").write_text(f"{{{{ service('web', {tag}) }}}}")
+    assert len(Template(path).render(lambda _: None).warnings) == count
