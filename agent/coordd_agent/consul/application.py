@@ -218,8 +218,8 @@ class Application:
             parameters = parse_query(incoming.query) if incoming.query else {}
         except HttpError as error:
             return self._with_common_headers(reply.error_response(error))
-        is_head_of_ui = incoming.method == "HEAD" and (path == "/" or path.startswith("/ui/"))
-        endpoint = route.methods.get("GET" if is_head_of_ui else incoming.method)
+        is_supported_head = incoming.method == "HEAD" and (path in ("/", "/v1/coordd/ready") or path.startswith("/ui/"))
+        endpoint = route.methods.get("GET" if is_supported_head else incoming.method)
         if endpoint is not None:
             incoming.stats = _stats(endpoint)
             incoming.may_block = path == NATIVE_PATH or parameters.get("index", [""])[0] not in ("", "0")

@@ -59,6 +59,9 @@ def query(host: str, port: int, name: str, record_type: str, timeout: float) -> 
     deadline = time.monotonic() + timeout
     try:
         record, tcp = _over_udp(host, port, question, deadline), False
+        if record.header.rcode == dnslib.RCODE.FORMERR:  # the server may lack EDNS (RFC 6891)
+            question.ar.clear()
+            record = _over_udp(host, port, question, deadline)
     except OSError as error:  # such as a missing route, or a firewall
         raise TransportError(f"can't reach the DNS server {host}:{port}: {error.strerror}") from error
     if record.header.tc:

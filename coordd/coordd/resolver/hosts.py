@@ -271,6 +271,8 @@ def _srv_targets(name: str, name_servers: Sequence[tuple[str, int]], domains: Se
                 errors.append(f"{host}:{port} answered {answer.status}")
                 continue
             records = [record.data.split() for record in answer.answers if record.type == "SRV"]
+            if len(records) == 1 and records[0][-1:] == ["."]:  # RFC 2782
+                raise ConfigError(f"the SRV record of {full} has the target '.': the service is not available")
             if records:
                 records.sort(key=lambda record: (int(record[0]), -int(record[1])))
                 return [(target.rstrip("."), int(port)) for _, _, port, target in records[:MAX_ADDRESSES]]

@@ -97,8 +97,10 @@ sends its next batch."""
 class ClientSocket:
     """The socket to which clients connect. Not thread-safe.
 
-    For backpressure, stop polling it: TCP then blocks the clients. Create it with `on_network` or
-    `on_path`, which raise InUseError or ConfigError.
+    For backpressure, stop polling it: TCP then blocks the clients. A client that stays blocked for
+    several seconds loses its connection, because `TCP_MAXRT` also covers a closed window.
+
+    Create it with `on_network` or `on_path`, which raise InUseError or ConfigError.
     """
 
     def __init__(self, router: Socket, *, unread_bounded: bool, counted: bool) -> None:

@@ -30,6 +30,7 @@ from typing import TypeAlias
 import zmq
 
 from coordd.errors import CoorddError
+from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.transport.monitor import Monitor
 from coordd.transport.security import Gate, KeyPair, secure_client
 from coordd.transport.sockets import (
@@ -40,6 +41,7 @@ from coordd.transport.sockets import (
     endpoint,
     open_socket,
     set_io_thread,
+    wire_size,
     writable,
 )
 from coordd.types import ServerId
@@ -111,7 +113,7 @@ class PeerSockets:
         self.dropped = 0
         """Number of incoming messages that were malformed, or had no authenticated and accepted
         sender."""
-        self._router = open_socket(context, zmq.ROUTER, queue=QUEUES[Lane.RAFT])
+        self._router = open_socket(context, zmq.ROUTER, queue=QUEUES[Lane.RAFT], max_bytes=wire_size(MAX_FRAME_BYTES))
         self._incoming = Incoming(self._router)
         set_io_thread(self._router, context, servers=True)
         gate.secure_server(self._router, "raft", pair)

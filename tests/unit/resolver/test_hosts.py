@@ -295,3 +295,21 @@ def test_address_formats() -> None:
 )
 def test_default_port_is_added(text: str, whole: str) -> None:
     assert with_port(text, 8312) == whole
+
+
+def test_srv_lookup_retries_without_edns() -> None:
+    def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
+        failure = reply(question)
+        failure.set_rcode(dns.rcode.FORMERR)
+        return [(failure if question.edns >= 0 else reply(question, "1 0 8311 s1.")).to_wire()]
+
+    with name_server(answer) as port:
+        assert hosts._srv_targets("_coordd._tcp.prod", [("127.0.0.1", port)], []) == [("s1", 8311)]
+
+
+def test_srv_root_target_means_no_service() -> None:
+    with (
+        name_server(lambda question, tcp: [reply(question, "0 0 0 .").to_wire()]) as port,
+        pytest.raises(ConfigError, match="the service is not available"),
+    ):
+        hosts._srv_targets("_coordd._tcp.prod", [("127.0.0.1", port)], [])

@@ -7,6 +7,7 @@ import pytest
 import zmq
 
 from coordd.errors import InUseError
+from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.transport import peers as peers_module
 from coordd.transport.peers import Lane, PeerSockets
 from coordd.transport.security import Gate, KeyPair, generate, secure_client
@@ -225,3 +226,9 @@ def test_ipv6_loopback() -> None:
     wait_for(lambda: second.received(1))
     first.close()
     second.close()
+
+
+def test_largest_frame_is_delivered(servers: list[PeerEndpoint]) -> None:
+    first, second = servers
+    assert first.peers.send(TWO, bytes(MAX_FRAME_BYTES))
+    wait_for(lambda: second.received(1))

@@ -341,7 +341,7 @@ async def test_leading_zeros_do_not_change_a_number(consul: ConsulApi) -> None:
         assert (await consul.ask(method, f"/v1/kv/padded?{name}={zeros}{1 << 64}")).status == 400
 
 
-async def test_head_of_the_web_ui_is_answered_as_get(consul: ConsulApi) -> None:
-    for path in ("/", "/ui/"):
+async def test_head_of_the_web_ui_and_readiness_is_answered_as_get(consul: ConsulApi) -> None:
+    for path in ("/", "/ui/", "/v1/coordd/ready"):
         assert (await consul.ask("HEAD", path)).status == (await consul.get(path)).status
     assert (await consul.ask("HEAD", "/v1/kv/a")).status == 405
