@@ -1,4 +1,4 @@
-"""Programs of 0.6.0 and of this version share a lock, a semaphore, shards and a queue."""
+"""Programs of a release and of this version share a lock, a semaphore, shards, a queue and a rate limit."""
 
 import subprocess
 import sys
@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coordd.client import WorkQueue
+from coordd.client import RateLimit, WorkQueue
+from coordd.errors import TimedOutError
 from coordd.testing import Cluster
 from package_version import RELEASES
 from tests.support.released import is_in_history, unpack
@@ -57,6 +58,16 @@ with connect(timeout={TIMEOUT_S}) as client:
                 note("end", f"shard-{{shard}}")
             for shard in change.gained:
                 note("begin", f"shard-{{shard}}")
+"""
+RATE_PROGRAM = f"""
+import sys
+import coordd
+from coordd.client import RateLimit, connect
+
+assert coordd.__file__.startswith(sys.argv[1]), coordd.__file__
+with connect(timeout={TIMEOUT_S}) as client, RateLimit(client, "api", 0.001, ttl=3600) as limit:
+    for _ in sys.stdin:
+        print(limit.members, limit.error, flush=True)
 """
 
 pytestmark = pytest.mark.skipif(not is_in_history(RELEASES[RELEASE]), reason="needs 0.6.0 in the git history")
@@ -113,3 +124,28 @@ def test_programs_of_both_versions_exclude_each_other(tmp_path: Path) -> None:
     begun = replay(journal)[0]
     assert (begun["lock"], begun["semaphore"]) == (4 * ROUNDS, 4 * ROUNDS)
     assert [begun[f"job-{number}"] for number in range(JOBS)] == [1] * JOBS
+
+
+def test_programs_of_both_versions_share_a_rate_limit(tmp_path: Path) -> None:
+    def old_state() -> str:
+        assert old.stdout is not None
+        print(file=old.stdin, flush=True)
+        return str(old.stdout.readline().strip())
+
+    with Cluster(1) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
+        with subprocess.Popen(
+            [sys.executable, "-c", RATE_PROGRAM, str(tmp_path)],
+            env=cluster.environment | {"PYTHONPATH": unpack(tmp_path)},
+            cwd=cluster.directory,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as old:
+            assert old_state() == "1 None"
+            with RateLimit(client, "api", 0.001, ttl=3600) as limit:
+                assert limit.members == 2
+                limit.wait(timeout=0)
+                wait_for(lambda: old_state() == "2 None", "the old program to halve its rate")
+            wait_for(lambda: old_state() == "1 None", "the old program to get the whole rate")
+        with RateLimit(client, "api", 0.001, ttl=3600) as limit, pytest.raises(TimedOutError):
+            limit.wait(timeout=0)

@@ -4,8 +4,10 @@
         await limit.wait()
         send(mail)
 
-With 4 processes, each may send 25 mails per second. Only the number of processes is shared through
-the cluster, so `wait` needs no request.
+With 4 processes, each may send 25 mails per second. `wait` needs no request, because the cluster only
+counts the processes, and keeps the time at which a process that has left was due its next permit.
+A process that joins begins at that time. If it leaves before then, it records the same time again,
+because the cluster keeps only the last few records.
 """
 
 import math
@@ -14,6 +16,7 @@ from collections import OrderedDict
 from typing import Self
 
 from coordd.backoff import RetryPolicy
+from coordd.client._async.cleanup import clean_up, is_cancelled
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, sleep, start, wait
@@ -32,6 +35,10 @@ class AsyncRateLimit:
     """A limit of `per_second` for all processes that are in a `with` block of this name. All must
     give the same rate.
 
+    Successive blocks keep the limit too: a block's first permit waits until the intervals of the
+    permits of earlier blocks are over. Blocks that are open at the same time may get their first
+    permits together.
+
     When a process joins, the limit may be exceeded until the others have noticed. That normally takes
     a moment, but a process that can't reach the cluster keeps its earlier part for up to `ttl` seconds.
     It must then stop, because the others use its part.
@@ -43,6 +50,7 @@ class AsyncRateLimit:
             raise InvalidError(f"rate {name!r}: per_second must be positive, not {per_second}")
         self.per_second = per_second
         self.members = 1
+        self._client = client
         self._group = AsyncMembers(client, name, ttl, per_second, "per second")
         self._mutex = threading.Lock()
         self._next_at = 0.0
@@ -59,11 +67,18 @@ class AsyncRateLimit:
         """Join the group. Raises: as `AsyncLock.acquire`; ConflictError if others have given
         another rate."""
         self.members = max(1, len(await self._group.join()))
+        self._next_at = self._group.next_permit_at()
         self._worker = start(self._follow, "coordd-rate", self._group.status)
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self._group.leave()
+        await (clean_up(self._client, self._leave) if is_cancelled() else self._leave())
+
+    async def _leave(self) -> None:
+        try:
+            await self._group.record_next_permit(self._next_at)
+        finally:
+            await self._group.leave()
 
     async def wait(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Wait until the next operation is allowed. Concurrent callers are served in FIFO order, and

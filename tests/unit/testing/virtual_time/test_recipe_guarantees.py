@@ -1,6 +1,7 @@
 """Counts the owners, permits and deliveries of recipes as an application sees them, on virtual time."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
@@ -262,6 +263,58 @@ async def test_cancelled_and_refused_calls_consume_no_capacity(other: AsyncClien
             call.cancel()
         await asyncio.wait(calls)
         await limit.wait(timeout=0.6)
+
+
+async def short_job(client: AsyncClient, per_second: float, wait: float | None = None) -> float:
+    """Take one permit in a block of its own, and return the time of the permit."""
+    async with AsyncRateLimit(client, "api", per_second, ttl=TTL) as limit:
+        await limit.wait(wait)
+        return time.monotonic()
+
+
+@pytest.mark.parametrize(("per_second", "parallel"), [(1, 1), (0.1, 1), (1, 4)])
+async def test_short_jobs_together_keep_the_rate(other: AsyncClient, per_second: float, parallel: int) -> None:
+    async def run_jobs(delay: float) -> None:
+        await asyncio.sleep(delay)
+        for _ in range(15):
+            permits.append(await short_job(other, per_second))
+            assert time.monotonic() - permits[-1] < 0.2, "leaving has waited"
+
+    permits: list[float] = []
+    await asyncio.gather(*(run_jobs(0.3 * number) for number in range(parallel)))
+    assert (permits[-1] - permits[0]) * per_second == pytest.approx(len(permits) - 1, abs=parallel - 0.8)
+    assert not await locked(other)
+
+
+async def test_jobs_without_a_permit_neither_use_nor_free_capacity(other: AsyncClient) -> None:
+    async with AsyncRateLimit(other, "api", 0.05):
+        pass
+    first = await short_job(other, 0.05, wait=0)
+    for _ in range(40):  # more than the lock's history holds
+        with pytest.raises(TimedOutError):
+            await short_job(other, 0.05, wait=0)
+    assert await short_job(other, 0.05) - first == pytest.approx(20, abs=0.1)
+    await asyncio.sleep(20.1)
+    await short_job(other, 0.05, wait=0)
+    await short_job(other, 5, wait=0)  # a new rate does not wait for an interval of the old one
+
+
+async def test_permit_of_a_cancelled_job_counts(other: AsyncClient) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1), AsyncRateLimit(other, "api", 0.05) as limit:
+            await asyncio.gather(limit.wait(), limit.wait())
+    with pytest.raises(TimedOutError):
+        await short_job(other, 0.05, wait=15)
+
+
+async def test_job_leaves_although_its_permit_cannot_be_recorded(
+    cluster: UnitCluster, client: AsyncClient, other: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with AsyncRateLimit(client, "api", 0.05) as limit:
+        await limit.wait()
+        cluster.proxy.on_reply = lambda request, reply: None if isinstance(command_of(request), AcquireLocks) else reply
+    assert "recording the next permit of 'api' failed" in caplog.text
+    assert not await locked(other)
 
 
 # --- barriers, elections and runs ------------------------------------------------------------------------------------
