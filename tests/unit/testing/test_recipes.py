@@ -28,7 +28,8 @@ Start = Callable[..., "RecipeProcess"]
 
 
 class RecipeProcess:
-    """A process that runs one recipe. Its one-second sleep for work lasts until `end_work` is called."""
+    """A process that runs one recipe. Its one-second sleep for work lasts until `end_work` is called.
+    With `hangs_after`, it stops making progress after that statement."""
 
     def __init__(
         self,
@@ -38,10 +39,13 @@ class RecipeProcess:
         *arguments: str,
         number: int = 0,
         ttl: int = 3600,
+        hangs_after: str = "",
     ) -> None:
         section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
         program = with_long_timeouts(PROGRAM.findall(section)[number], ttl=ttl)
         program = re.sub(r"time\.sleep\(1\)(?=  #)", "input()", program)
+        if hangs_after:
+            program = program.replace(hangs_after, f"{hangs_after}; print('hanging'); input()")
         self._output = directory / f"output-{time.monotonic_ns()}"
         with self._output.open("wb") as file:
             command = [sys.executable, "-u", "-c", program, *arguments]
@@ -69,8 +73,10 @@ class RecipeProcess:
 def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
     hosts: list[RecipeProcess] = []
 
-    def begin(heading: str, *arguments: str, ttl: int = 3600) -> RecipeProcess:
-        hosts.append(RecipeProcess(heading, tmp_path, coordd_server.environment, *arguments, ttl=ttl))
+    def begin(heading: str, *arguments: str, ttl: int = 3600, hangs_after: str = "") -> RecipeProcess:
+        hosts.append(
+            RecipeProcess(heading, tmp_path, coordd_server.environment, *arguments, ttl=ttl, hangs_after=hangs_after)
+        )
         return hosts[-1]
 
     yield begin
@@ -151,6 +157,29 @@ def test_barrier_opens_when_all_have_arrived(start: Start) -> None:
     assert [host.lines for host in first] == [["load"], ["load"]]
     last = start("Barrier", "c")
     assert [host.ended() for host in (*first, last)] == [["load", "check"]] * 3
+
+
+@pytest.mark.parametrize(
+    ("recipe", "work"),
+    [(("Training job", "v7"), "..."), (("Barrier",), 'print("check")')],
+    ids=["training", "barrier"],
+)
+def test_restarted_party_does_not_open_the_barrier_of_its_unfinished_step(
+    start: Start, coordd_server: Cluster, recipe: tuple[str, ...], work: str
+) -> None:
+    def waiting() -> list[str]:
+        barriers = [json.loads(pair.value) for pair in client.kv_list("") if b"arrived" in pair.value]
+        return sorted(party for barrier in barriers for party in barrier["arrived"])
+
+    for name in "ab":
+        start(*recipe, name)
+    killed = start(*recipe, "c", hangs_after=work)
+    with coordd_server.client(timeout=TIMEOUT_S) as client:
+        wait_for(lambda: "hanging" in killed.lines and waiting() == ["a", "b"], "the others to finish the step")
+        killed.process.kill()
+        start(*recipe, "c", hangs_after=work)
+        wait_for(lambda: waiting() != ["a", "b"], "the restarted party to arrive")
+        assert waiting() == ["a", "b", "c"]
 
 
 def owned(host: RecipeProcess) -> dict[int, int]:

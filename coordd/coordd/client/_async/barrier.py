@@ -50,7 +50,10 @@ class AsyncBarrier:
     next round.
 
     `party` is the name of this party. A party that arrives and then dies still counts as arrived.
-    If it is restarted under the same name, it is not counted twice. Without a name it is.
+    If it is restarted under the same name, it is not counted twice in that round. Without a name it is.
+
+    An arrival always counts for the current round, even if a restarted party repeats an earlier
+    step. If parties may be restarted, use a barrier with its own name for each step.
     """
 
     def __init__(self, client: AsyncRequests, name: str, parties: int, *, party: str = "") -> None:
