@@ -191,7 +191,27 @@ class Phase(IntEnum):
 
 
 class Hold:
-    """One attempt to take a lock, and the lock itself if that succeeds."""
+    """One attempt to take a lock, and the lock itself if that succeeds.
+
+    | From          | To         | When                                                      |
+    |---------------|------------|-----------------------------------------------------------|
+    | NEW           | IN_SESSION | `lock_steps.create` has created or renewed the session    |
+    | IN_SESSION    | WAITING    | `Renewals.admit` allows the request for the lock          |
+    | WAITING       | HELD       | `lock_steps.acquire` has received the grant               |
+    | WAITING, HELD | FAILED     | the attempt raises an error                               |
+    | any           | RELEASED   | `release` is called, or `acquire` gives up                |
+
+    Invariants:
+
+    - The phase only advances. An attempt in a new session has a new hold.
+    - Before WAITING, no request for the lock has been sent, so only a session may need cleaning up.
+    - A loss is final, but changes no phase: the lock is valid only while `is_kept`. A lost hold
+      passes through FAILED when it is released, which distinguishes it from a later expiry.
+    - `tokens` outlast HELD, because the release names them. They don't prove that the lock is held.
+
+    The arguments `created` and `releasing` and their setters exist only for compatibility. Assigning
+    False has no effect.
+    """
 
     def __init__(
         self,

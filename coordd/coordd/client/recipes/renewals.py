@@ -53,7 +53,24 @@ _ENDED = "its session has ended"
 
 @dataclass(eq=False)
 class Cleanup:
-    """The unfinished release of a lock, or the undoing of its upgrade while the lock is held."""
+    """The unfinished release of a lock, or the undoing of its upgrade while the lock is held.
+
+    | From             | To      | When                                                                |
+    |------------------|---------|---------------------------------------------------------------------|
+    |                  | pending | `add_cleanup`, which replaces the hold's earlier cleanup            |
+    | pending, settled | running | `begin_cleanup`; if settled, only when due and not superseded       |
+    | running          | pending | the attempt has failed                                              |
+    | running          | settled | it has succeeded, but an unanswered request may still arrive        |
+    | running          | dropped | it has succeeded, and no such request is expected                   |
+    | settled          | dropped | `admit` allows a new request for the same locks, or a mode change   |
+    | any              | dropped | the session is left to expire; a running attempt finishes first     |
+
+    Invariants:
+
+    - A hold has at most one cleanup. The result of a replaced cleanup is ignored.
+    - While a cleanup is pending or running, `admit` allows its session no new request for its names.
+    - Each attempt reads the hold's phase: it makes a HELD lock shared, and releases any other.
+    """
 
     hold: Hold
     retry: Callable[[], Any]
@@ -66,7 +83,24 @@ class Cleanup:
 
 
 class Renewals:
-    """The locks of one client whose sessions must be renewed. Not thread-safe."""
+    """The locks of one client whose sessions must be renewed. Not thread-safe.
+
+    | A hold goes from    | To         | When                                |
+    |---------------------|------------|-------------------------------------|
+    | unknown             | renewed    | `add`, for waiters too              |
+    | renewed             | unreleased | `take_lost` finds its guard lost    |
+    | renewed, unreleased | unknown    | `remove`; a `Cleanup` may remain    |
+
+    Invariants:
+
+    - `_held` and `_sessions` contain the same holds, and a session has at most one for each name.
+    - A session is renewed only while it has a hold in `_held`. A cleanup does not keep it alive.
+    - At most one hold of a session has `ends_session`. `remove` passes it to a remaining hold.
+    - `_loss_at` may be early, but is never after a `safe_until` that `add` or `take_lost` has seen.
+      A waiter's is infinite, so `add` must be called again after the grant.
+    - Each batch from `due` is in `_in_flight` until `answered` or `discard_in_flight`. Both reset
+      `_renewal_at`, which may be infinite meanwhile.
+    """
 
     def __init__(self, clock: Callable[[], float], resends: bool = False) -> None:
         """`resends` is for clients that don't repeat an unanswered request automatically."""
