@@ -1,4 +1,4 @@
-"""Detects that a lock's session was destroyed, without waiting for the next renewal.
+"""Detects a destroyed session or a forced release, without waiting for the next renewal.
 
 The servers grant the locks of a destroyed session at once, while its holder's job still runs. A
 blocking query on the session's locks shortens that overlap to a moment.
@@ -33,7 +33,8 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 60.0
 
 @contextlib.contextmanager
 def session_watched(client: "Client | HttpClient", held: "Lock", ttl: float) -> Iterator[None]:
-    """Mark the lock as lost if its session ends during the block. Leaving the block does not wait."""
+    """Mark the lock as lost if it is force-released or its session ends during the block. Leaving
+    the block does not wait."""
     over = threading.Event()
     # A query must return its connection in time for the retries of a renewal that found none.
     wait = min(ttl / 3, _MAX_WAIT_S)
@@ -56,7 +57,11 @@ def _watch(client: "Client | HttpClient", held: "Lock", wait: float, over: threa
             # With index 0, the read could use a connection of an older agent's reserve.
             result = client.ask(request_types.read(query, index=index or 1, wait=wait))
             locks = request_types.expect(result.value, SessionLocks)
-            if not (locks.held or locks.lost or over.is_set()) and _has_ended(client, held.session):
+            # Even a stale result proves the loss of the grant that it names.
+            if forced := [lost for lost in locks.lost if held.tokens.get(lost.name) == lost.token]:
+                client.renewer.lose(held._held(), f"released by an operator ({forced[0].reason})")
+                return
+            if not (locks.held or over.is_set()) and _has_ended(client, held.session):
                 client.renewer.lose(held._held(), "its session has ended")
                 return
         except RateLimitedError:

@@ -127,13 +127,15 @@ def become(command: list[str]) -> None:
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:
+        if not command[0]:  # Python would raise ValueError
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         os.execvp(command[0], command)  # noqa: S606 - no shell is wanted
     except OSError as error:
         if error.errno == errno.ENOEXEC:  # a script without a #! line, which execvp(3) passes to the shell
             become(["/bin/sh", "-c", 'exec "$@"', "sh", *command])
         hint = "; for a shell command line: -- sh -c 'LINE'" if " " in command[0] else ""
         name = command[0] if command[0].isprintable() or not os.isatty(2) else ascii(command[0])
-        sys.stderr.write(f"coordctl: can't run {name}: {error.strerror}{hint}\n")
+        sys.stderr.write(f"coordctl: can't run {name or repr(name)}: {error.strerror}{hint}\n")
         sys.stderr.flush()
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 

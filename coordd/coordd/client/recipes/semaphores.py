@@ -141,7 +141,10 @@ def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair |
 
 
 def _used_as_mutex_error(name: str, places: int) -> ConflictError:
-    return ConflictError(f"{name!r} is in use as an exclusive lock, not as a semaphore with limit {places}")
+    return ConflictError(
+        f"{name!r} is in use as an exclusive lock, not as a semaphore with limit {places}; "
+        f"if the lock has no holder, delete the key {name + '/.lock'!r}"
+    )
 
 
 def _announce(name: str, session: str) -> ClientRequest[Done]:

@@ -97,6 +97,8 @@ def test_exit_codes(cli: Cli, arguments: list[str], script: str, status: int) ->
 def test_no_such_command(cli: Cli) -> None:
     done = cli.run("lock", "a", "--ttl", "1h", "--pass-exit", "--", "/no/such")
     assert (done.returncode, "can't run /no/such: No such file" in done.stderr) == (127, True)
+    done = cli.run("lock", "a", "--ttl", "1h", "--pass-exit", "--", "")
+    assert (done.returncode, done.stderr) == (127, "coordctl: can't run '': No such file or directory\n")
     line = cli.run("lock", "a", "--ttl", "1h", "echo 1; echo 2")
     assert "sh -c" in line.stderr
 
@@ -284,7 +286,7 @@ def test_session_watch_outlasts_failed_reads(cli: Cli, server: SmallCluster, sta
 
 
 def test_forced_release_stops_the_watching_holder_first(cli: Cli, server: SmallCluster, start: Start) -> None:
-    holder = start("a", "--ttl", "12s", "--", "sh", "-c", "echo $$; exec sleep 600")
+    holder = start("a", "--", "sh", "-c", "echo $$; exec sleep 600")
     pid = first_line(holder)
     wait_for(lambda: watches(server))
     assert all(
