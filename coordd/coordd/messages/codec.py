@@ -1,5 +1,7 @@
 """Encodes and decodes messages, and validates all fields. Every peer must keep to the size limits."""
 
+from typing import Protocol, TypeVar
+
 import msgspec
 
 from coordd import limits
@@ -26,6 +28,13 @@ class _RequestHeader(msgspec.Struct, frozen=True, array_like=True):
     version: int
     id: int
 
+
+class _Versioned(Protocol):
+    @property
+    def version(self) -> int: ...
+
+
+_R = TypeVar("_R", bound=_Versioned)
 
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(Envelope)
@@ -58,8 +67,13 @@ def encode_request(request: Request) -> bytes:
 
 def decode_request(frame: bytes | memoryview) -> Request:
     """Decode a request. Raises: TransportError if it can't be read or has another version."""
+    return decode_request_with(_request, frame)
+
+
+def decode_request_with(decoder: "msgspec.msgpack.Decoder[_R]", frame: bytes | memoryview) -> _R:
+    """Decode a request of the decoder's type. Raises: as `decode_request`."""
     try:
-        request = _request.decode(frame)
+        request = decoder.decode(frame)
     except UNREADABLE as error:
         raise TransportError(f"unreadable request: {error}") from error
     if request.version != PROTOCOL_VERSION:

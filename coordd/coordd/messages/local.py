@@ -16,11 +16,10 @@ from typing import TypeAlias
 
 import msgspec
 
-from coordd.errors import TransportError
 from coordd.messages.check import CheckSpec as CheckSpec
-from coordd.messages.client import PROTOCOL_VERSION, Body
+from coordd.messages.client import Body
+from coordd.messages.codec import decode_request_with
 from coordd.messages.command import CheckStatus, FieldValue, ServiceDefinition
-from coordd.messages.entry import UNREADABLE
 from coordd.messages.shapes import Wire
 
 
@@ -140,10 +139,4 @@ def encode_local_request(request: LocalRequest) -> bytes:
 
 def decode_local_request(frame: bytes | memoryview) -> LocalRequest:
     """Decode a request. Raises: TransportError if it can't be read or has another version."""
-    try:
-        request = _decoder.decode(frame)
-    except UNREADABLE as error:
-        raise TransportError(f"unreadable request: {error}") from error
-    if request.version != PROTOCOL_VERSION:
-        raise TransportError(f"request of protocol version {request.version}, this side speaks {PROTOCOL_VERSION}")
-    return request
+    return decode_request_with(_decoder, frame)
