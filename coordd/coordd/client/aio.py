@@ -29,10 +29,11 @@ from coordd.client.protocol.admission import Candidates
 from coordd.client.protocol.call_errors import abandoned_error
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
+from coordd.client.protocol.requests import start_request
 from coordd.client.protocol.uploads import MEDIUM_BYTES
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
-from coordd.client.token_rotation import TokenFile
+from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.client import Body, Keepalive, ReplyBody, ServerInfo, View, Write
 from coordd.messages.query import Query
@@ -43,6 +44,7 @@ from coordd.transport.security import generate
 T = TypeVar("T")
 
 
+@forks.checked_attribute("renewer")
 class AsyncClient(AsyncRequests):
     """An asyncio client. It connects and reconnects in the background. Each call has its own
     timeout.
@@ -114,6 +116,7 @@ class AsyncClient(AsyncRequests):
         """Connections whose descriptors became ready since the last iteration."""
         self._closed = False
         self._is_inherited = False
+        self._process = os.getpid()
         self.renewer = AsyncRenewer(self.start)
         forks.register(self)
 
@@ -134,10 +137,11 @@ class AsyncClient(AsyncRequests):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
+        self._check_process()
         try:
             if not self._closed:
                 await drain(self, self.cleanup_timeout)
-            for unregister in [] if self._closed else self._core.unregister_requests():
+            for unregister in [] if self._closed or self._links is None else self._core.unregister_requests():
                 with suppress(CoorddError):
                     await self.ask(unregister)
         finally:
@@ -153,6 +157,10 @@ class AsyncClient(AsyncRequests):
     @token.setter
     def token(self, token: str) -> None:
         self._core.root.token, self._core.root.rotation = token, None
+
+    @property
+    def _token_rotation(self) -> TokenRotation | None:
+        return self._core.root.rotation
 
     @property
     def connected(self) -> frozenset[str]:
@@ -237,16 +245,28 @@ class AsyncClient(AsyncRequests):
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
         write may still take effect."""
+        self._check_process()
         if self._closed:
             return
         self._closed = True
         self._leave_loop()
 
     def after_fork(self) -> None:
-        """Refuse all requests in this child process if the parent's event loop uses the client."""
+        """Abandon the parent's connections and renewals. Refuse all requests in this child process if
+        the parent's event loop uses the client."""
+        self._process = os.getpid()
+        if self._finalizer is not None and self._finalizer.detach():
+            # Closing them would hang in ZeroMQ, or remove them from the epoll set, which the parent shares.
+            forks.abandon(self._links)
+        self._links = None
         if self._loop is not None and not self._loop.is_closed():
-            # `close` would remove the connections from the epoll set, which the parent shares.
             self._closed = self._is_inherited = True
+        else:
+            self.renewer = AsyncRenewer(self.start)
+
+    def _check_process(self) -> None:
+        if self._process != os.getpid():  # a fork from C runs no hooks
+            self.after_fork()
 
     def _leave_loop(self) -> None:
         """Close the connections, and fail pending calls and subscriptions unless their event loop
@@ -272,19 +292,7 @@ class AsyncClient(AsyncRequests):
         client was closed or the reply has the wrong type."""
         loop = self._begin()
         future: asyncio.Future[ReplyBody] = loop.create_future()
-        timeout = ask.total_timeout(self.timeout)
-        now = settings.clock()
-        call = self._core.root.new_call(
-            ask.body,
-            now,
-            timeout=timeout,
-            patience=ATTEMPT_TIMEOUT_S + ask.wait,
-            numbered=ask.numbered,
-            token=ask.token,
-            server=ask.server,
-            context=future,
-        )
-        self._core.start(call, now)
+        call = start_request(self._core, ask, settings.clock(), self.timeout, ATTEMPT_TIMEOUT_S, future)
         self._run_soon()
         try:
             return watched(ask, self.renewer.refused).result(await future)
@@ -386,6 +394,7 @@ class AsyncClient(AsyncRequests):
     # --- on the loop -------------------------------------------------------------------------------------------------
 
     def _begin(self) -> asyncio.AbstractEventLoop:
+        self._check_process()
         if self._closed:
             raise forks.inherited_error() if self._is_inherited else TransportError("this client was closed")
         loop = asyncio.get_running_loop()
@@ -432,6 +441,7 @@ class AsyncClient(AsyncRequests):
         self._run_once()
 
     def _run_once(self) -> None:
+        self._check_process()
         self._is_scheduled = False
         if self._links is None or self._loop is None or self._closed:
             return

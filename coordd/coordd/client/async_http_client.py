@@ -2,6 +2,7 @@
 socket. `http_base.py` lists the differences to `AsyncClient`."""
 
 import asyncio
+import os
 import socket
 import ssl
 from collections.abc import AsyncGenerator, Callable
@@ -44,6 +45,7 @@ _MAX_CONNECTIONS = 32
 """Further requests wait for a connection. Renewals and blocking requests don't count."""
 
 
+@forks.checked_attribute("renewer")
 class AsyncHttpClient(AsyncRequests):
     """An asyncio client that asks an agent over HTTP or HTTPS. It has the arguments of `HttpClient`,
     and the `cleanup_timeout` of `AsyncClient`.
@@ -76,10 +78,18 @@ class AsyncHttpClient(AsyncRequests):
         self._connected: frozenset[str] = frozenset()
         self._query_log = QueryLog()
         self._closed = self._is_inherited = False
+        self._reset_renewer()
+        forks.register(self)
+
+    def _reset_renewer(self) -> None:
+        self._process = os.getpid()
         self.renewer = AsyncRenewer(
             lambda ask: self._begin().create_task(self._ask(ask, ask.total_timeout(self.timeout))), resends=True
         )
-        forks.register(self)
+
+    def _check_process(self) -> None:
+        if self._process != os.getpid():
+            self._reset_renewer()
 
     async def __aenter__(self) -> Self:
         self._begin()

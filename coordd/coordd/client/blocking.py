@@ -10,6 +10,7 @@ with all earlier views.
 """
 
 import _thread
+import logging
 import os
 import queue
 import random
@@ -37,15 +38,15 @@ from coordd.client.protocol.calls import Call
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
 from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
+from coordd.client.protocol.requests import start_request
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
-from coordd.client.token_rotation import TokenFile
+from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import (
     BusyError,
     ConfigError,
     CoorddError,
-    InternalError,
     NoAnswerError,
     NoLeaderError,
     RequestError,
@@ -57,6 +58,9 @@ from coordd.transport.clients import Poller, Wakeup, close_context, open_context
 from coordd.transport.security import generate
 
 T = TypeVar("T")
+
+_CALLBACK_WAIT_S = 5.0
+_log = logging.getLogger("coordd.client")
 
 
 class _Waiting(NamedTuple):
@@ -220,6 +224,9 @@ class Client(AnyClient):
         self._views_thread: threading.Thread | None = None
         self._caches_thread: threading.Thread | None = None
         self._closing = False
+        self._closing_error: TransportError | None = None
+        self._results_drained, self._views_drained = threading.Event(), threading.Event()
+        """Set when the callbacks of futures, or of subscriptions, have only the closing error left to handle."""
         self._lock = threading.Lock()
         self.renewer = Renewer(self.start)
         self._thread = threading.Thread(target=self._run, name="coordd-client", daemon=True)
@@ -235,13 +242,20 @@ class Client(AnyClient):
         return cls(servers, agent=agent, timeout=timeout, **settings.token_arguments(environ))
 
     @property
+    def _token_rotation(self) -> TokenRotation | None:
+        return self._core.root.rotation
+
+    @property
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers, or of the agent."""
         return frozenset(self._core.root.servers.up)
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
-        write may still take effect."""
+        write may still take effect.
+
+        This waits for callbacks that are running or queued, and logs a warning after 5 s. It waits at
+        most 5 s for the callbacks that receive the TransportError."""
         if self._process != os.getpid():  # the connections and threads are the parent's
             self._closing = True
             return
@@ -255,12 +269,13 @@ class Client(AnyClient):
             self._wakeup.wake()  # under the lock, since the thread may see `_closing` and close the wakeup
         if self._thread is threading.current_thread():  # in a future's callback
             return
-        self._thread.join()
-        for thread in (self._caches_thread, self._views_thread):
-            if thread is threading.current_thread():
-                break  # the next thread waits for this one
-            if thread is not None:
-                thread.join()
+        _join_callbacks(self._thread, self._results_drained)
+        if self._caches_thread is threading.current_thread():  # the next thread waits for this one
+            return
+        if self._caches_thread is not None:
+            self._caches_thread.join()
+        if self._views_thread is not None and self._views_thread is not threading.current_thread():
+            _join_callbacks(self._views_thread, self._views_drained)
 
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
@@ -280,20 +295,9 @@ class Client(AnyClient):
         def begin(now: float) -> None:
             if ended is not None:
                 future.add_done_callback(ended)
-            timeout = ask.total_timeout(self.timeout)
             waiting = _Waiting(future, watched(ask, self.renewer.refused))
             try:
-                call = self._core.root.new_call(
-                    ask.body,
-                    now,
-                    timeout=timeout,
-                    patience=ATTEMPT_TIMEOUT_S + ask.wait,
-                    numbered=ask.numbered,
-                    token=ask.token,
-                    server=ask.server,
-                    context=waiting,
-                )
-                self._core.start(call, now)
+                call = start_request(self._core, ask, now, self.timeout, ATTEMPT_TIMEOUT_S, waiting)
             except RequestError as error:
                 if future.set_running_or_notify_cancel():
                     future.set_exception(error)
@@ -410,16 +414,20 @@ class Client(AnyClient):
     def _shut_down(self, failure: TransportError) -> None:
         """Fail all pending calls and subscriptions. Work still in the inbox is started first, so
         that it fails the same way."""
-        self._run_inbox(settings.clock())
-        self._deliver()  # results that were ready when an iteration failed
-        for call in self._core.abandon():
-            _end(call, abandoned_error(call.policy, str(failure)))
+        try:
+            self._run_inbox(settings.clock())
+            self._deliver()  # results that were ready when an iteration failed
+        finally:
+            self._results_drained.set()
+        self._closing_error, calls = failure, self._core.abandon()
         for subscription in self._core.abandon_subscriptions():
             if isinstance(subscription.context, Subscribed):
                 self._enqueue((subscription.context, failure))
         self._cache_views.put(None)
         if self._caches_thread is None:
             self._views.put(None)
+        for call in calls:  # after the subscriptions, because a future's callback may block
+            _end(call, abandoned_error(call.policy, str(failure)))
         self._links.close()
         close_context(self._context)
         with self._lock:
@@ -459,8 +467,27 @@ class Client(AnyClient):
         self._views.put(None)
 
     def _run_callbacks(self) -> None:
-        while (item := self._views.get()) is not None:
-            item[0]._show(item[1])
+        try:
+            while (item := self._views.get()) is not None:
+                if item[1] is self._closing_error:
+                    self._views_drained.set()
+                item[0]._show(item[1])
+        finally:
+            self._views_drained.set()
+
+
+def _join_callbacks(thread: threading.Thread, drained: threading.Event) -> None:
+    """Wait for a thread that runs callbacks. The wait after `drained` is limited: `close` itself causes
+    those callbacks, and its caller may hold a mutex that they need."""
+    if not drained.wait(_CALLBACK_WAIT_S):
+        _log.warning("close() is still waiting for a callback: don't hold a mutex that a callback needs")
+        drained.wait()
+    thread.join(_CALLBACK_WAIT_S)
+    if thread.is_alive():
+        _log.warning(
+            "close() has stopped waiting for a callback that handles the closing error: "
+            "don't hold a mutex that a callback needs"
+        )
 
 
 def _start_thread(work: Callable[[], None], name: str) -> threading.Thread:

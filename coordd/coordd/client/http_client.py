@@ -45,6 +45,8 @@ __all__ = ["ANSWER_S", "PATH", "WAIT_S", "HttpClient", "HttpSubscribed", "Tls"]
 T = TypeVar("T")
 
 AT_ONCE = 8
+_MAX_SOCKET_TIMEOUT_S = 2e6
+"""`poll` takes its timeout as milliseconds in 31 bits."""
 _log = logging.getLogger("coordd.client")
 
 
@@ -87,6 +89,7 @@ def _create_executor() -> ThreadPoolExecutor:
     return ThreadPoolExecutor(AT_ONCE, "coordd-http", silence_exit_in_child)
 
 
+@forks.checked_attribute("renewer")
 class HttpClient(AnyClient):
     """A client that asks an agent over HTTP or HTTPS.
 
@@ -129,10 +132,21 @@ class HttpClient(AnyClient):
         self._futures: set[Future[Any]] = set()
         """The unfinished futures of `start`."""
         self.renewer = Renewer(lambda ask: begin(self.ask, ask), resends=True)  # renewals don't wait for the executor
+        self._process = os.getpid()
+
+    def _check_process(self) -> None:
+        """Abandon the parent's threads and renewals after a fork from C, which runs no hooks."""
+        if self._process != os.getpid():
+            with forks.mutex():
+                if self._process != os.getpid():
+                    inherited = self._subscribed  # `close` and `after_fork` still need them
+                    self._reset_threads()
+                    self._subscribed.update(inherited)
 
     def after_fork(self) -> None:
         """Refuse new requests in this child process if the parent holds or awaits a lock. Under
         gevent, resume the subscriptions, unless a callback has forked: it would run and fork again."""
+        self._process = os.getpid()  # so that `renewer` is still the parent's
         self._is_inherited |= not self.renewer.is_idle
         inherited = tuple(self._subscribed)
         self._reset_threads()
@@ -152,8 +166,9 @@ class HttpClient(AnyClient):
         forks.register(client)
         return client
 
-    def _check_process(self) -> None:
+    def _require_usable(self) -> None:
         forks.exit_if_inherited()
+        self._check_process()
         if self._is_inherited and _poll_cancellation.get() is None:  # a poll can't affect the parent's locks
             raise forks.inherited_error()
 
@@ -181,7 +196,7 @@ class HttpClient(AnyClient):
 
     def start(self, ask: ClientRequest[T]) -> "Future[T]":
         """Begin a request on a pool of threads, which runs up to 8 at the same time."""
-        self._check_process()
+        self._require_usable()
         process = os.getpid()
 
         def run() -> T:
@@ -196,7 +211,7 @@ class HttpClient(AnyClient):
     def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         agent can't be reached or does not answer as an agent would."""
-        self._check_process()
+        self._require_usable()
         attempts = Attempts(ask, ask.total_timeout(self.timeout), self._http.rotation)
         while attempts.should_repeat(reply := self._post(attempts.ask, attempts.timeout)):
             pass
@@ -225,7 +240,7 @@ class HttpClient(AnyClient):
             try:
                 with cancellation.watching(connection):
                     for part in exchange.parts():
-                        connection.socket.settimeout(exchange.timeout)
+                        connection.socket.settimeout(min(exchange.timeout, _MAX_SOCKET_TIMEOUT_S))
                         with suppress(ConnectionError, ssl.SSLEOFError):  # an early response may give the reason
                             connection.socket.sendall(part)
                         while not exchange.receive(connection.socket.recv(RECEIVE_BYTES)):
@@ -241,7 +256,7 @@ class HttpClient(AnyClient):
     def _connect(self, exchange: Exchange, cancellation: _Cancellation) -> Connection:
         agent = self._http
         try:
-            sock = socket.create_connection((agent.host, agent.port), exchange.timeout)
+            sock = socket.create_connection((agent.host, agent.port), min(exchange.timeout, _MAX_SOCKET_TIMEOUT_S))
             if cancellation.process != os.getpid():  # another greenlet has forked meanwhile
                 sock.close()
                 raise ConnectionAbortedError
@@ -272,7 +287,7 @@ class HttpClient(AnyClient):
     ) -> HttpSubscribed:
         """Call `callback` with the query's result, and again after each change. An error passed to
         it is final. Each subscription has a thread and a connection of its own."""
-        self._check_process()
+        self._require_usable()
         token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
         state = BlockingQuery(
             query, settings.clock(), token=token, log=self._query_log.get(), default_token=self._http.default_token

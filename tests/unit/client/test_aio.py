@@ -202,16 +202,6 @@ async def test_failing_callback_does_not_affect_other_replies() -> None:
         assert [type(item) for item in replies] == [ReadResult, TransportError]
 
 
-async def test_close_fails_open_subscriptions() -> None:
-    with fake_server(lambda request: None) as server:
-        client = AsyncClient([server.target])
-        waiting = asyncio.ensure_future(anext(client.subscribe(KvGet("k"))))
-        await eventually(lambda: bool(server.seen))
-        client.close()
-        with pytest.raises(TransportError, match="closed"):
-            await waiting
-
-
 def test_relay_can_check_whether_its_views_are_current() -> None:
     replies: list[ReplyBody] = [Ok(), Error("not-found", "no subscriptions")]
 

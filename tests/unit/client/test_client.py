@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import math
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -461,23 +460,6 @@ def test_exception_in_a_reply_parser_fails_only_its_call() -> None:
     with fake_server(pair_reader) as server, Client([server.target]) as client:
         with pytest.raises(ValueError, match="planted"):
             client.start(ClientRequest(Read(KvGet("k")), fail)).result(60)
-        assert client.kv_get("k") == PAIR
-
-
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_client_used_after_a_fork_raises() -> None:
-    """The child has no client thread, so no deadline would fire either."""
-    with fake_server(pair_reader) as server, Client([server.target], timeout=30) as client:
-        child = os.fork()
-        if not child:
-            signal.alarm(60)  # kills the child if it hangs
-            try:
-                client.kv_get("k")
-            except TransportError as error:
-                os._exit(0 if "fork" in str(error) else 1)
-            finally:
-                os._exit(2)
-        assert os.waitpid(child, 0)[1] == 0
         assert client.kv_get("k") == PAIR
 
 

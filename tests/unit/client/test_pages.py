@@ -44,6 +44,14 @@ def test_checks_are_not_read_again() -> None:
     assert checks.complete
 
 
+def test_filtered_checks_get_the_newest_index_of_an_earlier_pass() -> None:
+    checks = Pages(ListChecks())
+    for index, following in (1, "n1"), (5, ""), (1, "n1"), (9, ""):
+        assert not checks.complete
+        checks.add(ReadResult(index, Checks((), following), filtered=True))
+    assert (checks.complete, checks.result.index) == (True, 5)
+
+
 def test_error_of_a_page_is_raised() -> None:
     with pytest.raises(InvalidError, match="other"):
         Pages(KvList("")).refused(InvalidError("other"))

@@ -31,6 +31,7 @@ from coordd.client.arguments import as_seconds, as_str, optional
 from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
 from coordd.client.freshness import Freshness
+from coordd.client.internals import internals_of
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import STALE_S, UNCONFIRMED, is_overdue
 from coordd.client.settings import clock
@@ -215,11 +216,8 @@ class _AsyncCache(ABC):
             _log.warning("the cache of %s can't stay current: start uWSGI with --enable-threads", self._subject)
 
     async def _follow_in_child(self) -> None:
-        if (reopen := getattr(self._client, "_reopen", None)) is None:  # a wrapper of a client
+        async with internals_of(self._client)._reopen() as self._client:
             await self._follow()
-        else:
-            async with reopen() as self._client:
-                await self._follow()
 
     # --- updates -----------------------------------------------------------------------------------------------------
 

@@ -2,11 +2,12 @@
 
 import logging
 import math
-from typing import Any, Protocol
+from typing import Protocol
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client import request_types
 from coordd.client.background import TaskStatus
+from coordd.client.internals import ClientInternals, internals_of
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import STALE_S
 from coordd.client.settings import clock
@@ -30,11 +31,10 @@ async def read_rules(client: _Reader, seconds: float | None = STALE_S) -> Author
     return authorizer_of(request_types.expect(result.value, TokenRules))
 
 
-def rotating_token(client: Any) -> str | None:
+def rotating_token(client: ClientInternals) -> str | None:
     """Return the token that a new subscription would take from the client's token file. Return None
     without such a file, and over HTTP, where a subscription follows the file by itself."""
-    core = getattr(getattr(client, "_core", None), "root", None)
-    rotation = getattr(core, "rotation", None)
+    rotation = internals_of(client)._token_rotation
     return rotation.token_for(None, clock()) if isinstance(rotation, TokenRotation) else None
 
 

@@ -2,8 +2,9 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -31,14 +32,16 @@ from coordd.client.arguments import (
     require_decodable,
     wrong_type,
 )
+from coordd.client.internals import internals_of
 from coordd.client.procedures.changes import Changes
 from coordd.client.procedures.deletion import delete_tree
-from coordd.client.procedures.pages import Pages
+from coordd.client.procedures.pages import Pages, hides_later_changes
 from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import elections
 from coordd.client.recipes.elections import Leader
 from coordd.client.recipes.locks import LockSettings
 from coordd.client.request_types import ClientRequest
+from coordd.client.settings import clock
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
 from coordd.messages.command import (
@@ -69,9 +72,13 @@ from coordd.types import Index
 
 if TYPE_CHECKING:
     from coordd.client._async.permissions import AsyncHiddenLists
+    from coordd.client.token_rotation import TokenRotation
 
 T = TypeVar("T")
 
+_MAX_PLAIN_LISTS = 16
+_POLL_S = 1.5
+_BuildRead = Callable[..., ClientRequest[ReadResult]]
 _steps = msgspec.msgpack.Decoder(tuple[Step, ...])
 
 
@@ -96,6 +103,15 @@ class AsyncRequests(ABC):
     _datacenter = ""
     _is_async = IS_ASYNC
     _hidden_lists: "AsyncHiddenLists | None" = None
+    _plain_lists: tuple[tuple[Query, Index], ...] = ()
+    """Recent lists whose first page, at that index, was enough to wait for any change."""
+
+    @property
+    def _token_rotation(self) -> "TokenRotation | None":
+        return None
+
+    def _reopen(self) -> Any:
+        return nullcontext(self)
 
     @abstractmethod
     async def ask(self, ask: ClientRequest[T]) -> T:
@@ -261,16 +277,57 @@ class AsyncRequests(ABC):
         """Run any query. With `index`, it is a blocking query: wait up to `wait` seconds for the
         result to change after that index. Long lists are paginated, and `timeout` applies to each
         page."""
+        request = partial(request_types.read, consistency=consistency, max_stale=max_stale, timeout=timeout)
         pages = Pages(query, consistency)
+        blocking = request(pages.query, index=index, wait=wait)
+        is_list, page = pages.query is not query, None
+        if is_list and blocking.wait > 0 and (query, index) not in self._plain_lists:
+            page = await self.ask(request(pages.query, index=index))
+            if hides_later_changes(pages.query, page):
+                if isinstance(query, KvList):
+                    return await self._wait_for_keys(query, consistency, request, index, blocking.wait)
+                return await self._poll_list(query, consistency, request, index, blocking.wait)
+        if page is None or page.index <= index:
+            page = await self.ask(blocking)
+        if is_list and not hides_later_changes(pages.query, page):
+            others = [entry for entry in self._plain_lists if entry[0] != query]
+            self._plain_lists = ((query, page.index), *others)[:_MAX_PLAIN_LISTS]
+        pages.add(page)
+        return await self._read_pages(pages, request)
+
+    async def _wait_for_keys(
+        self, query: KvList, consistency: Consistency, request: _BuildRead, index: Index, wait: float
+    ) -> ReadResult:
+        """Wait for a long, filtered list of keys by its version, whose index follows all pages."""
+        version = msgspec.structs.replace(query, only_index=True)
+        try:
+            changed = (await self.ask(request(version, index=index, wait=wait))).index
+        except (ConflictError, InvalidError):  # the version exceeds a server's budget
+            return await self._poll_list(query, consistency, request, index, wait)
+        result = await self._read_pages(Pages(query, consistency), request)
+        if consistency == "stale":  # the pages may have come from another server, which lags
+            changed = min(changed, (await self.ask(request(version))).index)
+        return msgspec.structs.replace(result, index=max(changed, result.index))
+
+    async def _poll_list(
+        self, query: Query, consistency: Consistency, request: _BuildRead, index: Index, wait: float
+    ) -> ReadResult:
+        """Wait for a long, filtered list without a version: block on its first page, and poll the others."""
+        deadline, step = clock() + wait, 0.0
+        while True:
+            pages, began = Pages(query, consistency), clock()
+            pages.add(await self.ask(request(pages.query, index=index, wait=step)))
+            was_woken = clock() - began < step / 2  # possibly with the lower index of a new cluster
+            result = await self._read_pages(pages, request)
+            if was_woken or result.index > index or (step := min(_POLL_S, deadline - clock())) <= 0:
+                return result
+
+    async def _read_pages(self, pages: Pages, request: _BuildRead) -> ReadResult:
         while not pages.complete:
-            page = request_types.read(
-                pages.query, consistency=consistency, max_stale=max_stale, index=index, wait=wait, timeout=timeout
-            )
             try:
-                pages.add(await self.ask(page))
+                pages.add(await self.ask(request(pages.query)))
             except (ConflictError, InvalidError) as error:
                 pages.refused(error)
-            index = 0
         return pages.result
 
     async def create_session(
@@ -451,7 +508,7 @@ def healthy_instances(result: QueryResult) -> tuple[HealthEntry, ...]:
 def as_client(client: AsyncRequests) -> AsyncRequests:
     """Check the argument `client` of a recipe. Wrappers and test doubles are accepted."""
     is_client = any(hasattr(client, method) for method in ("ask", "kv_get", "kv_put", "lock", "subscribe"))
-    if not is_client or getattr(client, "_is_async", None) is (not IS_ASYNC):
+    if not is_client or internals_of(client)._is_async is (not IS_ASYNC):
         raise wrong_type("client", f"a client as from {'connect_async' if IS_ASYNC else 'connect'}()", client)
     return client
 

@@ -1,7 +1,8 @@
 """Notifies clients that they have been copied into a child process.
 
 The child has neither the parent's threads nor its locks. It must not release those locks, and must
-not touch connections that the parent still uses.
+not touch connections that the parent still uses. So each client records its process id, and abandons
+its connections, threads and renewals in any other process.
 
 A server that forks from C, such as uWSGI, runs no at-fork hooks. Only the process id shows that fork.
 
@@ -30,6 +31,7 @@ class _Client(Protocol):
 
 
 _clients: WeakSet[_Client] = WeakSet()
+_abandoned: list[object] = []
 _mutexes: dict[int, "threading.RLock"] = {}
 _thread_process = ContextVar[int | None]("thread_process", default=None)
 """The process that has started the current thread, if this is a background thread of the library."""
@@ -79,6 +81,11 @@ def mutex() -> "threading.RLock":
 
 def register(client: _Client) -> None:
     _clients.add(client)
+
+
+def abandon(connections: object) -> None:
+    """Keep the parent's connections from being closed in this process, even by the garbage collector."""
+    _abandoned.append(connections)
 
 
 def inherited_error(subject: str = "this client") -> TransportError:

@@ -91,6 +91,7 @@ class Links:
         self._reopen_at: dict[str, float] = {}
         self._poll_all_at = self._tick_at = 0.0
         self._received_bytes = 0
+        self._open_error = ""
         core.servers.resolve(lambda address: not is_numeric(address))
         self._resolver = Resolver()
         self._resolve_at: float | None = None
@@ -179,7 +180,7 @@ class Links:
         also logged at once."""
         servers = self._core.servers
         for address in self._core.targets:
-            error = _socket_error(address.removeprefix(IPC))
+            error = self._open_error or _socket_error(address.removeprefix(IPC))
             if error == _DENIED != servers.fault:
                 _log.warning("no agent can be reached at %s: %s", address, error)
             servers.fault = error
@@ -272,8 +273,10 @@ class Links:
                 connection = self._connector.to_server(
                     self._context, address, key, self._pair, self._core.fleet.reconnect_window
                 )
-        except CoorddError:
+        except CoorddError as error:
+            self._open_error = str(error)
             return False
+        self._open_error = ""
         self._links[address, is_urgent] = _Link(connection, address, is_urgent=is_urgent)
         if is_urgent:
             self._urgent |= {address}

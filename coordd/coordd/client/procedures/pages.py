@@ -14,7 +14,11 @@ are not comparable, so the version of the visible keys is read before and after 
 read returns the last pass, which is not a snapshot.
 
 Lists that span Raft groups are routed as described in `routing.py`. Checks, instances and locks are
-never read again.
+no snapshot.
+
+**A filtered page's index follows only that page.** The lowest index would hide a change from a
+blocking query. The highest may be newer than the pages before it, so it is valid only for a later
+pass. Filtered checks, instances and locks are therefore read twice if a later page is the newest.
 """
 
 from msgspec.structs import replace
@@ -24,14 +28,20 @@ from coordd.errors import ConflictError, RequestError
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.pages import first_page, joined, next_page
 from coordd.messages.query import Keys, KvList, KvPairs, Query
+from coordd.types import Index
 
 _MAX_PASSES = 2
 """Passes over a list that is too large for one response."""
 
 
+def hides_later_changes(query: Query, page: ReadResult) -> bool:
+    """Return whether the list can change without raising the index of this page."""
+    return page.filtered and next_page(query, page.value) is not None
+
+
 class Pages:
     def __init__(self, query: Query, consistency: Consistency = "default") -> None:
-        self.query = first_page(query)
+        self.query = self._first = first_page(query)
         self.complete = False
         self._list = query if isinstance(query, KvList) and query.after is None and not query.only_index else None
         self._must_be_snapshot = consistency == "consistent"
@@ -41,6 +51,8 @@ class Pages:
         self._version: Keys | None = None
         """The version of a filtered list before this pass."""
         self._pages: list[ReadResult] = []
+        self._floor: Index = 0
+        """An index that the state had reached when this pass over a filtered list began."""
 
     def add(self, page: ReadResult) -> None:
         """Handle the reply to `query`. Raises: ConflictError if a `consistent` list keeps changing."""
@@ -49,6 +61,10 @@ class Pages:
             return
         self._pages.append(page)
         following = next_page(self.query, page.value)
+        if following is None and page.filtered and not self._floor and not isinstance(self.query, KvList):
+            self._floor = max(page.index for page in self._pages)
+            if self._floor > self._pages[0].index:
+                following, self._pages = self._first, []
         if self._list is None or (following is None and len(self._pages) == 1):
             self._continue(following)
         elif not self._passes and (page.filtered or self._is_torn()):
@@ -104,7 +120,7 @@ class Pages:
     def _add_version(self, whole: KvList, reply: ReadResult) -> None:
         version = reply.value if isinstance(reply.value, Keys) and reply.value.keys else None
         if not self._pages:
-            self.query, self._version = first_page(whole), version
+            self.query, self._version, self._floor = first_page(whole), version, reply.index
         elif version is not None and version == self._version and not self._has_transient_keys(version):
             self.complete = True
         else:
@@ -127,13 +143,14 @@ class Pages:
 
     @property
     def result(self) -> ReadResult:
-        """All pages as one, with the lowest index, so that a blocking read then misses nothing."""
+        """All pages as one, with an index from which a blocking read misses nothing."""
         first = self._pages[0]
         if len(self._pages) == 1:
             return first
+        indexes = [page.index for page in self._pages]
         return replace(
             first,
-            index=min(page.index for page in self._pages),
+            index=max(min(indexes), min(self._floor, max(indexes))),
             value=joined([page.value for page in self._pages]),
             age_ms=max((page.age_ms for page in self._pages), key=lambda age: (age < 0, age)),
             known_leader=all(page.known_leader for page in self._pages),
