@@ -88,6 +88,11 @@ async def test_url_without_a_password_is_unchanged() -> None:
         ("pg://a:12;b@db.example pg://a:p;b=c@db.example", "pg://a:xxxxx@db.example pg://a:xxxxx@db.example"),
         ("GET /?a=1&amp;token=t&b=2: 200", "GET /?a=1&amp;token=xxxxx&b=2: 200"),
         ("GET /?tokens=3&monkey=1&author=ann&bypass=1 a=1;key=2", None),
+        ("fail=0&pass=12", None),
+        ('GET http://h/: 200 Output: "fail=0&amp;PASS=12&skip=1"', None),
+        ("fail=0&pass=12&key=12&password=12 a=1&pass=12x", "fail=0&pass=12&key=xxxxx&password=xxxxx a=1&pass=xxxxx"),
+        ("h?pass=12 h?a=1&pass=12 /a&pass=12", "h?pass=xxxxx h?a=1&pass=xxxxx /a&pass=xxxxx"),
+        ('http://h/?q="a"&pass=12', 'http://h/?q="a"&pass=xxxxx'),
     ],
 )
 def test_reported_and_saved_outputs_are_masked(output: str, masked: str | None) -> None:
