@@ -16,7 +16,7 @@ def missing_values(context: typer_compat.Context) -> Iterator[str]:
     for given in given_options(context):
         # Only the part before = is printed, because the rest may be a secret.
         words = (str(value).partition("=")[0] for values in given.values for value in values)
-        if taken := next((word for word in words if word in names or (word != "-" and f"-{word}" in names)), ""):
+        if taken := next((word for word in words if word in names or (len(word) > 1 and f"-{word}" in names)), ""):
             yield f"warning: {given.option.opts[0]} takes {taken} as its value: is the value missing, or a variable not set?"
 
 

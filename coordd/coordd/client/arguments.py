@@ -78,7 +78,10 @@ def as_bytes(name: str, value: object) -> bytes:
     if type(value) is bytes:
         return value
     if isinstance(value, str):
-        return value.encode(errors="surrogateescape")
+        try:
+            return value.encode(errors="surrogateescape")
+        except UnicodeEncodeError as error:
+            raise InvalidError(f"{name} has a lone surrogate at position {error.start}: pass bytes instead") from None
     if isinstance(value, _BINARY):
         return bytes(value)
     raise wrong_type(name, "str or bytes", value)

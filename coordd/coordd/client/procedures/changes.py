@@ -92,6 +92,10 @@ class Following:
         first = cluster_of(answer.index) * INDEXES
         if (moved := first != self._cluster * INDEXES) or page.is_of_another(self._cluster_id):
             why = "the keys have moved to another cluster" if moved else "the cluster was bootstrapped again"
+            if self._cluster < 0:
+                why = "the start index is negative"
+            elif moved and not self._cluster and not self._cluster_id:
+                why += ", or the start index is from a write in a Raft group, and not from a read"
             index = first + page.applied
             raise CompactedError(f"{why}: read the keys again, and continue from index {index}", str(index))
         self._cluster_id = page.cluster or self._cluster_id
