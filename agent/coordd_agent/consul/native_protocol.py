@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from coordd.client.connections.http_base import KEEP_ALIVE_HEADER
 from coordd.client.protocol.calls import is_unnumbered_write
-from coordd.errors import CoorddError, TransportError
+from coordd.errors import CoorddError, NoPathError, TransportError
 from coordd.messages.client import (
     AgentBeat,
     Credit,
@@ -24,7 +24,7 @@ from coordd.messages.client import (
     Write,
 )
 from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply, unwrap_forwarded
-from coordd.messages.datacenter import Elsewhere
+from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
 from coordd.messages.value_count import has_too_many_values
 from coordd_agent.cluster.relay import error_reply
@@ -50,12 +50,9 @@ async def _request(request: Request) -> Answer:
         payload = decode_local_request(request.body)
     except TransportError as error:
         raise HttpError(400, str(error)) from error
-    if isinstance(payload.body, _BOUND):
-        raise HttpError(400, f"{type(payload.body).__name__} is not available over HTTP")
-    require_hashable(payload.body)
-    request.cluster.audit(payload.body)
+    payload = _admit(request, payload)
     try:
-        reply = await _reply(request, payload)
+        reply = await _route(request, payload)
         if type(reply) is ReadResult:
             await request.cluster.budget.acquire_for(reply.value, result_size(reply.value), request.token)
             if reply.view is not None:
@@ -69,9 +66,37 @@ async def _request(request: Request) -> Answer:
     )
 
 
+def _admit(request: Request, call: LocalRequest) -> LocalRequest:
+    """Unwrap a request that names the local cluster. Then validate the request, and audit it."""
+    body = call.body
+    if isinstance(body, Elsewhere) and not body.service and request.agent.datacenters.is_local(body.datacenter):
+        call = replace(call, body=unwrap_forwarded(body) or body)
+    if isinstance(call.body, _BOUND):
+        raise HttpError(400, f"{type(call.body).__name__} is not available over HTTP")
+    require_hashable(call.body)
+    request.cluster.audit(call.body)
+    return call
+
+
+async def _route(request: Request, call: LocalRequest) -> ReplyBody:
+    """Like `_reply`, but learn the cluster's name when a datacenter is first refused: it may be the local one."""
+    request.cluster.allow(min(max(0, call.budget_ms) / 1000, MAX_S))
+    try:
+        return await _reply(request, call)
+    except NoPathError:
+        if not isinstance(call.body, Elsewhere):
+            raise
+        datacenters = request.agent.datacenters
+        if datacenters.is_local(call.body.datacenter) is None:
+            own = await request.cluster.ask(DatacentersRequest(), Datacenters)
+            datacenters.record_local(own.cluster_id, own.name)
+        if not datacenters.is_local(call.body.datacenter):
+            raise
+    return await _reply(request, _admit(request, call))
+
+
 async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
     """Answer the native request in the HTTP body. Raises: RequestError."""
-    request.cluster.allow(min(max(0, call.budget_ms) / 1000, MAX_S))
     # The local socket skips this permission check: only the agent's own user can open it, and that
     # user may read all of this.
     if isinstance(call.body, InfoRequest | TraceQuestion):

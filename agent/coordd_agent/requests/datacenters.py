@@ -57,6 +57,17 @@ class Datacenters:
         self._start_task = start_task
         self._known: dict[str, Datacenter] = {}
         self._lookups: dict[str, Future[Datacenter | CoorddError]] = {}
+        self._local_cluster: tuple[str, str] | None = None
+
+    def record_local(self, cluster_id: str, name: str) -> None:
+        self._local_cluster = cluster_id, name
+
+    def is_local(self, name: str) -> bool | None:
+        """Return whether this is the `cluster_name` of the agent's cluster, or None if that is unknown.
+        `here` proves nothing, because its default is the same in every datacenter."""
+        if self._local_cluster is None or self._local_cluster[0] != self._cluster.cluster_id:
+            return None
+        return name == self._local_cluster[1]
 
     async def find(self, name: str) -> Datacenter:
         """Return a remote datacenter. Raises: NoPathError if it is unknown or unreachable;

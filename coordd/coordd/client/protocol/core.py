@@ -123,6 +123,8 @@ class ClientCore:
         """Create the core. With a `datacenter`, the servers forward all of the application's
         requests to it. A `rotation` supplies the client's own token, in place of `token`."""
         self.datacenter = datacenter
+        """Where requests are forwarded. `CoreWithGroups` clears it if it names the local cluster."""
+        self._given_datacenter = datacenter
         self.servers = ServerList(seeds, rng, other_keys)
         self.fleet = Fleet(rng)
         self.rotation = rotation
@@ -209,7 +211,9 @@ class ClientCore:
         """
         if self._exchange.open >= (MAX_CALLS if token is None else MAX_CALLS - OWN_CALLS):
             raise BusyError("too many requests in flight on this client; wait for some to complete")
-        datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
+        datacenter = (
+            "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter or self._given_datacenter
+        )
         if datacenter:
             require_forwardable(body, server, datacenter)
         if type(body) in _LOCAL_KINDS:
@@ -276,12 +280,20 @@ class ClientCore:
         self._completed.clear()
         self._placement.take_views()
 
-    def new_subscription(self, query: Query, token: str | None = None, context: object = None) -> Subscription:
-        """Return a subscription for `follow`. Raises: BusyError if there are too many."""
+    def require_subscribable(self) -> None:
+        """Raise InvalidError for a remote datacenter, and BusyError if there are too many subscriptions."""
         if self.datacenter:
             raise InvalidError(f"can't subscribe in datacenter {self.datacenter}: use blocking queries")
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise BusyError("too many subscriptions on this client; close some")
+
+    def new_subscription(
+        self, query: Query, token: str | None = None, context: object = None, *, may_be_local: bool = False
+    ) -> Subscription:
+        """Return a subscription for `follow`. Raises: as `require_subscribable`. With `may_be_local`,
+        the caller makes that check once it knows the cluster's name."""
+        if not may_be_local:
+            self.require_subscribable()
         if token is None:
             return Subscription(query, self.token, context, rotation=self.rotation)
         return Subscription(query, token, context)

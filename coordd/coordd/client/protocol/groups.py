@@ -26,6 +26,9 @@ Each cluster in use has a `ClientCore`, which this module drives as a shell woul
 so when it loses a group's last server, and every second while calls wait for such a group. The map
 then also supplies the addresses of servers that have replaced the known ones. An agent's clients
 don't see a group's servers, so they treat its NoPathError like `moved`: it too means no effect.
+
+**A named datacenter** may be the local cluster. Calls and subscriptions wait until a local server has
+reported its cluster's name. If the names are equal, the client sends ordinary local requests.
 """
 
 import heapq
@@ -37,13 +40,13 @@ from typing import NamedTuple
 from coordd.client import request_types
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.calls import Call, Policy, is_unnumbered_write, retry_delay
-from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, OWN_CALLS, ClientCore, Result
+from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, MAX_SUBSCRIPTIONS, OWN_CALLS, ClientCore, Result
 from coordd.client.protocol.routing import KeyRouter, Route, is_moved, next_part, with_group_offset
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.request_types import ClientRequest
-from coordd.errors import BusyError, MovedError, NoLeaderError, NoPathError, RequestError
+from coordd.errors import BusyError, MovedError, NoLeaderError, NoPathError, RequestError, TimedOutError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write
-from coordd.messages.datacenter import Elsewhere
+from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.groups import GroupInfo, Groups, ListGroups
 from coordd.messages.query import Query
 from coordd.types import Index
@@ -85,6 +88,10 @@ class _Group:
         """Whether one of its servers was connected at the last `tick`."""
 
 
+def _name_request(deadline: float) -> Call:
+    return Call(DatacentersRequest(), Policy.REPEAT, "", deadline, ATTEMPT_TIMEOUT_S)
+
+
 class CoreWithGroups:
     """All calls and subscriptions of one client. Belongs to one shell; not thread-safe."""
 
@@ -107,6 +114,9 @@ class CoreWithGroups:
         self._is_refreshing = False
         self._refreshed_at, self._refresh_at = -math.inf, math.inf
         """When the shard map was last received, and when its next periodic refresh is due."""
+        self._needs_name = bool(root.datacenter)
+        """Whether it is still unknown if `root.datacenter` is the local cluster."""
+        self._name_call: Call | None = None
 
     @property
     def group_cores(self) -> list[ClientCore]:
@@ -153,6 +163,11 @@ class CoreWithGroups:
 
     def start(self, call: Call, now: float) -> None:
         """Begin a call that `root` has made. Raises: BusyError if too many calls are under way."""
+        if call.datacenter:
+            if self._needs_name:
+                self._hold_call(call, now)
+                return
+            call.datacenter = self.root.datacenter
         if not self._router.groups or not self._routes(call):
             self.root.start(call, now)
             return
@@ -299,10 +314,15 @@ class CoreWithGroups:
     ) -> Subscription:
         """Subscribe as `ClientCore.follow` does; with `raw`, to the leader's deltas. Raises:
         BusyError if there are too many."""
-        subscription = self.root.new_subscription(query, token, context)
+        subscription = self.root.new_subscription(query, token, context, may_be_local=self._needs_name)
         subscription.raw = subscription.at_leader = raw
         subscription.freshness = freshness or Freshness(now)
-        if self._router.groups and not self.root.servers.agent:
+        if self._needs_name:
+            if len(self._moving) >= MAX_SUBSCRIPTIONS:
+                raise BusyError("too many subscriptions on this client; close some")
+            self._moving[subscription] = 0
+            self._request_name_for_subscriptions(now)
+        elif self._router.groups and not self.root.servers.agent:
             self._route_subscription(subscription, now)
         else:
             self.root.follow(subscription, now)
@@ -353,6 +373,59 @@ class CoreWithGroups:
         else:
             core = self._in_group[subscription] = self._core_of(group, now)
             core.follow(subscription, now)
+
+    # --- the local cluster's name ------------------------------------------------------------------------------------
+
+    def _hold_call(self, call: Call, now: float) -> None:
+        """Request the cluster's name. Each call has its own request, which enforces the call's deadline."""
+
+        def done(result: Result, now: float) -> None:
+            if isinstance(result, Datacenters):
+                self._on_name(result.name, now)
+            else:
+                self._finish(call, result)
+
+        routed = self._routed[call] = _RoutedCall(call.body)
+        routed.core, routed.attempt = self.root, _name_request(call.deadline)
+        self.root.start(routed.attempt, now, done)
+
+    def _request_name_for_subscriptions(self, now: float) -> None:
+        """Keep one request for the cluster's name open while subscriptions are held."""
+
+        def done(result: Result, now: float) -> None:
+            if isinstance(result, Datacenters):
+                self._on_name(result.name, now)
+            elif isinstance(result, RequestError) and self._needs_name and self._moving:
+                if result.retryable or isinstance(result, TimedOutError):
+                    self._request_name_for_subscriptions(now)
+                else:
+                    for subscription in list(self._moving):
+                        self._on_view(subscription, result, now)
+
+        if self._name_call is None or self._name_call.finished:
+            self._name_call = _name_request(now + _REFRESH_S)
+            self.root.start(self._name_call, now, done)
+
+    def _on_name(self, name: str, now: float) -> None:
+        """Start the held calls in their original order, and the held subscriptions."""
+        if not self._needs_name:
+            return
+        self._needs_name = False
+        if name == self.root.datacenter:
+            self.root.datacenter = ""
+        for call in [call for call in self._routed if call.datacenter]:
+            if (attempt := self._routed.pop(call).attempt) is not None:
+                self.root.cancel(attempt)
+            call.datacenter = self.root.datacenter
+            self.root.start(call, now)
+        held, self._moving = self._moving, {}
+        for subscription in held:
+            try:
+                self.root.require_subscribable()
+            except RequestError as error:
+                self._views.append((subscription, error))
+            else:
+                self.root.follow(subscription, now)
 
     # --- the shard map ----- -----------------------------------------------------------------------------------------
 
