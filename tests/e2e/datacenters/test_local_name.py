@@ -75,8 +75,8 @@ async def test_subscription_may_be_the_first_request(site: Site, route: str) -> 
 def test_local_name_is_authorized_and_audited(site: Site, route: str) -> None:
     with site.connect(route, APP) as client, pytest.raises(DeniedError):
         client.kv_put(f"secret-{route}", "1")
-    if route == "http":
-        wait_for(lambda: "secret-http" in (site.cluster.directory / "audit").read_text(), "the audit line")
+    if route != "servers":
+        wait_for(lambda: f"secret-{route}" in (site.cluster.directory / "audit").read_text(), "the audit line")
 
 
 @ROUTES
