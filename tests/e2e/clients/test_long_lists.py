@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -65,3 +66,13 @@ async def test_filtered_list_wakes_for_its_last_page(
             while name not in repr(result.value):
                 result = await client.read(query, consistency=consistency, index=result.index, wait=600)
             assert result.index > index
+
+
+def test_hidden_locks_do_not_make_a_filtered_list_skip_its_wait(deployment: Deployment) -> None:
+    with deployment.cluster.client(token=deployment.token_file.read_text()) as client:
+        index = client.read(ListLocks()).index
+        with deployment.admin.lock("hidden", ttl=3600):
+            pass
+        with mock.patch.object(client, "ask", wraps=client.ask) as ask:
+            client.read(ListLocks(), index=index, wait=0.05)
+        assert any(call.args[0].wait for call in ask.call_args_list)

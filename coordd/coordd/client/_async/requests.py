@@ -313,7 +313,8 @@ class AsyncRequests(ABC):
         self, query: Query, consistency: Consistency, request: _BuildRead, index: Index, wait: float
     ) -> ReadResult:
         """Wait for a long, filtered list without a version: block on its first page, and poll the others."""
-        deadline, step = clock() + wait, 0.0
+        # The first pass blocks too: hidden changes raise the indexes of later pages, so a caller would spin.
+        deadline, step = clock() + wait, min(_POLL_S, wait)
         while True:
             pages, began = Pages(query, consistency), clock()
             pages.add(await self.ask(request(pages.query, index=index, wait=step)))
