@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, TypeAl
 import typer
 from typer.core import TyperGroup
 
-from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError, RequestError
+from coordd.errors import ConfigError, CoorddError, DeniedError, NoPathError, NotFoundError, RequestError
 from coordd.processes.platforms import require_linux
 from coordd_cli import likely_mistakes
 from coordd_cli.exits import ExitCode, exit_code
@@ -90,6 +90,10 @@ _CONTEXT = "typer_context"
 _HOW_TO_BE_ALLOWED = (
     "--token-file or COORD_TOKEN_FILE names the file with a token's secret. "
     "An operator can create one: coordctl acl token create"
+)
+_DATACENTER_ADVICE = (
+    "--datacenter must be the cluster_name of the local cluster or of a joined one, not an agent's dns.datacenter. "
+    "`coordctl datacenter list` shows the joined clusters, and whether they can be reached."
 )
 _OUTAGE_ADVICE = {
     ExitCode.NO_LEADER: "`coordctl members` shows which servers are missing. Reads with --consistency stale need no leader.",
@@ -257,5 +261,7 @@ def _report(error: CoorddError, render: Renderer, call: Call | None) -> ExitCode
         sentence, advice = f"{sentence.removesuffix(ANONYMOUS_HINT)} {call.about_token}", call.advice
     if isinstance(error, NotFoundError) and call is not None and call.left_out:
         sentence, advice = f"{sentence}; {call.left_out}", call.advice
+    if isinstance(error, NoPathError) and call is not None and call.settings.datacenter and not render.json:
+        advice = _DATACENTER_ADVICE
     render.error(sentence, code, status, advice)
     return status

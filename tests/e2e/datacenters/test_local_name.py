@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 import pytest
 
 from coordd.client import AsyncClient, AsyncHttpClient, Client, HttpClient
-from coordd.errors import ConflictError, CoorddError, DeniedError, NoPathError
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NoPathError
 from coordd.messages.client import View
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.messages.query import KvGet
 from coordd.testing import Cluster
 from coordd.testing.programs import LocalAgent
+from tests.support.agents import coordctl_output
 from tests.support.cluster import get_value
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -88,3 +89,15 @@ def test_default_dns_label_is_not_a_local_name(site: Site, route: str) -> None:
             assert "can't subscribe" in str(views.get(timeout=TIMEOUT_S))
         with pytest.raises(NoPathError):
             client.kv_put("a", "1")
+
+
+def test_coordctl_explains_an_unknown_name(site: Site) -> None:
+    output = coordctl_output(site.cluster, "kv", "get", "a", "--datacenter", "dc1", status=1)
+    for phrase in ("No path to datacenter", "cluster_name", "coordctl datacenter list"):
+        assert phrase in output
+
+
+async def test_listen_in_a_remote_datacenter_raises_at_once(site: Site) -> None:
+    async with site.connect("servers", ROOT, "west", is_async=True) as client:
+        with pytest.raises(InvalidError, match="can't subscribe"):
+            client.listen(KvGet("a"), lambda _: None, token=ROOT)

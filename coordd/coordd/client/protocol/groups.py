@@ -314,7 +314,8 @@ class CoreWithGroups:
     ) -> Subscription:
         """Subscribe as `ClientCore.follow` does; with `raw`, to the leader's deltas. Raises:
         BusyError if there are too many."""
-        subscription = self.root.new_subscription(query, token, context, may_be_local=self._needs_name)
+        # A raw subscription is never held, because callers of `listen` expect an immediate refusal.
+        subscription = self.root.new_subscription(query, token, context, may_be_local=self._needs_name and not raw)
         subscription.raw = subscription.at_leader = raw
         subscription.freshness = freshness or Freshness(now)
         if self._needs_name:
