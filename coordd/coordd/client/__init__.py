@@ -28,6 +28,8 @@ that: it comes, for example, when the client is closed while the write is under 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+# Python 3.11 builds these decoders several times as slowly at some depths of nested imports.
+import coordd.messages.codec  # noqa: F401
 from coordd import aliases
 from coordd.client._sync.election import Election
 from coordd.client._sync.lock import Lock
