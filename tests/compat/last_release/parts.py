@@ -54,6 +54,7 @@ PARTS = {
             # It opens a new server's state file with the release's code, which can't read a higher feature level.
             "host/test_sql.py::test_copy_in_a_read_only_directory",
             # These patch the library in the test's process, while the command runs in another.
+            "backups/test_backup.py::test_save_keeps_a_backup_that_took_its_name_meanwhile",
             "test_explanations.py::test_errors_of_an_outage_point_to_members",
             "test_explanations.py::test_failed_explanation_is_left_out",
             # These mostly wait for TTLs and a terminal's job control.
