@@ -360,6 +360,7 @@ JOBS = (
         "lowest",
         "the README's tests and those of coordctl with the lowest versions of the dependencies",
         ".ci/lowest",
+        minutes=8,
         paths=("pyproject.toml", "requirements.lock", ".ci/lowest"),
     ),
     extended(
