@@ -17,7 +17,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Mapping, Set
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import msgspec
@@ -72,6 +72,10 @@ class _CacheEntry:
     """Whether the token was unknown to a cluster whose ACLs were not bootstrapped yet."""
     applied: int = 0
     """An applied index at which the token had these rules, or 0."""
+    is_outdated: bool = False
+    """Whether the permissions may have changed since a server sent them. A failed lookup keeps this."""
+    secret: str = field(default="", repr=False)
+    """Kept only for a valid token, to look it up without a request."""
 
     @property
     def has_expired(self) -> bool:
@@ -80,7 +84,7 @@ class _CacheEntry:
     @property
     def size(self) -> int:
         """Return the approximate memory of the entry, without large policies."""
-        return _ENTRY_BYTES + (self.authorizer.size if self.authorizer is not None else 0)
+        return _ENTRY_BYTES + 4 * len(self.secret) + (self.authorizer.size if self.authorizer is not None else 0)
 
 
 class _Answer(NamedTuple):
@@ -124,13 +128,18 @@ class _TokenCache(LruCache[_Key, _CacheEntry]):
             if not self._by_fingerprint[token]:
                 del self._by_fingerprint[token]
 
+    def select(self, tokens: Set[int] | None) -> list[_CacheEntry]:
+        """Return the entries of the tokens with these fingerprints, or all."""
+        if tokens is None:
+            return list(self.entries.values())
+        return [self.entries[key] for token in tokens for key in self._by_fingerprint.get(token, ())]
+
     def invalidate(self, tokens: Set[int] | None = None) -> bool:
         """Mark the tokens with these fingerprints as stale, or all. Return whether any is cached."""
-        named = (key for token in tokens or () for key in self._by_fingerprint.get(token, ()))
-        keys = list(self.entries if tokens is None else named)
-        for key in keys:
-            self.entries[key].at = -math.inf
-        return bool(keys)
+        entries = self.select(tokens)
+        for entry in entries:
+            entry.at, entry.is_outdated = -math.inf, True
+        return bool(entries)
 
 
 class Authorizers:
@@ -248,6 +257,33 @@ class Authorizers:
         self._unverified.invalidate(tokens)
         return self._valid.invalidate(tokens)
 
+    def start_lookups(self, tokens: Set[int]) -> None:
+        """Look up the cached valid tokens with these fingerprints, in the background."""
+        for entry in self._valid.select(tokens):
+            if token_key(entry.secret) not in self._lookups and len(self._tasks) < MAX_LOOKUPS:
+                self._start_lookup(entry.secret)
+
+    def outdated(self) -> list[str]:
+        """Return the secrets of the valid tokens that no server has resolved since `forget`."""
+        return [entry.secret for entry in self._valid.entries.values() if entry.is_outdated]
+
+    def _is_outdated(self, token: str) -> bool:
+        entry = self._valid.entries.get(token_key(token))
+        return entry is not None and entry.is_outdated
+
+    async def revalidate(self, token: str) -> None:
+        """Look a token up if it is still outdated. This asks the leader, because a server that lags would
+        deny valid tokens. Raises: CoorddError, in which case the cache is unchanged."""
+        if not self._is_outdated(token):
+            return
+        changes = self._changes
+        try:
+            known = await self._entry_of(await self._resolved(token, "default"))
+        except DeniedError as error:
+            known = _denial(error)
+        if self._is_outdated(token):  # otherwise another lookup has ended, whose answer may be newer
+            self._store_result(token, known, changes)
+
     def forget_unknown(self) -> None:
         """Look unknown secrets up again, because a token may have been created."""
         self._detach_lookups()
@@ -320,27 +356,33 @@ class Authorizers:
         finally:
             if changes == self._changes:
                 del self._lookups[token_key(token)]
+        self._store_result(token, known, changes)
+        return known
+
+    def _store_result(self, token: str, known: _CacheEntry, changes: int) -> None:
         if changes == self._changes:
             self._store(token, known)
         elif _may_replace(self._cached(token), known):
-            self._store(token, replace(known, at=-math.inf))  # the answer may be from before the change
+            self._store(token, replace(known, at=-math.inf, is_outdated=True))  # the answer may predate the change
         self.on_resolved()
-        return known
 
     async def _fetch(self, token: str) -> _CacheEntry:
         try:
             if not self._cluster.connected and time.monotonic() > self._connects_until:
                 raise NoLeaderError("no server can be reached")
-            rules, applied, _ = await self._rules(token)
+            answer = await self._rules(token)
         except DeniedError as error:
-            now = time.monotonic()
-            return _CacheEntry(now, None, now, before_bootstrap=error.hint == reasons.BEFORE_BOOTSTRAP)
+            return _denial(error)
         except CoorddError as error:
             # This is cached like an answer. Otherwise each request would wait for servers that
             # can't be reached.
             if (fallback := self._fallback(self._cached(token))) is not None:
                 return fallback
             raise NoLeaderError("no server is reachable to resolve this token's permissions") from error
+        return await self._entry_of(answer)
+
+    async def _entry_of(self, answer: _Answer) -> _CacheEntry:
+        rules, applied, _ = answer
         self.enabled = rules.enabled
         resolved_at = time.monotonic()
         authorizer = await self._authorizer_of(rules)
@@ -392,7 +434,7 @@ class Authorizers:
         key = token_key(token)
         if known.rules is not None and known.rules.enabled:
             self._unverified.pop(key)
-            self._valid.put(key, known)
+            self._valid.put(key, replace(known, secret=token))
             self.accepted.add(token)
         else:
             self._valid.pop(key)
@@ -400,6 +442,11 @@ class Authorizers:
             self.accepted.discard(token)
             if known.authorizer is None:
                 self.on_unknown()
+
+
+def _denial(error: DeniedError) -> _CacheEntry:
+    now = time.monotonic()
+    return _CacheEntry(now, None, now, before_bootstrap=error.hint == reasons.BEFORE_BOOTSTRAP)
 
 
 def _may_replace(cached: _CacheEntry | None, late: _CacheEntry) -> bool:

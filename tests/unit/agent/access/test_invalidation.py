@@ -43,6 +43,7 @@ class TokenComponents:
 
     def __init__(self, cluster: UnitCluster) -> None:
         self.cluster = cluster
+        self.fleet_size = 0
         cluster.agent_client.token = "own"
         self.cluster.state.done(AclBootstrap("root", secret_hash("root")))
         for command in (AclPutPolicy("web", "{}"), token("own"), token("a", "web"), token("b")):
@@ -67,7 +68,8 @@ async def running(cluster: UnitCluster, *, is_old: bool = False) -> AsyncIterato
     agent = TokenComponents(cluster)
     cluster.proxy.on_request = ignore_query_fields if is_old else None
     tasks = asyncio.gather(
-        Invalidator(cluster.agent_client, agent.authorizers, agent.own, on_change).run(), agent.own.run()
+        Invalidator(cluster.agent_client, agent.authorizers, agent.own, on_change, lambda: agent.fleet_size).run(),
+        agent.own.run(),
     )
     try:
         await eventually(lambda: agent.own.state != "unknown")
@@ -260,3 +262,30 @@ async def test_expired_token_is_refused_without_a_notification(cluster: UnitClus
     await asyncio.sleep(4)
     with pytest.raises(DeniedError):
         await agent.authorizers.of("brief")
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["named", "unnamed"])
+async def test_failed_background_lookup_removes_nothing_and_is_retried(cluster: UnitCluster, is_old: bool) -> None:
+    secret = "long" * 50
+    async with running(cluster, is_old=is_old) as agent:
+        await cluster.apply(AclPutToken("long", secret_hash(secret)))
+        await agent.authorizers.of(secret)
+        cluster.proxy.on_reply = lambda request, reply: NoLeaderError("") if isinstance(request.body, Read) else reply
+        await cluster.apply(AclDeleteToken("long"))
+        await asyncio.sleep(20)
+        assert all(agent.authorizers.known(cached) for cached in ("a", "b", secret))
+        cluster.proxy.on_reply = None
+        await asyncio.sleep(60)
+        assert [agent.authorizers.is_denied(cached) for cached in ("a", "b", secret)] == [False, False, True]
+        await agent.lookups()
+        await asyncio.sleep(60)
+        assert not {"a", "b", secret} & {request.token for request in cluster.proxy.requests}
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["named", "unnamed"])
+async def test_large_fleet_delays_only_lookups_of_unnamed_tokens(cluster: UnitCluster, is_old: bool) -> None:
+    async with running(cluster, is_old=is_old) as agent:
+        agent.fleet_size = 10**9
+        await cluster.apply(AclDeleteToken("a"))
+        await asyncio.sleep(5)
+        assert agent.authorizers.is_denied("a") != is_old
