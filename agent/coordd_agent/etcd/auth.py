@@ -117,7 +117,7 @@ async def _enable(caller: Caller, request: Message) -> Message:
     users = await _users(caller)
     if (root := users.get(ROOT)) is None:
         raise EtcdError(PRECONDITION, "etcdserver: root user does not exist")
-    if policy_of(ROOT) not in root.policies:
+    if policy_of(ROOT) not in _policies_of(root):
         raise EtcdError(PRECONDITION, "etcdserver: root user does not have root role")
     for user in users.values():
         if policy_of(ROOT) in user.policies and _MANAGEMENT not in user.details.roles:
@@ -191,6 +191,12 @@ async def _user(caller: Caller, name: str) -> TokenInfo:
     if (user := (await _users(caller)).get(name)) is None:
         raise EtcdError(PRECONDITION, "etcdserver: user name not found")
     return user
+
+
+def _policies_of(user: TokenInfo) -> set[str]:
+    """Return a user's policies. The management role counts as the policy of `root`, even if that policy
+    was removed through another API."""
+    return {*user.policies, policy_of(ROOT)} if _MANAGEMENT in user.details.roles else set(user.policies)
 
 
 async def _change_user(caller: Caller, name: str, change: Callable[[TokenInfo], AclSetToken]) -> None:
@@ -274,7 +280,7 @@ async def _get_user(caller: Caller, request: Message) -> Message:
     """Return the roles of a user. Users may always read their own roles."""
     own = (await caller.read(OwnToken(), Tokens)).tokens if caller.token else ()
     user = next((token for token in own if token.description == request.name and token.details.method == USER), None)
-    roles = role_names((user or await _user(caller, request.name)).policies)
+    roles = role_names(_policies_of(user or await _user(caller, request.name)))
     return wire.AuthUserGetResponse(header=await caller.header(), roles=roles)
 
 
@@ -332,7 +338,7 @@ async def _revoke_role(caller: Caller, request: Message) -> Message:
         await _protect_root(caller, request.role)
 
     def revoked(user: TokenInfo) -> AclSetToken:
-        if policy not in user.policies:
+        if policy not in _policies_of(user):
             raise EtcdError(PRECONDITION, "etcdserver: role is not granted to the user")
         remaining = [granted for granted in user.policies if granted != policy]
         return _without_root(user) if request.role == ROOT else _with_policies(user, remaining)
@@ -427,7 +433,7 @@ async def _delete_role(caller: Caller, request: Message) -> Message:
     await _protect_root(caller, request.role)
     role = await _role(caller, request.role)
     if request.role == ROOT:
-        for name in [holder.description for holder in (await _users(caller)).values() if role.name in holder.policies]:
+        for name in [name for name, holder in (await _users(caller)).items() if role.name in _policies_of(holder)]:
             await _change_user(caller, name, _without_root)
         await caller.write(AclRemoveRole(_MANAGEMENT))
     await caller.write(AclRemovePolicy(role.id))

@@ -224,3 +224,18 @@ async def test_hashed_password_alone_is_refused(etcd: EtcdApi) -> None:
     assert list((await etcd.call("UserList", await etcd.login("root", "r"))).users) == ["root"]
     await etcd.call("UserChangePassword", root, name="root", password="new", hashedPassword="aGFzaA==")
     assert await etcd.login("root", "new")
+
+
+async def test_root_role_is_shown_and_revocable_without_its_policy(etcd: EtcdApi) -> None:
+    await etcd.root()
+    await etcd.call("UserAdd", name="ann", password="a")
+    await etcd.call("UserGrantRole", user="ann", role="root")
+    await etcd.call("AuthEnable")
+    root, ann = await etcd.login("root", "r"), await etcd.login("ann", "a")
+    tokens = (await Caller(etcd.backend, root).read(ListTokens(), Tokens)).tokens
+    (user,) = (token for token in tokens if token.description == "ann")
+    etcd.state.done(AclSetToken(user.accessor, b"", "ann", roles=user.details.roles, method=USER))
+    assert list((await etcd.call("UserGet", root, name="ann")).roles) == ["root"]
+    await etcd.call("UserRevokeRole", root, name="ann", role="root")
+    with pytest.raises(EtcdError, match="permission denied"):
+        await etcd.call("UserAdd", ann, name="x", password="y")
