@@ -9,6 +9,7 @@ As in Consul, unknown words are accepted and have no effect, so that policies fo
 be used. `Translated.ignored` lists such words. Words and levels may be in upper or lower case. A
 block may be an object or a list of objects. If a name has several rules, the strongest counts. If
 one rule has `policy` twice, the last counts; of `policy` and `Policy`, the first spelling counts.
+If a rule without a name, such as `operator`, is repeated, the last counts.
 """
 
 import json
@@ -33,6 +34,7 @@ from coordd.settings.hcl import Repeated, read_hcl, read_json
 
 _FAILED = "Failed to parse ACL rules: "
 _RULE_FIELDS = ("policy", "intentions")
+_REPEATABLE = (*_RULE_FIELDS, *WHOLES)
 
 
 class UnknownLevelError(InvalidError):
@@ -56,9 +58,11 @@ def translate_rules(text: str) -> Translated:
     for written, value in _document(text).items():
         part = written.lower()
         if part in WHOLES:
-            if value:
-                ignored += [f"all but the last {part}"] if part in merged else []
-                merged[part] = _level(part, value)
+            last = value[-1] if isinstance(value, Repeated) else value
+            if isinstance(value, Repeated) or (last and part in merged):
+                ignored.append(f"all but the last {part}")
+            if last:
+                merged[part] = _level(part, last)
         elif part.removesuffix("_prefix") in RESOURCES:
             names = merged.setdefault(part, {})
             for name, rule in _named_rules(part, value):
@@ -107,7 +111,7 @@ def _document(text: str) -> dict[str, Any]:
         return dict(
             read_json(text, _collect_duplicates)
             if as_json
-            else read_hcl(text, symbols=limits.POLICY_SYMBOLS, repeatable=_RULE_FIELDS)
+            else read_hcl(text, symbols=limits.POLICY_SYMBOLS, repeatable=_REPEATABLE)
         )
     except ValueError as error:
         raise InvalidError(f"{_FAILED}{error}") from error
@@ -124,7 +128,7 @@ def _collect_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _joined(name: str, values: list[Any]) -> list[Any]:
-    if name in _RULE_FIELDS and all(isinstance(value, str) for value in values):
+    if name in _REPEATABLE and all(isinstance(value, str) for value in values):
         return Repeated(values)
     return [block for value in values for block in _blocks(value)]
 

@@ -17,6 +17,8 @@ from coordd.errors import InvalidError
         ('{"key": [{"a": [{"policy": "read"}]}, {"b": {"policy": "deny"}}]}', {"key": {"a": "read", "b": "deny"}}),
         ('key "a" { policy = "read" }\nkey "a" { policy = "deny" }', {"key": {"a": "deny"}}),
         ('acl = ""', {}),
+        ('acl = "write" acl = ""', {}),
+        ('{"key": {"acl": "deny", "acl": "write"}}', {"key": {"acl": "deny"}}),
         ("# nothing\n", {}),
         ("", {}),
     ],
@@ -33,6 +35,8 @@ def test_last_policy_of_a_rule_applies_and_the_repetition_is_reported(first: str
         f'{{"key": {{"a": {{"policy": "{first}", "policy": "{last}"}}}}}}',
     ):
         assert translate_rules(text) == (json.dumps({"key": {"a": last}}), ("repeated policy inside key",))
+    for text in (f'acl = "{first}"\nacl = "{last}"', f'{{"acl": "{first}", "acl": "{last}"}}'):
+        assert translate_rules(text) == (json.dumps({"acl": last}), ("all but the last acl",))
 
 
 def test_duplicate_json_members_both_apply() -> None:
@@ -53,7 +57,6 @@ def test_unknown_resources_are_ignored_and_reported() -> None:
         ('node "a" { policy = "list" }', "Invalid node policy: 'list'"),
         ('service_prefix "a" { policy = "read" intentions = "x" }', "Invalid service_prefix intentions policy: 'x'"),
         ("operator = 5", "Invalid operator policy: '5'"),
-        ('{"acl": "read", "acl": "write"}', "Invalid acl policy:"),
         ('key = "read"', "Failed to parse ACL rules: key needs a name"),
         ("key {", "Failed to parse ACL rules: "),
         ("{", "Failed to parse ACL rules: "),
