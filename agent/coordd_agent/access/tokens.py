@@ -158,7 +158,9 @@ class Tokens:
         self._empty_files: set[Use] = set()
         """An empty file means the anonymous token. It may be truncated, so it must not get the permissions
         of the default token's file."""
+        self._is_starting = True
         self.read()
+        self._is_starting = False
 
     def read(self) -> None:
         """Read the token files again. Raises: ConfigError or StorageError, in which case nothing has changed."""
@@ -181,6 +183,11 @@ class Tokens:
             log.warning(
                 "the default token has changed: delete the old one now (`coordctl acl token delete`); "
                 "until then, requests without a token can't renew the sessions and locks that it created"
+            )
+        elif default and not self.default and not self._is_starting:
+            log.warning(
+                "the agent now has a default token: requests without a token can't renew the sessions and locks "
+                "that they created anonymously with ACLs enabled; restart the programs that hold them"
             )
 
     def renewal(self) -> str:

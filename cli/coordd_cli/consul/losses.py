@@ -53,6 +53,17 @@ def possible_losses(old: OldState) -> Iterator[str]:
             )
     if old.autopilot is None:
         yield "Consul's autopilot settings can't be read: compare them with `consul operator autopilot get-config`"
+    owners = [f"role {role['Name']}" for role in old.roles if _is_nomad_client(role)]
+    owners += [f"token {token['AccessorID']}" for token in old.tokens if _is_nomad_client(token)]
+    if owners:
+        yield (
+            'the templated policy builtin/nomad-client lacks the rule key_prefix "" { policy = "read" } in coordd:'
+            f" if Nomad's templates read keys, add a policy with that rule to {', '.join(owners)}"
+        )
+
+
+def _is_nomad_client(owner: Document) -> bool:
+    return any(policy.get("TemplateName") == "builtin/nomad-client" for policy in owner.get("TemplatedPolicies") or ())
 
 
 def is_maintenance(check: Document) -> bool:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import ConflictError, CoorddError, NotFoundError
 from coordd.messages.acl import AclSetToken, Grants, NodeIdentity, ServiceIdentity
+from coordd.messages.acl_query import ListRoles, Roles
 from coordd.messages.command import Done
 from coordd.messages.query import ListTokens, ResolveToken, TokenInfo, TokenRules, Tokens
 from coordd.processes.advice import command_line
@@ -82,6 +83,7 @@ def update_token(call: Call, accessor: str, change: TokenChange, *, yes: bool) -
         if done.ok:
             call.render.done(f"token {accessor} is changed", accessor=accessor, index=done.index)
             _report(call, old, new, is_own=is_own)
+            _warn_of_management_roles(call, old, new)
             call.render.note(warning)
             return
     raise ConflictError(f"token {accessor} is being modified concurrently, so it was left unchanged; try again")
@@ -99,6 +101,21 @@ def lockout_warning(call: Call, token: TokenInfo) -> str:
                     "use one of them to run: coordctl acl token create --management"
                 )
     return ""
+
+
+def _warn_of_management_roles(call: Call, old: TokenInfo, new: AclSetToken) -> None:
+    """Warn if a role makes the removal of a policy ineffective. Errors are ignored."""
+    if not new.roles or not _without(_policies(old), _policies(new)):
+        return
+    with suppress(CoorddError):
+        for role in OptionalReader(call).read(ListRoles(), Roles).roles:
+            if role.id in new.roles and GLOBAL_MANAGEMENT in role.grants.policies:
+                revoke = command_line(["etcdctl", "user", "revoke-role", new.description, "root"])
+                is_etcd_root = (new.method, role.name) == ("builtin/etcd-user", "etcd-root")
+                call.render.note(
+                    f"warning: token {old.accessor} is still a management token through the role {role.name}",
+                    f"to remove the role, run: {revoke}" if is_etcd_root else "to restrict it, remove that role too",
+                )
 
 
 def _read(call: Call, accessor: str) -> TokenInfo:

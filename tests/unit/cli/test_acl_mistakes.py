@@ -7,7 +7,7 @@ import pytest
 
 from coordd.access.sealing import hash_of
 from coordd.messages import levels
-from coordd.messages.acl import AclSetPolicy
+from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
 from coordd.messages.client import Error
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from tests.unit.cli.small_cluster import SmallCluster
@@ -89,3 +89,16 @@ def test_loss_of_the_last_permanent_management_token_gets_a_warning(server: Smal
 def test_put_succeeds_and_warns_if_the_level_does_not_rise_in_time(server: SmallCluster, root: Cli) -> None:
     server.errors[AclSetPolicy] = Error("busy", "the feature level is about to be raised: try again")
     assert "also grants acl:read" in root("acl", "policy", "put", "p", OPERATOR, "--timeout", "2s")
+
+
+@pytest.mark.parametrize("granted", ["global-management", "builtin/global-read-only"])
+def test_update_warns_if_a_role_still_grants_management(server: SmallCluster, root: Cli, granted: str) -> None:
+    server.seed(AclPutPolicy("etcd-root", "{}"))
+    server.seed(AclSetRole("r", "etcd-root", "", Grants((granted,))))
+    server.seed(AclSetToken("t", hash_of("t"), grants=Grants(("etcd-root",)), roles=("r",)))
+    output = root("acl", "token", "update", "t", "--remove-policy", "etcd-root")
+    assert ("still a management token through the role etcd-root" in output) == (granted == "global-management")
+
+
+def test_why_knows_consuls_accessor_of_the_anonymous_token(root: Cli) -> None:
+    root("acl", "why", "00000000-0000-0000-0000-000000000002", "operator", "read", status=4)

@@ -5,6 +5,7 @@ granted.
 """
 
 import json
+import logging
 import re
 import uuid
 from contextlib import suppress
@@ -12,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from coordd.access.builtin import AGENT
+from coordd.access.builtin import AGENT, builtin
 from coordd.access.logins import KIND, SELECTOR_SHAPE, check_config, check_length, is_satisfiable, public_key
 from coordd.access.sealing import hash_of
 from coordd.errors import ConflictError, DeniedError, InvalidError
@@ -39,6 +40,8 @@ from coordd_agent.consul.access.tokens import DAY, MINUTE, token_document
 from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import Duration
+
+log = logging.getLogger(__name__)
 
 _MILLISECOND = 10**6
 _METHOD_NAME = re.compile(r"[A-Za-z0-9_-]{1,128}")
@@ -253,6 +256,12 @@ async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer[AclBind
     await request.cluster.write(
         AclSetBindingRule(rule, given.auth_method, kind, given.bind_name, given.selector, given.description)
     )
+    if kind == "policy" and builtin(given.bind_name) is not None:
+        log.warning(
+            "binding rule %s grants nothing: the built-in policy %s can't be bound; bind a role that has this policy",
+            rule,
+            given.bind_name,
+        )
     result = await _known_rule(request, rule)
     return Answer(_rule(result)) if result is not None else ABSENT
 

@@ -148,8 +148,10 @@ def why(
 ) -> None:
     """Check whether a token has a permission, and show the policy and rule that decide. Exit code 4 if it is
     denied. Your own token needs acl:read."""
+    from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
     from coordd.access.explain import explain, split_resource
 
+    accessor = ANONYMOUS if accessor == ANONYMOUS_ID else accessor
     split_resource(resource)  # report an invalid resource before sending a request
     explained = call.link.read(ExplainTokens(accessor, compact=True), ExplainedTokens)
     reason = explain(explained, accessor, resource, verb)

@@ -49,14 +49,14 @@ def create_certificate(
     """Make a certificate for a client, or for a server with these names. Raises: ConfigError."""
     if "/" in name or not name.isprintable() or not name.strip("."):
         raise ConfigError(f"{name!a} can't be the name of the files")
-    if invalid := [host for host in names if not _HOST.fullmatch(host)]:
+    if invalid := [host for host in names if not _HOST.fullmatch(host) and not is_ip(host)]:
         raise ConfigError(f"{invalid[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
     # Clients never compare an IP address with a certificate's DNS names.
     addresses = list(dict.fromkeys([*addresses, *filter(is_ip, names)]))
     try:
         issuer = x509.load_pem_x509_certificate(read_file(authority.certificate, limits.CERTIFICATE_FILE))
         signing = serialization.load_pem_private_key(read_file(authority.key, limits.CERTIFICATE_FILE), None)
-        alt_names: list[x509.GeneralName] = [x509.DNSName(host) for host in names]
+        alt_names: list[x509.GeneralName] = [x509.DNSName(host) for host in names if _HOST.fullmatch(host)]
         alt_names += [x509.IPAddress(ipaddress.ip_address(address)) for address in addresses]
     except OSError as error:
         raise ConfigError(

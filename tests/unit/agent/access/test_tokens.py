@@ -325,3 +325,14 @@ def test_new_default_token_logs_that_the_old_one_must_be_deleted(
     tokens.read()
     tokens.set("default", "newer")
     assert ["delete the old one now" in message for message in caplog.messages] == [True, True]
+
+
+def test_first_default_token_logs_that_anonymous_locks_are_lost(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (file := tmp_path / "default").touch(0o600)
+    tokens = Tokens(AgentSettings(servers=SERVERS, http=HttpSettings(token_file=file)))
+    file.write_text("first")
+    tokens.read()
+    tokens.read()
+    assert caplog.text.count("created anonymously") == 1

@@ -337,3 +337,16 @@ def test_consul_client_that_hides_the_acls_of_its_servers_is_reported(
     with consul(through_client(WITHOUT_ACL, False, probe)) as address:
         report = report_of(environment, "--from", address, "--dry-run", *server.option)
     assert ("its servers enforce ACLs" in str(report["warnings"])) == (probe[0] == 403)
+
+
+@pytest.mark.processes
+def test_nomad_client_template_gets_a_warning(server: SmallCluster, environment: dict[str, str]) -> None:
+    ((path, token),) = [
+        (path, body) for path, (_, body) in WITH_ACL.items() if "/token/" in path and "Master" in str(body)
+    ]
+    token = token | {"TemplatedPolicies": [{"TemplateName": "builtin/nomad-client"}]}
+    with consul(WITH_ACL | {path: (200, token)}) as address:
+        report = report_of(environment | {"CONSUL_HTTP_TOKEN": token["SecretID"]}, "--from", address, *server.option)
+    (warning,) = (row["warning"] for row in report["warnings"] if "builtin/nomad-client" in row["warning"])
+    assert 'key_prefix "" { policy = "read" }' in warning
+    assert token["AccessorID"] in warning

@@ -302,3 +302,10 @@ async def test_templated_policy_binding_rule_is_refused_with_the_reason(sso: Acl
             response = await sso.as_root("PUT", path, rule | fields)
             assert response.status == 400
             assert 'BindType "templated-policy" and its BindVars are not supported' in response.text
+
+
+async def test_binding_rule_for_a_builtin_policy_gets_a_warning(sso: AclApi, caplog: pytest.LogCaptureFixture) -> None:
+    for name in ("global-management", "builtin/global-read-only", "team-web"):
+        caplog.clear()
+        await sso.create("/v1/acl/binding-rule", AuthMethod="sso", BindType="policy", BindName=name)
+        assert ("bind a role" in caplog.text) == (name != "team-web")
