@@ -36,16 +36,19 @@ from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages import reasons
 from coordd.messages.client import ServerInfo, View
-from coordd.messages.prepared_query import PreparedQueries
-from coordd.messages.query import QueryResult, ServiceHealth
+from coordd.messages.prepared_query import OUTLINE, FindPreparedQuery, PreparedQueries, PreparedQueryInfo
+from coordd.messages.query import Health, QueryResult, ServiceHealth
+from coordd.services.query_selection import select_instances
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S
+from coordd_agent.cluster.prepared_queries import instances_query, remote_instances_query
 from coordd_agent.cluster.remote import (
     NO_PATH,
     AnyQuery,
     JoinedNames,
     JoinedServers,
     RemoteQuery,
+    RemoteSelection,
     has_left,
     lacks_known_names,
 )
@@ -61,7 +64,7 @@ _OVERDUE_S = 0.9
 CONNECT_WAIT_S, RESULT_WAIT_S = 1.0, 3.0
 """How long restored results are withheld if no server is connected by then, and how long at most."""
 _RECHECK_S = 0.5
-"""How often an ignored result is checked for a confirmation, which wakes no follower."""
+"""How often an ignored or a failover result is checked for a confirmation, which wakes no follower."""
 _HIDDEN = "rows are hidden"
 
 
@@ -102,6 +105,7 @@ class _Pin:
         self.settled = asyncio.Event()
         """Set when there is a result, or when there will be none for now."""
         self.waiters = 0
+        self.is_templated = False
         self.release: Callable[[], None] = lambda: None
         """Unpins the view, or cancels the timer that would pin it again."""
         self.cancel_recheck: Callable[[], None] = lambda: None
@@ -153,7 +157,9 @@ class Cache:
         self._present: OrderedDict[AnyQuery, _Pin] = OrderedDict()
         self._absent: OrderedDict[AnyQuery, _Pin] = OrderedDict()
         self._templated: OrderedDict[AnyQuery, _Pin] = OrderedDict()
-        """The pins of `_present` whose result is a rendered query template."""
+        """The pins of `_present` whose result is a rendered query template, or the instances for one of its names."""
+        self._watched: dict[_Pin, bool] = {}
+        """The pins that `watch_age` was called for, and whether each was current then."""
         self._expires_at = math.inf
         """No result that `peek` has returned exceeds `max_stale_ms` before this time."""
 
@@ -188,6 +194,22 @@ class Cache:
         ):
             return None
         return self._own(query)
+
+    def watch_age(self, query: AnyQuery) -> float:
+        """Return the age in seconds of a result that is `in` the cache, or 0 if it is current. Call
+        `on_change` once when the result becomes outdated, or current again."""
+        pin = self._present[query]
+        if not self._watched:
+            asyncio.get_running_loop().call_later(_RECHECK_S, self._check_watched)
+        is_current = self._watched.setdefault(pin, pin.freshness.is_current())
+        return 0.0 if is_current else max(_RECHECK_S, _now() - pin.freshness.current_at)
+
+    def is_imminent(self, query: AnyQuery) -> bool:
+        """Return whether a missing result may be about to arrive."""
+        pin = self._find(query)
+        if pin is not None and pin.is_withheld:
+            return True
+        return self._subscriptions.is_connected and (pin is None or _now() - pin.added_at < _OVERDUE_S)
 
     def expire(self) -> None:
         """Report the results that have exceeded `max_stale_ms` as changed. Call this before using
@@ -266,6 +288,8 @@ class Cache:
             if is_denied:
                 pin.denial, pin.denied_at = "it was denied before the agent restarted", current_at
             self._store(pin, value, encoded_size(value), Freshness(current_at))
+        for pin in self._pins():  # instances may have been loaded before their query
+            self._mark_templated(pin)
         self._enforce_limits()
 
     def withhold_restored(self) -> None:
@@ -329,6 +353,14 @@ class Cache:
         current_at = min(pin.freshness.current_at, self._subscriptions.held_at)
         return CachedView(pin.query, pin.value, current_at, bool(pin.denial), pin.version, pin.index, pin.cluster_id)
 
+    def _check_watched(self) -> None:
+        for pin, was_current in list(self._watched.items()):
+            if self._find(pin.query) is not pin or pin.freshness.is_current() != was_current:
+                del self._watched[pin]
+                self._on_change(pin.query)
+        if self._watched:
+            asyncio.get_running_loop().call_later(_RECHECK_S, self._check_watched)
+
     def _stop_withholding_if_disconnected(self) -> None:
         if not self._subscriptions.is_connected:
             self._stop_withholding()
@@ -347,6 +379,7 @@ class Cache:
 
     def _add(self, query: AnyQuery) -> _Pin:
         pin = self._absent[query] = _Pin(query)
+        self._mark_templated(pin)  # the template may be evicted before the result arrives
         self._open(pin)
         return pin
 
@@ -410,9 +443,12 @@ class Cache:
         # Changes that cancel each other out leave the value equal, but the disk cache needs their index.
         has_missed_changes = not view.previous and pin.index < view.changed and pin.value == view.value
         pin.index, pin.cluster_id = view.index, cluster_id
-        if isinstance(pin.value, PreparedQueries) and pin.value != view.value:
-            self._renew_failover(pin.value)
+        old = pin.value
         self._store(pin, view.value, shared.value_bytes, shared.freshness)
+        if isinstance(old, PreparedQueries) and isinstance(view.value, PreparedQueries) and old != view.value:
+            self._renew_failover(old)
+            for new in view.value.queries:
+                self._prefetch_instances(pin.query, next(iter(old.queries), new), new)
         if was_denied or has_missed_changes:
             self._on_change(pin.query)
         for other in self._pins() if isinstance(pin.query, JoinedNames) else ():
@@ -432,6 +468,37 @@ class Cache:
                 pin.release()
                 self._open(pin)
 
+    def _prefetch_instances(self, query: AnyQuery, old: PreparedQueryInfo, new: PreparedQueryInfo) -> None:
+        """Pin the views that a changed prepared query needs, so that its name resolves in a later outage."""
+        if isinstance(query, RemoteQuery):
+            self.prefetch([remote_instances_query(new, query.datacenter)])
+            return
+        before, after = instances_query(old), instances_query(new)
+        successors: dict[AnyQuery, AnyQuery] = {before: after}
+        joined: object = self.peek(JoinedNames()) if new.query.nearest_datacenters else ()
+        for name in (*new.query.datacenters, *(joined if isinstance(joined, tuple) else ())):
+            if self._find(RemoteQuery(name, before)) is not None:
+                successors[RemoteQuery(name, before)] = RemoteQuery(name, after)
+        # When ACLs are enabled, the servers may hide the outline's instances, so its views need a result to keep.
+        is_same_service = (before.service, before.mesh) == (after.service, after.mesh)
+        inherits = is_same_service and new.query.token == OUTLINE and not self._trusted()
+        for predecessor, successor in successors.items():
+            source, pin = self._find(predecessor), self._find(successor) or self._add(successor)
+            self._mark_templated(pin)
+            if pin is not source:
+                self._use(pin)
+            if inherits and pin.value is None and source is not None and isinstance(source.value, Health):
+                selected = Health(select_instances(old.query, source.value))
+                self._store(pin, selected, encoded_size(selected), copy.copy(source.freshness))
+
+    def _mark_templated(self, pin: _Pin) -> None:
+        definition = self._find(_definition_query(pin.query))
+        if definition is not None and isinstance(definition.value, PreparedQueries):
+            pin.is_templated = any(info.query.template for info in definition.value.queries)
+        self._templated.pop(pin.query, None)
+        if pin.is_templated and not pin.absent:
+            self._templated[pin.query] = pin
+
     def _store(self, pin: _Pin, value: QueryResult, size: int, freshness: Freshness) -> None:
         if changed := pin.value != value:
             pin.version = next(self._versions)
@@ -443,9 +510,7 @@ class Cache:
             source, target = (self._present, self._absent) if pin.absent else (self._absent, self._present)
             if source.pop(pin.query, None) is not None:
                 target[pin.query] = pin
-            self._templated.pop(pin.query, None)
-            if isinstance(value, PreparedQueries) and any(info.query.template for info in value.queries):
-                self._templated[pin.query] = pin
+            self._mark_templated(pin)
             self._on_change(pin.query)
         pin.settle()
 
@@ -481,6 +546,15 @@ class Cache:
         pin.settled.set()
         pin.release()
         self._on_change(pin.query)
+
+
+def _definition_query(query: AnyQuery) -> AnyQuery:
+    """Return the query for the prepared query that selects these instances, or else `query` itself."""
+    instances = query.query if isinstance(query, RemoteQuery) else query
+    if not (isinstance(instances, ServiceHealth) and instances.prepared):
+        return query
+    definition = FindPreparedQuery(instances.prepared)
+    return RemoteQuery(query.datacenter, definition) if isinstance(query, RemoteSelection) else definition
 
 
 def _is_no_path(value: object) -> bool:

@@ -7,11 +7,18 @@ caller shuffles them, or sorts them by distance if the query has a `near`.
 """
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 from coordd.messages.durations import parse_duration
 from coordd.messages.prepared_query import PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import ServiceHealth
+from coordd_agent.cluster.remote import WAIT_S, RemoteQuery, RemoteSelection
 from coordd_agent.settings import MAX_TTL_S
+
+_T = TypeVar("_T")
+
+_SAME_AGE_S = WAIT_S + 5.0
+"""Remote views are confirmed every `WAIT_S`, so their ages can differ this much after the same failure."""
 
 
 def instances_query(prepared: PreparedQueryInfo, *, is_known: bool = True) -> ServiceHealth:
@@ -19,6 +26,13 @@ def instances_query(prepared: PreparedQueryInfo, *, is_known: bool = True) -> Se
     query, and so can apply the permissions of its token."""
     lends = is_known and prepared.query.token
     return ServiceHealth(prepared.query.service, prepared.query.mesh, prepared=prepared.id if lends else "")
+
+
+def remote_instances_query(prepared: PreparedQueryInfo, origin: str) -> RemoteQuery:
+    """Return the query for the instances in the remote datacenter that defines the prepared query."""
+    if prepared.query.token and prepared.may_hide_filters:
+        return RemoteSelection(origin, instances_query(prepared))
+    return RemoteQuery(origin, instances_query(prepared, is_known=False))
 
 
 def ttl_seconds(query: PreparedQuery) -> int | None:
@@ -33,3 +47,9 @@ def failover_order(query: PreparedQuery, joined: Sequence[str]) -> list[str]:
     query names."""
     named = [name for name in query.datacenters if name in joined]
     return list(dict.fromkeys([*joined[: max(0, query.nearest_datacenters)], *named]))
+
+
+def least_outdated(results: Sequence[tuple[float, _T]]) -> _T:
+    """Return the first of the most recent failover results. Each is paired with its age in seconds."""
+    max_age_s = min(age_s for age_s, _ in results) + _SAME_AGE_S
+    return next(result for age_s, result in results if age_s <= max_age_s)

@@ -10,6 +10,7 @@ views and retry with the same `turn`.
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from operator import itemgetter
 from typing import NamedTuple, TypeAlias
@@ -280,16 +281,10 @@ class Resolution:
             self.views.reject_partial()
             return None
         if not chosen and not lookup.datacenter:
-            is_unknown = False
-            for target in dict.fromkeys(target for instance in registered for target in instance.failover):
-                with self.views.as_fallback():
-                    instances = self._failover_instances(lookup, target)
-                if instances:
-                    return instances
-                is_unknown |= instances is None
-            self._switch_datacenter("")
-            if is_unknown:
-                return None
+            targets = dict.fromkeys(target for instance in registered for target in instance.failover)
+            datacenter, instances = self.views.fail_over(targets, partial(self._failover_instances, lookup))
+            self._switch_datacenter(datacenter)
+            return instances
         return in_order(chosen, self._locality, self.rng)
 
     def _failover_instances(self, lookup: ServiceLookup, target: str) -> list[Instance] | None:
@@ -327,7 +322,7 @@ class Resolution:
         return _Selection(in_order(chosen, rank, self.rng), ttl, rank)
 
     def _fail_over(self, prepared: PreparedQueryInfo, origin: str) -> list[Instance] | None:
-        """Return the usable instances of the first failover datacenter that has any, and switch to its catalog.
+        """Return the usable instances of the datacenter that `Views.fail_over` chooses, and switch to its catalog.
 
         Skips datacenters that are unreachable or whose view is missing, and returns None if a view is
         missing and no other datacenter has instances. `origin` is the datacenter that defines the
@@ -335,14 +330,14 @@ class Resolution:
         """
         joined, local = self.views.datacenters() or (), self.settings.datacenter
         names = (local, *(name for name in joined if name != origin)) if origin else joined
-        for name in failover_order(prepared.query, names):
+
+        def instances_in(name: str) -> list[Instance]:
             self._switch_datacenter(name if name in joined else "")
-            with self.views.as_fallback():
-                verdicts = self.views.verdicts(prepared, origin)
-            if chosen := [instance for instance, reason in verdicts or () if not reason]:
-                return chosen
-        self._switch_datacenter(origin)
-        return None if self.views.missing else []
+            return [instance for instance, reason in self.views.verdicts(prepared, origin) or () if not reason]
+
+        datacenter, chosen = self.views.fail_over(failover_order(prepared.query, names), instances_in)
+        self._switch_datacenter(datacenter if chosen else origin)
+        return chosen or (None if self.views.missing else [])
 
     def _choose(self, count: int) -> int:
         """Return whose turn it is among `count` candidates."""

@@ -48,8 +48,8 @@ from coordd.services.query_selection import (
 from coordd.services.server_instances import SERVERS, instance_of, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.prepared_queries import instances_query
-from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery, RemoteSelection
+from coordd_agent.cluster.prepared_queries import instances_query, least_outdated, remote_instances_query
+from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery
 from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord, ip_of
 
 _R = TypeVar("_R")
@@ -76,7 +76,7 @@ class Instance(msgspec.Struct, frozen=True):
     """The instance's own address, or "" if it uses the node's address."""
     port: int
     tags: frozenset[str]
-    """In lower case."""
+    """In lower case. Empty if the tags in the catalog are unknown."""
     tagged_addresses: dict[str, tuple[str, int]]
     status: CheckStatus
     worst_check: str
@@ -104,6 +104,11 @@ HostCacheLookup: TypeAlias = Callable[[HostLookup], tuple[ResourceRecord, ...] |
 """Returns a host's unexpired records, or None on a cache miss."""
 Overlay: TypeAlias = Callable[[AnyQuery, QueryResult], QueryResult]
 """Corrects a cached result with the state of this host; see `catalog/overlay.py`."""
+
+
+class _TagSelector(Selector):
+    def mismatch(self, entry: HealthEntry) -> str:
+        return "its tags in the catalog are unknown" if _has_unknown_tags(entry) else super().mismatch(entry)
 
 
 class ConversionCache:
@@ -192,6 +197,39 @@ class Views:
             self._source.prefetch(self.missing - preferred)
             self.missing = preferred
 
+    def fail_over(
+        self, targets: Iterable[str], instances_of: Callable[[str], list[Instance] | None]
+    ) -> tuple[str, list[Instance] | None]:
+        """Return the datacenter and the instances of the first target that has current ones, or else
+        outdated ones. `instances_of` switches to a target's datacenter. It returns None if a view is
+        missing, and so does this method if no other target has instances."""
+        outdated: list[tuple[float, tuple[str, list[Instance]]]] = []
+        is_unknown = False
+        for target in targets:
+            used, missing, self.used = self.used, set(self.missing), set()
+            with self.as_fallback():
+                instances = instances_of(target)
+            age_s = self._instances_age() if instances else 0.0
+            self.used |= used
+            if outdated:  # there is an answer, so an outage must not delay each question
+                overdue = {query for query in self.missing - missing if not self._source.is_imminent(query)}
+                self._source.prefetch(overdue)
+                self.missing -= overdue
+            if instances and not age_s:
+                return self.datacenter, instances
+            if instances:
+                outdated.append((age_s, (self.datacenter, instances)))
+            is_unknown |= instances is None
+        return least_outdated(outdated) if outdated else ("", None if is_unknown else [])
+
+    def _instances_age(self) -> float:
+        age_s = 0.0
+        for query in self.used:
+            inner = query.query if isinstance(query, RemoteQuery) else query
+            if isinstance(inner, ServiceHealth | JoinedServers) and query in self._source:
+                age_s = max(age_s, self._source.watch_age(query))
+        return age_s
+
     def node(self, name: str) -> tuple[NodeView, ...] | None:
         query = self._in_datacenter(NodeCatalog(name))
         result = self._lookup(query)
@@ -212,13 +250,13 @@ class Views:
         `origin` is the datacenter that defines the query, or "" for the local one.
         """
         query = instances_query(prepared, is_known=not origin)
-        if origin and origin == self.datacenter and prepared.query.token and prepared.may_hide_filters:
-            result, is_incomplete = self._lookup(RemoteSelection(origin, instances_query(prepared))), False
+        if origin and origin == self.datacenter:
+            result, is_incomplete = self._lookup(remote_instances_query(prepared, origin)), False
         else:
             result, is_incomplete = self._candidates(query, prepared.may_hide_filters)
         if not isinstance(result, Health):
             return None
-        reason = Selector(prepared.query).exclusion_reason
+        reason = (_TagSelector if prepared.query.tags else Selector)(prepared.query).exclusion_reason
         selected = self._cached(query) if query.prepared and not self.datacenter else None  # without the overlay
         is_inconsistent = lacks_filters(prepared, result) or has_other_filters(prepared, selected)
         if is_inconsistent or (is_incomplete and all(map(reason, result.entries))):
@@ -404,6 +442,12 @@ def service_view(health: Health, mesh_for: str = "") -> tuple[Instance, ...]:
     )
 
 
+def _has_unknown_tags(entry: HealthEntry) -> bool:
+    """Return whether the catalog may have overridden the entry's tags. Only an entry that the overlay
+    has built from a registration has no index."""
+    return entry.service.service.enable_tag_override and not entry.service.create_index
+
+
 def _instance(entry: HealthEntry) -> Instance:
     service = entry.service.service
     worst = max((check.check for check in entry.checks), key=lambda check: severity(check.status), default=None)
@@ -415,7 +459,7 @@ def _instance(entry: HealthEntry) -> Instance:
         id=service.id,
         address=service.address,
         port=service.port,
-        tags=frozenset(tag.lower() for tag in service.tags),
+        tags=frozenset(() if _has_unknown_tags(entry) else map(str.lower, service.tags)),
         tagged_addresses=service.tagged_addresses,
         status=status,
         worst_check="" if worst is None else worst.id,

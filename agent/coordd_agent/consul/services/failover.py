@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.errors import CoorddError
+from coordd.messages.client import ReadResult
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd.messages.query import Health, HealthEntry, Query, ResolveToken
 from coordd.messages.server_health import GetServerStatuses, ServerStatuses
@@ -15,7 +16,7 @@ from coordd.services.query_selection import select_instances
 from coordd.services.server_instances import SERVERS
 from coordd.types import server_name
 from coordd_agent.access.local_permissions import may_see_server
-from coordd_agent.cluster.prepared_queries import failover_order, instances_query
+from coordd_agent.cluster.prepared_queries import failover_order, instances_query, least_outdated
 from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.consul.endpoint import Request
 from coordd_agent.consul.services.server_service import instance_of, with_statuses
@@ -23,6 +24,9 @@ from coordd_agent.requests.datacenters import TIMEOUT_S
 
 _STANDALONE_WAIT_S = 1.0
 """How long the agent of a standalone cluster waits for the list of datacenters."""
+_ALTERNATIVE_WAIT_S, _OUTAGE_WAIT_S = 1.0, 0.01
+"""How long a failover that has outdated instances waits for another datacenter, and how long while
+the local servers are unavailable."""
 
 
 class Failover(NamedTuple):
@@ -47,7 +51,7 @@ async def joined_names(request: Request) -> tuple[str, ...]:
     is_standalone = federation.has_datacenters is False
     try:
         async with asyncio.timeout(_STANDALONE_WAIT_S if is_standalone else None):
-            names = await _read(request, JoinedNames(), "")  # no server checks a token for this query
+            names: object = (await _read(request, JoinedNames(), "")).value  # no server checks a token for this query
     except (CoorddError, TimeoutError):
         if not is_standalone:
             raise
@@ -58,8 +62,8 @@ async def joined_names(request: Request) -> tuple[str, ...]:
 
 
 async def fail_over(request: Request, prepared: PreparedQueryInfo) -> Failover:
-    """Try a prepared query's failover datacenters in order until one has instances. An unreachable
-    datacenter counts as empty.
+    """Try a prepared query's failover datacenters in order until one has current instances. The cached
+    instances of an unreachable datacenter are used only if there are no others.
 
     The request's token must have read permission on the service in the agent's datacenter, unless
     the query has its own token.
@@ -68,16 +72,22 @@ async def fail_over(request: Request, prepared: PreparedQueryInfo) -> Failover:
     names = [name for name in (here, *await joined_names(request)) if name != failed]
     query = instances_query(prepared, is_known=failed == here)
     rules = await _try_read(request, ResolveToken(), request.token) if request.cluster.cache is not None else None
-    result, rules_hash = Failover(), sha256(msgspec.msgpack.encode((rules, prepared.query))).digest()
+    result, rules_hash = Failover(), sha256(msgspec.msgpack.encode((rules and rules.value, prepared.query))).digest()
+    wait_s = _ALTERNATIVE_WAIT_S if rules is None or rules.known_leader else _OUTAGE_WAIT_S
+    outdated: list[tuple[float, Failover]] = []
     for name in failover_order(prepared.query, names):
         result = Failover((), name, result.attempts + 1)
         target = query if name == here else _AuthorizedQuery(name, query, rules_hash)
-        health = await _try_read(request, target, request.token)
+        if (reply := await _try_read(request, target, request.token, wait_s if outdated else None)) is None:
+            continue
+        health: object = reply.value
         if health == Health(()) and name != here and query.service.lower() == SERVERS and not query.mesh:
             health = await _remote_servers(request, name)
         if isinstance(health, Health) and (instances := select_instances(prepared.query, health)):
-            return result._replace(instances=instances)
-    return result
+            if reply.known_leader:
+                return result._replace(instances=instances)
+            outdated.append((reply.age_ms / 1000, result._replace(instances=instances)))
+    return least_outdated(outdated) if outdated else result
 
 
 async def _remote_servers(request: Request, datacenter: str) -> Health | None:
@@ -85,7 +95,8 @@ async def _remote_servers(request: Request, datacenter: str) -> Health | None:
     far as the caller may see them under the local rules."""
 
     async def read(query: Query) -> object:
-        return await _try_read(request, RemoteQuery(datacenter, query), request.token)
+        reply = await _try_read(request, RemoteQuery(datacenter, query), request.token)
+        return reply and reply.value
 
     try:
         servers = (await request.agent.datacenters.find(datacenter)).servers
@@ -100,14 +111,17 @@ async def _remote_servers(request: Request, datacenter: str) -> Health | None:
     return Health(tuple([await instance_of(server, read) for server in visible]))
 
 
-async def _read(request: Request, query: Query | RemoteQuery | JoinedNames, token: str) -> object:
+async def _read(request: Request, query: Query | RemoteQuery | JoinedNames, token: str) -> ReadResult:
     fetch = partial(request.agent.datacenters.read, query, token)
-    return (await request.cluster.read_across(query, token, fetch, TIMEOUT_S)).value
+    return await request.cluster.read_across(query, token, fetch, TIMEOUT_S)
 
 
-async def _try_read(request: Request, query: Query | RemoteQuery, token: str) -> object:
-    """Return the query's value, or None after an error."""
+async def _try_read(
+    request: Request, query: Query | RemoteQuery, token: str, timeout_s: float | None = None
+) -> ReadResult | None:
+    """Return the query's result, or None after an error."""
     try:
-        return await _read(request, query, token)
-    except CoorddError:
+        async with asyncio.timeout(timeout_s):
+            return await _read(request, query, token)
+    except (CoorddError, TimeoutError):
         return None

@@ -116,3 +116,19 @@ async def test_new_filters_of_a_query_with_a_token_apply_at_once(cluster: UnitCl
         cluster.state.done(PutPreparedQuery("id", query, create=tag == "blue", secret_hash=secret_hash("agent")))
         await asyncio.sleep(1)
         assert (await over_dns(host), await over_http(host)) == ([address], [address])
+
+
+@pytest.mark.parametrize("reader", ["web.service.coord", "main.query.coord", "HTTP"])
+async def test_outdated_instances_are_used_only_if_there_are_no_others(
+    cluster: UnitCluster, gateway: Gateway, start_cluster: StartCluster, reader: str
+) -> None:
+    gateway.remotes["dc3"] = dc3 = await start_cluster(tick_s=2.0)
+    dc3.state.done(Register("n3", "10.3.0.9", services=(ServiceDefinition("web", "web", (), "10.3.0.1"),)))
+    register_failed(cluster, "dc2", "dc3")
+    cluster.state.done(PutPreparedQuery("id", PreparedQuery("web", "main", datacenters=("dc2", "dc3"))))
+    host = await cluster.start_agent()
+    for dead, expected in (("", ALL), ("dc2 dc3", ALL), ("dc2", ["10.3.0.1"]), ("dc2 dc3", ["10.3.0.1"]), ("", ALL)):
+        gateway.partitioned = set(dead.split())
+        await asyncio.sleep(40)
+        for _ in range(3):  # fills the packet cache
+            assert sorted(await (over_http(host) if reader == "HTTP" else host.resolve(reader))) == expected, dead

@@ -17,6 +17,7 @@ from coordd.access.builtin import JOIN
 from coordd.messages.acl import AclSetToken
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import FILE
 from coordd_agent.settings import CacheSettings, DnsSettings
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -43,12 +44,16 @@ QUERIES = (
     PreparedQuery("db", "lent", token="only-n1"),
     PreparedQuery("Orders", "orders"),
     PreparedQuery("consul", "servers"),
-    PreparedQuery("db", "failover", tags=("primary",), datacenters=("dc2",)),
+    PreparedQuery("db", "failover", tags=("primary",), datacenters=("dc2", "dc3")),
+    PreparedQuery("redis", "redis-primary", tags=("primary",), datacenters=("dc2", "dc3")),
+    PreparedQuery("redis", "redis-standby", tags=("!primary",), datacenters=("dc2", "dc3")),
+    PreparedQuery("web", "geo", datacenters=("dc2", "dc3")),
     PreparedQuery("${name.suffix}", "main-", tags=("primary",), template=True),
 )
 NAMES = f"""
     db.service primary.db.service replica.db.service v1.primary.db.service _db._tcp.service _db._primary.service
     ORDERS.service.dc1 alias.service consul.service db.connect none.service db.service.dc2 db.service.dc9
+    redis.service primary.redis.service replica.redis.service
     h1.node n1.node here.node none.node {NODE_ID}.node {NODE_ID[:8]}.node 0a010001.addr service a.b
     main-db.query main-orders.query main-none.query none.query _primary._tcp.query id-primary.query
     {" ".join(f"{query.name}.query" for query in QUERIES)}
@@ -73,6 +78,14 @@ async def register(cluster: UnitCluster, host: SimulatedHost, status: str = "pas
     body = {"Name": "db", "Address": LOCAL, "Port": 1, "Check": {"TTL": "1h", "Status": status}, **fields}
     assert (await host.http("PUT", "/v1/agent/service/register", body, token=cluster.token)).status == 200
     await asyncio.sleep(1)
+
+
+async def register_overridden(cluster: UnitCluster, host: SimulatedHost, registered: str, overridden: str) -> None:
+    """Register `redis` at the agent with one tag, and replace that tag in the catalog."""
+    await register(cluster, host, Name="redis", Tags=[registered], EnableTagOverride=True)
+    service = {"Service": "redis", "Address": LOCAL, "Port": 1, "Tags": [overridden], "EnableTagOverride": True}
+    body = {"Node": "h1", "Address": LOCAL, "SkipNodeUpdate": True, "Service": service}
+    assert (await host.http("PUT", "/v1/catalog/register", body, token=cluster.token)).status == 200
 
 
 def put_query(cluster: UnitCluster, query: PreparedQuery, *, create: bool = True) -> None:
@@ -118,6 +131,8 @@ async def fill(cluster: UnitCluster, host: SimulatedHost, rng: random.Random) ->
     for name in rng.choice((("db",), ("db", "orders"))):
         status, tags, meta = draw()
         await register(cluster, host, status, Name=name, Tags=tags, Meta=meta)
+    registered, overridden = rng.sample(("primary", "replica"), 2)
+    await register_overridden(cluster, host, registered, overridden)
     services, checks = [ServiceDefinition("alias", "alias", address="primary.db.service.coord")], []
     for name in ("db", "Orders"):
         status, tags, meta = draw()
@@ -132,8 +147,11 @@ async def fill(cluster: UnitCluster, host: SimulatedHost, rng: random.Random) ->
 @seeds(10)
 async def test_shortcuts_give_the_plain_answer_or_decline(start_cluster: StartCluster, seed: int) -> None:
     rng, cluster = random.Random(seed), await start_cluster(tick_s=2.0)
-    Gateway(cluster).remotes["dc2"] = dc2 = await start_cluster(tick_s=2.0)
-    dc2.register("db", "10.2.0.1")
+    gateway, remote = Gateway(cluster), {"dc2": "10.2.0.1", "dc3": "10.2.0.3"}
+    for name, address in remote.items():
+        gateway.remotes[name] = await start_cluster(tick_s=2.0)
+        for service in ("db", "web"):
+            gateway.remotes[name].register(service, address)
     settings = DnsSettings(min_answered_percent=rng.choice((0, 50)))
     host = await enrol(cluster, cache=CacheSettings(max_absent=MAX_ABSENT), dns=settings)
     await fill(cluster, host, rng)
@@ -145,13 +163,20 @@ async def test_shortcuts_give_the_plain_answer_or_decline(start_cluster: StartCl
         assert await answers(host, questions) == plain, "packet cache"
     with contextlib.closing(host.client(cluster.token)) as client:
         assert (await client.info()).figures["dns_packed_hits"] > len(questions)
+
+    dead, alive = ("dc2", "dc3") if seed % 3 else ("dc3", "dc2")
+    gateway.partitioned.add(dead)
+    await asyncio.sleep(100)
+    assert await addresses(host, "geo.query") == [remote[alive]], "failover"
+    degraded = plain | await answers(host, ["geo.query.coord/A", "geo.query.coord/SRV"])
     await cluster.disconnect()
     await register(cluster, host, Name="unrelated", Address="10.1.0.9")  # clears the packet cache
-    assert await answers(host, questions) == plain, "overlay"
+    assert await answers(host, questions) == degraded, "overlay"
     await host.stop()
     await host.start()
-    assert await answers(host, questions) == plain, "disk cache"
+    assert await answers(host, questions) == degraded, "disk cache"
 
+    gateway.partitioned.clear()
     await cluster.reconnect()
     await restart_with_only_unknown_names(host)
     assert await answers(host, questions) == plain, "full negative cache"
@@ -235,15 +260,20 @@ async def test_uncached_name_without_a_local_match_gets_servfail(
     host = await start_with_replica(cluster, dns=DnsSettings(min_answered_percent=min_answered_percent))
     await register(cluster, host, "critical", Name="sick")
     await register(cluster, host, Name="alias", Address="primary.db.service.coord")
+    await register_overridden(cluster, host, "primary", "replica")
     await cluster.disconnect()
-    assert await addresses(host, "replica.db.service") == await addresses(host, "db.service") == [LOCAL]
-    for name in ("primary.db.service", "sick.service", "alias.service"):
+    for name in ("replica.db.service", "db.service", "redis.service"):
+        assert await addresses(host, name) == [LOCAL], name
+    for name in ("primary.db.service", "primary.redis.service", "sick.service", "alias.service"):
         assert await addresses(host, name) == "SERVFAIL", name
 
 
-async def test_readable_query_without_a_local_match_gets_servfail(cluster: UnitCluster) -> None:
+async def test_readable_query_without_a_local_match_gets_servfail(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host = await cluster.start_agent()
     await register(cluster, host, Tags=["replica"])
+    monkeypatch.setattr(Cache, "_prefetch_instances", lambda *_: None)  # as if the outage had prevented it
     for query in QUERIES[1:3]:
         put_query(cluster, replace(query, service="other"))
         assert await addresses(host, f"{query.name}.query") == "NXDOMAIN"
@@ -265,3 +295,49 @@ async def test_prepared_query_is_answered_after_many_unknown_names(cluster: Unit
     put_query(cluster, query)
     await answers(host, [f"x{number}.service.coord/A" for number in range(300)])
     assert await addresses(host, "q.query") == [OTHER]
+
+
+async def test_outlines_of_a_template_do_not_evict_a_service(cluster: UnitCluster) -> None:
+    host = await start_with_replica(cluster, cache=CacheSettings(max_entries=8, max_absent=4))
+    put_query(cluster, PreparedQuery("db", "tenant-", template=True))
+    for name in ("db.service", *(f"tenant-{number}.query" for number in range(20))):
+        assert await addresses(host, name) == [LOCAL, OTHER]
+    await cluster.disconnect()
+    assert await addresses(host, "db.service") == [LOCAL, OTHER]
+
+
+async def test_prepared_query_keeps_its_answer_when_acls_are_enabled(cluster: UnitCluster) -> None:
+    host = await cluster.start_agent()
+    await register(cluster, host, Tags=["replica"])
+    cluster.state.done(Register("n1", "10.3.0.1", services=(ServiceDefinition("db", "db", ("primary",), OTHER),)))
+    put_query(cluster, QUERIES[1])
+    assert await addresses(host, "primary.query") == [OTHER]
+    await cluster.enable_acls()
+    await asyncio.sleep(20)
+    assert await addresses(host, "primary.query") == [OTHER]
+
+    await cluster.put_token("lender", {"service": {"db": "read"}, "node_prefix": {"": "read"}})
+    put_query(cluster, replace(QUERIES[1], tags=("replica",), token="lender"), create=False)
+    await asyncio.sleep(1)
+    assert await addresses(host, "primary.query") == [LOCAL]
+
+
+@pytest.mark.parametrize("is_outline", [False, True])
+async def test_query_that_was_moved_to_another_service_resolves_in_an_outage(
+    cluster: UnitCluster, start_cluster: StartCluster, is_outline: bool
+) -> None:
+    Gateway(cluster).remotes["dc2"] = dc2 = await start_cluster()
+    dc2.register("far-blue", LOCAL)
+    dc2.register("far-green", OTHER)
+    host = await (enrol(cluster) if is_outline else cluster.start_agent())
+    names = ("near.query", "far.query", "far.query.dc2")
+    for service, address in (("blue", LOCAL), ("green", OTHER)):
+        cluster.register(service, address, service)
+        put_query(cluster, PreparedQuery(service, "near"), create=service == "blue")
+        far = PreparedQuery(f"far-{service}", "far", datacenters=("dc2",))
+        put_query(cluster, far, create=service == "blue")
+        await dc2.agent_client.write(PutPreparedQuery("id", far, create=service == "blue"))
+        if service == "green":
+            await asyncio.sleep(1)
+            await cluster.disconnect()
+        assert [await addresses(host, name) for name in names] == [[address]] * 3
