@@ -2,9 +2,12 @@
 
 import asyncio
 import contextlib
+import time
 
 import pytest
 
+from coordd.access.sealing import hash_of
+from coordd.messages.acl import AclSetToken, Grants
 from coordd.messages.command import AclDeleteToken
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
 from tests.correctness.sim.agents.faults import ServerFaults
@@ -23,16 +26,20 @@ async def test_token_revoked_before_an_outage_stays_refused(cluster_of_three: Si
 
     async def register() -> list[int]:
         path = "/v1/agent/service/register"
-        return [(await host.http("PUT", path, {"Name": "pay"}, token=secret)).status for secret in secrets]
+        return [
+            (await host.http("PUT", path, {"Name": "pay"}, token=secret)).status for secret in ("expired", *secrets)
+        ]
 
     await asyncio.sleep(5)
-    assert await register() == [200, 200, 200]
+    expires = int((time.time() + 5) * 1e9)
+    await cluster.client().write(AclSetToken("expired", hash_of("expired"), grants=Grants(("kept",)), expires=expires))
+    assert await register() == [200, 200, 200, 200]
     servers = [cluster.leader, *cluster.followers]
     with contextlib.ExitStack() as partition:
         if not is_named:
             for server in servers:
                 partition.callback(cluster.switch.block(server.name, CLIENT_PORT, [host.name]))
-            await asyncio.sleep(30)
+        await asyncio.sleep(30)
         await cluster.client().write(AclDeleteToken(accessor_of("deleted")))
         await cluster.put_token("narrowed", {})
     await asyncio.sleep(1 if is_named else 30)
@@ -40,4 +47,4 @@ async def test_token_revoked_before_an_outage_stays_refused(cluster_of_three: Si
         for server in servers:
             outage.callback(ServerFaults(cluster, cluster.rng).all["freeze"](server))
         await asyncio.sleep(10)
-        assert await register() == [403, 403, 200]
+        assert await register() == [403, 403, 403, 200]
