@@ -93,8 +93,9 @@ class _Snapshot:
     def check_list(self, query: ListChecks, cached: Checks, authorizer: Authorizer | None) -> Checks:
         node = self.entry.node.node
         own = {info.check.id: info for info in cached.checks if info.node == node and info.check.id != NODE_CHECK}
+        tags = {info.check.service_id: info.service_tags for info in own.values()}
         checks = [
-            _updated(own.get(key), info)
+            self._with_catalog_tags(_updated(own.get(key), info), tags.get(info.check.service_id, ()))
             for key, info in self.checks.items()
             if _selects(query, info)
             and (
@@ -125,8 +126,15 @@ class _Snapshot:
         definition, old = service.service, {info.check.id: info for info in cached.checks}
         if definition.enable_tag_override:
             definition = replace(definition, tags=cached.service.service.tags)
-        updated = tuple(_updated(old.get(info.check.id), info) for info in checks)
+        updated = tuple(
+            self._with_catalog_tags(_updated(old.get(info.check.id), info), definition.tags) for info in checks
+        )
         return HealthEntry(cached.node, replace(cached.service, service=definition, later=service.later), updated)
+
+    def _with_catalog_tags(self, info: CheckInfo, tags: tuple[str, ...]) -> CheckInfo:
+        """Return the check with these service tags, if the catalog may override the registered ones."""
+        owner = self._services.get(info.check.service_id)
+        return replace(info, service_tags=tags) if owner is not None and owner.service.enable_tag_override else info
 
 
 def _updated(cached: CheckInfo | None, local: CheckInfo) -> CheckInfo:

@@ -268,6 +268,37 @@ async def test_uncached_name_without_a_local_match_gets_servfail(
         assert await addresses(host, name) == "SERVFAIL", name
 
 
+async def test_cached_http_reads_keep_overridden_tags_in_an_outage(cluster: UnitCluster) -> None:
+    host = await cluster.start_agent()
+    await register_overridden(cluster, host, "primary", "replica")
+    tags = ("primary", "replica")
+    for tag in tags:
+        put_query(cluster, PreparedQuery("redis", tag, tags=(tag,)))
+    paths = (
+        "health/service/redis?cached&tag={}",
+        "catalog/service/redis?cached&tag={}",
+        "query/{}/execute?cached",
+        "health/service/redis?cached&filter={}+in+Service.Tags",
+        "health/service/redis?cached&filter={}+in+Checks.ServiceTags",
+        "health/checks/redis?cached&filter={}+in+ServiceTags",
+        "health/state/passing?cached&filter={}+in+ServiceTags",
+    )
+
+    async def matches(path: str) -> list[str]:
+        return [tag for tag in tags if b'"h1"' in (await host.http("GET", f"/v1/{path.format(tag)}")).body]
+
+    expected = {path: ["replica"] for path in paths}
+    assert {path: await matches(path) for path in paths} == expected
+    critical = "health/state/critical?cached&filter={}+in+ServiceTags"
+    assert await matches(critical) == []
+    await cluster.disconnect()
+    assert {path: await matches(path) for path in paths} == expected
+
+    await host.http("PUT", "/v1/agent/check/fail/service:redis")
+    assert b"service:redis" in (await host.http("GET", "/v1/health/state/critical?cached")).body
+    assert await matches(critical) == []
+
+
 async def test_readable_query_without_a_local_match_gets_servfail(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
