@@ -186,14 +186,15 @@ class Application:
         """Return a cache key of everything that a read's reply depends on, except the cluster's
         state."""
         header = incoming.headers.get
-        token = header("x-consul-token") or incoming.token or self._default_token()
+        token = header("x-consul-token") or incoming.token
         varying = (
             header("accept-encoding"),
             header("cache-control"),
             header("x-consul-namespace"),
             header("x-consul-partition"),
         )
-        return incoming.path, incoming.query, token, *varying
+        # The default token is not the same as a token that was sent: it does not apply in other datacenters.
+        return incoming.path, incoming.query, token, self._default_token(), *varying
 
     def _lookup_route(self, incoming: Incoming) -> tuple[str, Route | None]:
         if incoming.route_cache is None:
@@ -361,7 +362,13 @@ class Application:
     async def _render_later(
         self, endpoint: Endpoint, outcome: Awaitable[Outcome], request: Request, incoming: Incoming
     ) -> Reply:
-        return await await_reply(self._render(endpoint, await outcome, request, incoming))
+        ready = await outcome
+        while request.cluster.cache and isinstance(ready, Answer) and replies.INDEX in ready.headers:
+            if (index := await request.cluster.index_to_report(int(ready.headers[replies.INDEX]))) is not None:
+                ready = msgspec.structs.replace(ready, headers={**ready.headers, replies.INDEX: str(index)})
+                break
+            ready = await _outcome(endpoint, request)
+        return await await_reply(self._render(endpoint, ready, request, incoming))
 
     def _render(self, endpoint: Endpoint, outcome: Outcome, request: Request, incoming: Incoming) -> PendingReply:
         caller = request.cluster
@@ -421,7 +428,9 @@ class Application:
         keep = await filtering.of_request(outcome.filter, request) if outcome.filter else None
         if simple and not slow:
             return await await_reply(self._planned(endpoint, outcome, request, incoming, keep))
-        outcome, result = await _read_with_inputs(endpoint, outcome, request)
+        outcome, result = await _read_until_complete(endpoint, outcome, request)
+        if outcome.is_partial is not None and outcome.is_partial(result.value):
+            return await self._read_all_parts(endpoint, request, incoming)
         if slow:
             about = (_reply_key(request), *caller.cache_headers().items())
             write = partial(self._respond, endpoint, _render_read, outcome, request, keep, result, reading=True)
@@ -438,6 +447,12 @@ class Application:
         else:
             answer = show(result)
         return answer if isinstance(answer, Reply) else await answer()
+
+    async def _read_all_parts(self, endpoint: Endpoint, request: Request, incoming: Incoming) -> Reply:
+        """Answer a request whose first result was partial."""
+        request = msgspec.structs.replace(request, cluster=request.cluster.for_further_reads())
+        rendered = self._render_later(endpoint, _outcome(endpoint, request), request, incoming)
+        return await self._respond_later(endpoint, rendered, reading=True)
 
     def _show(
         self, endpoint: Endpoint, outcome: Read, request: Request, keep: Keep | None, result: ReadResult | CoorddError
@@ -457,6 +472,8 @@ class Application:
         caller = request.cluster
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
         plan = Plan(caller.requests, body, caller.token, partial(self._show, endpoint, outcome, request, keep))
+        if outcome.is_partial is not None:
+            plan.fallback = outcome.is_partial, partial(self._read_all_parts, endpoint, request, incoming)
         plan.stats = incoming.stats
         # A plan keeps its request, and the cache counts only replies.
         if not (incoming.head_memory or self._plans.is_full):
@@ -500,7 +517,7 @@ def _is_simple(outcome: Read, caller: Caller) -> bool:
     If the endpoint does not support blocking, the `index` is dropped first."""
     if caller.options.index and not outcome.waits:
         caller.options = dataclasses.replace(caller.options, index=0)
-    return not (caller.judged or caller.options.index or caller.cache)
+    return caller.is_plain
 
 
 def _cached_reads(endpoint: Endpoint, control: CacheControl) -> CachedReads | None:
@@ -558,6 +575,17 @@ async def _authorize_and_run(endpoint: Endpoint, request: Request) -> Outcome:
 async def _outcome(endpoint: Endpoint, request: Request) -> Outcome:
     outcome = endpoint.run(request)
     return outcome if isinstance(outcome, Outcome) else await outcome
+
+
+async def _read_until_complete(endpoint: Endpoint, outcome: Read, request: Request) -> tuple[Read, ReadResult]:
+    """Run a read, and give its result the index of `Caller.index_to_report`."""
+    while True:
+        outcome, result = await _read_with_inputs(endpoint, outcome, request)
+        index = await request.cluster.index_to_report(result.index) if outcome.waits else result.index
+        if index is not None:
+            return outcome, result if index == result.index else msgspec.structs.replace(result, index=index)
+        if isinstance(again := await _outcome(endpoint, request), Read):
+            outcome = again
 
 
 async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request) -> tuple[Read, ReadResult]:

@@ -2,6 +2,8 @@
 deadline."""
 
 import asyncio
+import contextlib
+import copy
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -12,11 +14,11 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.client import Read, ReadResult, ReplyBody, Write
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.datacenter import Elsewhere
-from coordd.messages.query import ListCoordinates, Query
+from coordd.messages.query import ListCoordinates, Query, QueryResult
 from coordd.messages.summary import is_applied
 from coordd.types import Index
 from coordd_agent.access.budget import LoopBudget
@@ -35,6 +37,8 @@ REQUEST_S = 10.0
 JITTER = 1 / 16
 """The maximum fraction that is randomly added to a blocking query's `wait`, to avoid a thundering
 herd."""
+_RETRY_S = 0.5
+"""How often a cached request checks a view that is missing, or may lag."""
 
 
 class Caller:
@@ -94,6 +98,19 @@ class Caller:
         return {query: index for query, index in self.inputs.items() if not isinstance(query, ListCoordinates)}
 
     @property
+    def is_plain(self) -> bool:
+        """Whether the request neither waits nor uses the cache, and has read nothing so far."""
+        return not (self.judged or self.options.index or self.cache)
+
+    def for_further_reads(self) -> "Caller":
+        """Return a copy that is not plain, with its own inputs and deadline. Requests that share a plan
+        share its caller."""
+        caller = copy.copy(self)
+        caller.judged, caller.inputs = True, {}
+        caller.allow(REQUEST_S)
+        return caller
+
+    @property
     def budget(self) -> LoopBudget:
         return self._local.budget
 
@@ -120,10 +137,29 @@ class Caller:
         else:
             self.judged = True
             cached = await self.requests.cached(query, self.token, time_left(self._deadline))
-            result = await self.cache.validate(query, cached, fetch, time_left(self._deadline))
+            catch_up = partial(self.ask, Read(query), ReadResult)  # a stale read may lag like the view
+            result = await self.cache.validate(query, cached, fetch, time_left(self._deadline), catch_up)
         self.inputs[query] = result.index
         self.has_filtered_read |= result.filtered
         return result
+
+    async def read_secondary(self, query: Query) -> QueryResult | None:
+        """Return the value of a query that an earlier result calls for. Return None if the request is
+        served from outdated views, and no server sends this one."""
+        if self.cache is not None and self.requests.peek_cached(query, self.token) is None:
+            if self.cache.has_missing_view:
+                return None
+            for _ in range(int(time_left(self._deadline) / _RETRY_S) - 1):
+                with contextlib.suppress(NoLeaderError):
+                    self.cache.record(query, await self.requests.cached(query, self.token, _RETRY_S))
+                    break
+                views = {earlier: self.requests.peek_cached(earlier, self.token) for earlier in self.inputs}
+                for earlier, view in views.items():
+                    if view is not None and view.age_s and self.cache.accepts(view.age_s):
+                        self.cache.record(earlier, view)  # so that the response reports its age
+                        self.cache.has_missing_view = True
+                        return None
+        return (await self.read(query)).value
 
     async def read_across(self, query: AnyQuery, token: str, fetch: Fetch, timeout_s: float) -> ReadResult:
         """Run a query about other datacenters, which the local servers forward. `fetch` runs it
@@ -171,13 +207,49 @@ class Caller:
         if self.cache is not None and 0 < self.options.index < index:
             self.cache.min_index = index
 
+    async def index_to_report(self, index: Index) -> Index | None:
+        """Return the index for a response whose newest change is `index`: one that no cached part lacks.
+
+        If that index would be no news to a blocking query, wait briefly and return None. The caller must
+        then build the response again.
+        """
+        if self.cache is None:
+            return index
+        complete, known = self.cache.complete_index(index), self.options.index
+        if not complete <= known <= index or not known:
+            return complete
+        if known == index or not (wait_s := self._wait_left()):
+            return known
+        await asyncio.sleep(min(_RETRY_S, wait_s))
+        self.cache.restart()
+        self.inputs.clear()
+        self.allow(REQUEST_S)
+        return None
+
     async def first_change(self, queries: Iterable[Query]) -> ReadResult:
         """Return the result of the first query to pass the request's `index`, or of any query when
         `wait` expires."""
         return max((await self._first_changes(queries)).values(), key=lambda result: result.index)
 
+    async def _wait_indexes(self, queries: Iterable[Query]) -> dict[Query, Index]:
+        """Return the index past which to wait for each query.
+
+        A query whose last change is before the request's index may take that index for a lost cluster's,
+        and return early. So if one query has exactly that index, each waits past its own.
+        """
+        asked = dict.fromkeys(queries, self.options.index)
+        own: dict[Query, Index] = {}
+        for query in asked:
+            if self.cache is not None:
+                self.cache.record(query, view := await self.requests.cached(query, self.token, REQUEST_S))
+                own[query] = max(1, view.result.index)
+            elif self.requests.was_reset_recently:
+                own[query] = max(1, (await self.read(query)).index)
+        return own if own and max(own.values()) == self.options.index else asked
+
     async def _first_changes(self, queries: Iterable[Query]) -> dict[Query, ReadResult]:
-        reads = {asyncio.ensure_future(self.read_after(query, self.options.index)): query for query in queries}
+        indexes = await self._wait_indexes(queries)
+        reads = {asyncio.ensure_future(self.read_after(query, index)): query for query, index in indexes.items()}
         try:
             done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             return {reads[read]: read.result() for read in done}
@@ -186,14 +258,17 @@ class Caller:
                 task.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
 
+    def _wait_left(self) -> float:
+        """Return the remaining seconds of `wait`, which begins with the first call."""
+        if not self._wait_until:
+            spread = 1 + random.random() * JITTER  # noqa: S311  spreads load, guards nothing
+            self._wait_until = time.monotonic() + self.options.wait_s * spread
+        return max(0.0, self._wait_until - time.monotonic())
+
     async def read_after(self, query: Query, index: int) -> ReadResult:
         """Return the result after the first change past `index`, or when `wait` expires."""
         self.judged = True
-        options = self.options
-        if not self._wait_until:
-            spread = 1 + random.random() * JITTER  # noqa: S311  spreads load, guards nothing
-            self._wait_until = time.monotonic() + options.wait_s * spread
-        wait_s = max(0.0, self._wait_until - time.monotonic())
+        options, wait_s = self.options, self._wait_left()
         if self.cache is not None:
             cached = await self.requests.cached(query, self.token, REQUEST_S, index=index, wait_s=wait_s)
             self.cache.record(query, cached)

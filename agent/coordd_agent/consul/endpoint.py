@@ -101,6 +101,9 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     client blocks."""
     is_inconsistent: Callable[[Any], bool] | None = None
     """Returns whether a result contradicts the endpoint's earlier reads. The endpoint is then called again."""
+    is_partial: Callable[[Any], bool] | None = None
+    """Returns whether a result needs further reads. The endpoint is then called again, and
+    `Caller.is_plain` is false."""
 
 
 class Write(msgspec.Struct, Generic[T], frozen=True):

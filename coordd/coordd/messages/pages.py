@@ -63,7 +63,8 @@ def joined(pages: Sequence[QueryResult]) -> QueryResult:
         case Keys():  # keys that a separator combines may continue on the next page
             return Keys(tuple(dict.fromkeys(key for page in pages if isinstance(page, Keys) for key in page.keys)))
         case Checks():
-            return Checks(tuple(check for page in pages if isinstance(page, Checks) for check in page.checks))
+            checks = tuple(check for page in pages if isinstance(page, Checks) for check in page.checks)
+            return Checks(checks, servers_passing=first.servers_passing)
         case Health():
             entries = tuple(entry for page in pages if isinstance(page, Health) for entry in page.entries)
             return Health(entries, is_unselected=first.is_unselected)

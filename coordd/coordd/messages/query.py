@@ -130,6 +130,8 @@ class ListChecks(Wire, frozen=True, tag="qc"):
     """Only checks with exactly this output."""
     times: bool = False
     """As in `ServiceHealth`."""
+    servers: bool = False
+    """Whether to set `Checks.servers_passing`. The index then covers the servers' statuses too."""
 
 
 class ListSessions(Wire, frozen=True, tag="qe"):

@@ -281,6 +281,8 @@ class Health(Wire, frozen=True, tag="rh"):
 class Checks(Wire, frozen=True, tag="ri"):
     checks: tuple[CheckInfo, ...]
     next: str = ""
+    servers_passing: bool = False
+    """Whether all servers are known to be passing. Only for `ListChecks.servers`, which an older server ignores."""
 
 
 class Sessions(Wire, frozen=True, tag="re"):

@@ -352,7 +352,10 @@ def _list_checks(rows: Rows, query: q.ListChecks, authorizer: Authorizer, access
     seen = filter(_check_seen(rows, authorizer), checks)
     clock = WallClock(rows) if query.times else None
     shown = tuple(views.check(rows, row, views.service_of(rows, row), clock) for row in seen)
-    return q.Checks(shown, following)
+    if not query.servers:
+        return q.Checks(shown, following)
+    statuses = server_statuses.listed(rows, GetServerStatuses(), authorizer, accessor).statuses
+    return q.Checks(shown, following, servers_passing=set(statuses.values()) == {"passing"})
 
 
 def _list_coordinates(rows: Rows, query: q.ListCoordinates, authorizer: Authorizer, accessor: str) -> q.QueryResult:
@@ -367,9 +370,10 @@ def _list_coordinates(rows: Rows, query: q.ListCoordinates, authorizer: Authoriz
 
 
 def _check_topics(query: q.ListChecks) -> tuple[Topic, ...]:
+    servers: tuple[Topic, ...] = ((server_statuses.TOPIC,),) if query.servers else ()
     if query.node:
-        return (("node", fold(query.node)),)
-    return (("service", fold(query.service)),) if query.service else (("checks",),)
+        return (("node", fold(query.node)), *servers)
+    return (("service", fold(query.service)) if query.service else ("checks",), *servers)
 
 
 # --- keys, sessions, locks ----------------------------------------------------------------------------------------------

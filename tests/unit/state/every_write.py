@@ -154,6 +154,7 @@ _VARIANTS: list[q.Query] = [
     q.ServiceHealth("web", prepared="all"),
     q.ListChecks(times=True),
     q.ListChecks("n1"),
+    q.ListChecks("n1", servers=True),
     q.ListChecks(service="web"),
     q.ListChecks("n1", "web"),
     q.ListChecks(status="critical"),

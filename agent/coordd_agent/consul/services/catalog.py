@@ -156,9 +156,8 @@ async def _services_that_fit(request: Request, wanted: dict[str, str]) -> Answer
     await entries(request, SERVERS)  # so that the wait also covers the servers' nodes
     listed = await request.cluster.read_as_asked(ListServices(tuple(wanted.items()), instances=True))
     names = [name for name, _ in request_types.expect(listed.value, ServiceNames).services]
-    by_name = await instances_of(request.cluster, unless_peer(request, names))
-    if SERVERS not in by_name:
-        by_name[SERVERS] = tuple(unless_peer(request, await entries(request, SERVERS)))
+    by_name = await instances_of(request.cluster, unless_peer(request, names), secondary=True)
+    by_name.setdefault(SERVERS, tuple(unless_peer(request, await entries(request, SERVERS))))
     instances = (
         documents.catalog_service(entry.node, entry.service, request.agent.datacenter)
         for name, entries in sorted(by_name.items())

@@ -25,7 +25,7 @@ from coordd_agent.consul.services.selection import (
     node_meta,
     unless_peer,
 )
-from coordd_agent.consul.services.server_service import entries, failing_checks
+from coordd_agent.consul.services.server_service import entries, read_checks
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 from coordd_agent.services.consul_json import JsonError, parse_bool
@@ -104,8 +104,7 @@ def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Calla
 
 async def _of_node(request: Request) -> Read[list[Check]]:
     query = ListChecks(node=named(request, "node", "Missing node name"))
-    of_servers = await failing_checks(request, query)
-    return Read(query, lambda result: map(check, unless_peer(request, (*result.checks, *of_servers))), filter="check")
+    return await read_checks(request, query, lambda checks: map(check, unless_peer(request, checks)))
 
 
 async def _of_service(request: Request) -> Read[list[Check]]:
@@ -124,14 +123,12 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
         catalog = await request.cluster.find(ListNodes(), Nodes)
         nodes = {node.node for node in catalog.nodes if has_meta(node.meta, wanted)}
     ordered = await in_order(request)
-    of_servers = await failing_checks(request, query)
 
-    def show(result: Checks) -> Json:
-        known = unless_peer(request, (*result.checks, *of_servers))
-        shown = [info for info in known if not wanted or info.node in nodes]
+    def show(checks: Iterable[CheckInfo]) -> Json:
+        shown = [info for info in unless_peer(request, checks) if not wanted or info.node in nodes]
         return map(check, ordered(shown, lambda info: info.node))
 
-    return Read(query, show, filter="check")
+    return await read_checks(request, query, show)
 
 
 def _times(request: Request) -> Read:

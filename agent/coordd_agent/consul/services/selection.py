@@ -95,12 +95,18 @@ def has_tags(service: ServiceDefinition, request: Request) -> bool:
     return not wanted or {tag.lower() for tag in wanted} <= {tag.lower() for tag in service.tags}
 
 
-async def instances_of(cluster: Caller, names: Iterable[str]) -> dict[str, tuple[HealthEntry, ...]]:
-    """Return the instances of several services by name. 16 services are read at a time."""
+async def instances_of(
+    cluster: Caller, names: Iterable[str], *, secondary: bool = False
+) -> dict[str, tuple[HealthEntry, ...]]:
+    """Return the instances of several services by name. 16 services are read at a time. With `secondary`,
+    a service has no instances if `Caller.read_secondary` returns None."""
     limit = asyncio.Semaphore(_AT_ONCE)
 
     async def read(name: str) -> tuple[str, tuple[HealthEntry, ...]]:
         async with limit:
+            if secondary:
+                health = await cluster.read_secondary(ServiceHealth(name))
+                return name, health.entries if isinstance(health, Health) else ()
             return name, (await cluster.find(ServiceHealth(name), Health)).entries
 
     return dict(await asyncio.gather(*map(read, names)))

@@ -6,12 +6,14 @@ from collections.abc import Awaitable, Callable, Iterable
 import msgspec
 
 from coordd.messages.client import ServerInfo, Servers, ServersRequest
-from coordd.messages.query import CatalogEntry, CheckInfo, HealthEntry, ListChecks, Query, ServiceInfo
+from coordd.messages.query import CatalogEntry, CheckInfo, Checks, HealthEntry, ListChecks, Query, ServiceInfo
 from coordd.messages.server_health import GetServerStatuses, ServerStatuses
 from coordd.services.server_instances import SERVERS, is_status_check, look_up, runs_on, server_entry
 from coordd.types import server_name
 from coordd_agent.access.local_permissions import may_see_server
-from coordd_agent.consul.endpoint import Request
+from coordd_agent.cluster_client import suppress_transient
+from coordd_agent.consul.endpoint import Json, Read, Request
+from coordd_agent.consul.schemas import Check
 from coordd_agent.requests.agent_info import AboutAgent
 
 
@@ -28,9 +30,33 @@ async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
     return await _visible_instances(request, await _current_servers(request))
 
 
+async def read_checks(
+    request: Request, query: ListChecks, show: Callable[[Iterable[CheckInfo]], Json]
+) -> Read[list[Check]]:
+    """Return the read of a check list that includes the checks of unhealthy servers.
+
+    While all servers pass, a plain request takes one read. A request that waits follows the statuses
+    separately, because its subscription may move to a server that ignores `ListChecks.servers`.
+    """
+    query = msgspec.structs.replace(query, servers=_may_list_servers(query))
+    statuses = {server.status for server in request.agent.servers}
+    if query.servers and request.cluster.is_plain and statuses == {"passing"}:
+        return Read(query, lambda result: show(result.checks), filter="check", is_partial=_may_lack_servers)
+    of_servers = await failing_checks(request, query)
+    return Read(query, lambda result: show((*result.checks, *of_servers)), filter="check")
+
+
+def _may_list_servers(query: ListChecks) -> bool:
+    return query.status != "passing" and query.service.lower() in ("", SERVERS)
+
+
+def _may_lack_servers(result: Checks) -> bool:
+    return not result.servers_passing
+
+
 async def failing_checks(request: Request, query: ListChecks) -> list[CheckInfo]:
     """Return the checks of unhealthy servers that belong in the result of `query`."""
-    if query.status == "passing" or query.service.lower() not in ("", SERVERS):
+    if not _may_list_servers(query):
         return []
     # A server may run on a node of any name, so a blocking query of any node must depend on the statuses.
     if not (unhealthy := list(filter(_is_unhealthy, await _current_servers(request)))):
@@ -74,12 +100,9 @@ async def instance_of(server: ServerInfo, read: Callable[[Query], Awaitable[obje
 
 
 async def _visible_instances(request: Request, servers: Iterable[ServerInfo]) -> tuple[HealthEntry, ...]:
-    async def read(query: Query) -> object:
-        return (await request.cluster.read(query)).value
-
     authorizer = await request.cluster.authorizer()
     visible = [server for server in servers if may_see_server(authorizer, server_name(server.id))]
-    return tuple([await instance_of(server, read) for server in visible])
+    return tuple([await instance_of(server, request.cluster.read_secondary) for server in visible])
 
 
 async def _current_servers(request: Request) -> tuple[ServerInfo, ...]:
@@ -87,9 +110,14 @@ async def _current_servers(request: Request) -> tuple[ServerInfo, ...]:
     servers = request.agent.servers
     if not status_queries(request):
         return servers
-    stored = await request.cluster.find(GetServerStatuses(), ServerStatuses)
+    caller = request.cluster
+    is_miss = caller.cache is not None and caller.requests.peek_cached(GetServerStatuses(), caller.token) is None
+    stored = await caller.find(GetServerStatuses(), ServerStatuses)
+    if is_miss:  # showing an unhealthy server takes the permissions, which can't be looked up in an outage
+        with suppress_transient():
+            await caller.authorizer()
     if not stored.statuses.keys() <= {server.id for server in servers}:
-        servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
+        servers = (await caller.ask(ServersRequest(), Servers)).servers
     return with_statuses(servers, stored)
 
 

@@ -1,6 +1,7 @@
 """For every blocking endpoint and every kind of write: if the response changes, the index rises and the waiter wakes."""
 
 import asyncio
+import copy
 from collections.abc import Iterable
 from typing import Any
 from urllib.parse import parse_qs, quote
@@ -9,14 +10,16 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages import levels
+from coordd.messages.command import AclBootstrap
 from coordd.messages.query import ListChecks, ListNodes, ServiceHealth
+from coordd.messages.server_health import SetServerStatus
 from coordd.state.machine import Machine
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.routes import ENDPOINTS, Routes
 from tests.support.state.empty import open_state
 from tests.unit.agent.consul.served import ConsulApi, Response
-from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.state.every_write import NODE_ID, OBJECT_ID, SESSION, Batch, describe, every_command, field_changes
 
 PROD = "filter=" + quote('ServiceMeta.env == "prod"')
@@ -256,22 +259,16 @@ async def test_every_change_raises_the_index_and_wakes_the_waiter(
 async def test_cached_response_has_the_change_of_its_index_if_one_view_is_late(
     consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str, late: type, is_waiting: bool
 ) -> None:
-    async def register(rack: str, env: str) -> None:
-        service, check = {"Service": "web", "Meta": {"env": env}}, {"Name": "c", "ServiceID": "web", "Output": env}
-        node = {"Node": "n1", "Address": "10.0.0.2", "NodeMeta": {"rack": rack}}
-        assert (await consul.put("/v1/catalog/register", {**node, "Service": service, "Check": check})).json is True
-
     def publish_late(self: Subscriptions, key: Any, *rest: Any) -> None:
         asyncio.get_running_loop().call_later(5 * isinstance(key.query, late), publish, self, key, *rest)
 
     publish = Subscriptions._publish
-    await register("0", "test")
+    await register_web(consul, "0", "test")
     blocking = f"{target}&cached&index={(await consul.get(f'{target}&cached')).index}&wait=1m"
     monkeypatch.setattr(Subscriptions, "_publish", publish_late)
     waiter = asyncio.create_task(consul.get(blocking)) if is_waiting else None
     await asyncio.sleep(0.1)
-    await register("1", "prod")
-    await asyncio.sleep(0.1)
+    await register_web(consul, "1", "prod")
     woken, expected = await (waiter or consul.get(blocking)), await consul.get(target)
     assert expected.json
     assert (woken.index, woken.json) == (expected.index, expected.json)
@@ -295,4 +292,84 @@ async def test_cached_read_with_an_old_index_waits_for_hung_servers_only_briefly
     monkeypatch.setattr(Caller, "ask", lambda *_: asyncio.Future())
     async with asyncio.timeout(max_delay_s):  # in virtual time
         after = await consul.get(f"{target}cached&index=1")
-    assert (after.index, after.json) == (before.index, before.json)
+    assert after.json == before.json
+    assert after.index >= before.index  # it rises once all views are confirmed
+
+
+SEVERAL_VIEWS = [
+    "/v1/health/node/n1?",
+    "/v1/health/state/any?",
+    f"/v1/health/checks/web?{RACK}&",
+    f"/v1/catalog/services?{RACK}&",
+    f"/v1/catalog/services?{PROD}&",
+    "/v1/catalog/service/consul?",
+]
+
+
+async def register_web(consul: ConsulApi, rack: str, env: str) -> None:
+    service, check = {"Service": "web", "Meta": {"env": env}}, {"Name": "c", "ServiceID": "web", "Output": env}
+    node = {"Node": "n1", "Address": "10.0.0.2", "NodeMeta": {"rack": rack}}
+    assert (await consul.put("/v1/catalog/register", {**node, "Service": service, "Check": check})).json is True
+    await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize(("mode", "was_reset"), [("cached", False), ("cached", True), ("", True)])
+@pytest.mark.parametrize("target", SEVERAL_VIEWS)
+async def test_query_of_several_views_waits_unless_its_index_is_foreign(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str, mode: str, was_reset: bool
+) -> None:
+    monkeypatch.setattr(Subscriptions, "was_reset_recently", was_reset)
+    consul.subscriptions.reset_at = 0
+    await consul.get(target + mode)
+    await register_web(consul, "1", "prod")
+    index = (await consul.get(target)).index
+    own, foreign = (asyncio.create_task(consul.get(f"{target}{mode}&index={at}&wait=9s")) for at in (index, index + 99))
+    await asyncio.sleep(8)
+    assert (own.done(), foreign.done()) == (False, True)
+    assert (await own).index == index
+
+
+@pytest.mark.parametrize("wait", ["", "2s", "1m"])
+@pytest.mark.parametrize(
+    ("target", "late"),
+    [
+        (f"/v1/catalog/services?{PROD}", ServiceHealth),
+        (f"/v1/health/checks/web?{RACK}", ListChecks),
+        (f"/v1/health/checks/web?{RACK}", ListNodes),
+    ],
+)
+async def test_cached_response_never_has_an_index_that_a_late_view_lacks(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str, late: type, wait: str
+) -> None:
+    def publish_late(self: Subscriptions, key: Any, shared: Any, view: Any) -> None:
+        if is_late := isinstance(key.query, late):
+            shared.freshness = copy.copy(shared.freshness)  # no server confirms a view that is behind
+        asyncio.get_running_loop().call_later(8 * is_late, publish, self, key, shared, view)
+
+    publish = Subscriptions._publish
+    await register_web(consul, "0", "test")
+    before = await consul.get(f"{target}&cached")
+    monkeypatch.setattr(Subscriptions, "_publish", publish_late)
+    await register_web(consul, "1", "prod")
+    expected = await consul.get(target)
+    monkeypatch.setattr(Caller, "ask", lambda *_: asyncio.Future())
+    response = await consul.get(f"{target}&cached" + (f"&index={before.index}&wait={wait}" if wait else ""))
+    if wait != "1m":
+        assert response.index == before.index
+        response = await asyncio.wait_for(consul.get(f"{target}&cached&index={response.index}"), 20)
+    assert (response.index, response.json) == (expected.index, expected.json)
+
+
+@pytest.mark.parametrize(("token", "outage_s"), [("", 0), ("", 30), ("root", 30)])
+@pytest.mark.parametrize("target", ["/v1/health/node/here?", *SEVERAL_VIEWS[1:]])
+async def test_cached_request_survives_an_outage_after_a_change_that_calls_for_another_view(
+    consul: ConsulApi, target: str, token: str, outage_s: float
+) -> None:
+    if token:
+        await consul.cluster.apply(AclBootstrap(token, secret_hash(token)))
+    assert (await consul.get(target := f"{target}cached&token={token}")).status == 200
+    consul.cluster.register("new")
+    await consul.cluster.apply(SetServerStatus(consul.cluster.server.id, "critical"))
+    await consul.cluster.disconnect()
+    await asyncio.sleep(outage_s)
+    assert (await consul.get(target)).status == 200

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,15 @@ from coordd.errors import InvalidError, NoPathError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
 from coordd.messages.client import PROTOCOL_VERSION, Error, ReplyBody, Request, Servers, ServersRequest
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
-from coordd.messages.command import AclBootstrap, KvPut, NodeStatus, Register, ServiceDefinition, SetNodeStatus
+from coordd.messages.command import (
+    AclBootstrap,
+    AclPutToken,
+    KvPut,
+    NodeStatus,
+    Register,
+    ServiceDefinition,
+    SetNodeStatus,
+)
 from coordd.messages.datacenter import Datacenters, JoinDatacenter, ServerElsewhere
 from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance, encode_local_request
 from coordd.messages.mirror import FollowKeys
@@ -315,3 +324,26 @@ async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: 
     await dc2.apply(KvPut("a", b"1"))
     response = await asyncio.wait_for(consul.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
     assert response.body == b"1"
+
+
+@pytest.mark.parametrize("datacenter", ["dc1", "dc2"])
+@pytest.mark.parametrize("mode", ["", "stale", "cached", "index=1", "cached&index=1", "filter=Node.Node+matches+far"])
+async def test_callers_that_differ_only_in_their_token_share_no_plan_or_result(
+    consul: ConsulApi, dc2: UnitCluster, datacenter: str, mode: str
+) -> None:
+    async def sees_web(token: str) -> bool:
+        headers = {"X-Consul-Token": token} if token else {}
+        return bool((await consul.get(f"/v1/health/service/web?dc={datacenter}&{mode}", **headers)).json)
+
+    consul.cluster.register("web", node="far")
+    for cluster in (consul.cluster, dc2):
+        cluster.state.done(AclBootstrap("root", secret_hash("root")))
+        cluster.state.done(AclPutToken("other", secret_hash("other"), ()))
+    consul.application._default_token = lambda: "root"
+    allowed = {"root": True, "other": False, "": datacenter == "dc1"}
+    for first, second in itertools.permutations(allowed, 2):
+        tokens = first, first, second, second
+        expected = [allowed[token] for token in tokens]
+        assert [await sees_web(token) for token in tokens] == expected
+        assert await asyncio.gather(*map(sees_web, tokens)) == expected
+        await asyncio.sleep(1.5)

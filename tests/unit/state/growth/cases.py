@@ -165,6 +165,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     q.ServiceHealth("service-7", prepared="query-7"),
     q.ListChecks(),
     q.ListChecks("node-7"),
+    q.ListChecks("node-7", servers=True),
     q.ListChecks("node-7", after=""),
     q.ListChecks("node-7", "common"),
     q.ListChecks(service="service-7"),
