@@ -49,6 +49,7 @@ from coordd_agent.consul.parameters import CacheControl, read_options
 from coordd_agent.consul.rendering import Keep, Rendering
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import CachedPlan, Plan, Plans, Shown
+from coordd_agent.consul.services.server_service import covers_all_inputs
 from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
@@ -436,8 +437,9 @@ class Application:
             write = partial(self._respond, endpoint, _render_read, outcome, request, keep, result, reading=True)
             return await self._plans.written_in_thread(about, result, write, caller)
         show = partial(self._show, endpoint, outcome, request, keep)
+        is_shared = not incoming.head_memory and (not judged or covers_all_inputs(caller, outcome.query, result.value))
         # The age of an outdated view is in the reply, and differs for each request.
-        if not (judged or incoming.head_memory) and (not result.age_ms if caller.cache else options.index):
+        if is_shared and (not result.age_ms if caller.cache else options.index):
             about = (_reply_key(request), *caller.cache_headers().items())
             answer = self._plans.written(about, result, show)
             if caller.cache and caller.cache.is_fresh_hit and not options.index:

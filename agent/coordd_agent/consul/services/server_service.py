@@ -12,6 +12,7 @@ from coordd.services.server_instances import SERVERS, is_status_check, look_up, 
 from coordd.types import server_name
 from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.cluster_client import suppress_transient
+from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Read, Request
 from coordd_agent.consul.schemas import Check
 from coordd_agent.requests.agent_info import AboutAgent
@@ -44,6 +45,11 @@ async def read_checks(
         return Read(query, lambda result: show(result.checks), filter="check", is_partial=_may_lack_servers)
     of_servers = await failing_checks(request, query)
     return Read(query, lambda result: show((*result.checks, *of_servers)), filter="check")
+
+
+def covers_all_inputs(caller: Caller, query: Query, value: object) -> bool:
+    """Return whether a response depends on this check list alone, although the request has read the statuses too."""
+    return isinstance(value, Checks) and value.servers_passing and caller.inputs.keys() == {query, GetServerStatuses()}
 
 
 def _may_list_servers(query: ListChecks) -> bool:

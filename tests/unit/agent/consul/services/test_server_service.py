@@ -72,6 +72,13 @@ async def test_blocking_query_wakes_before_the_agents_list_follows(consul: Consu
     assert "critical" in str(after.json)
 
 
+async def test_repeated_cached_check_list_follows_the_servers_status(consul: ConsulApi) -> None:
+    for status in ("passing", "critical", "warning", "passing"):
+        await consul.cluster.apply(SetServerStatus(consul.cluster.server.id, status))
+        for _ in range(3):
+            assert (await consul.get("/v1/health/node/here?cached")).json[-1]["Status"] == status
+
+
 async def test_service_list_filters_the_servers_by_node_meta(consul: ConsulApi) -> None:
     consul.cluster.state.done(Register("here", "10.0.0.1", meta={"rack": "r1"}))
     assert (await consul.get("/v1/catalog/services?node-meta=rack:r1")).json == {"consul": []}
