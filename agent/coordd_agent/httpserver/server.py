@@ -1,7 +1,7 @@
 """The HTTP server: accepts connections, limits their number and enforces their timeouts.
 
-At a limit, a new connection replaces an idle one from the pool of a `coordd.client`, if there is one.
-Otherwise it replaces one with a background query, such as the session watch of `coordctl lock`.
+At a limit, a new connection replaces one that does not answer PINGs, or else an idle one from the pool
+of a `coordd.client`, or else one with a background query, such as the session watch of `coordctl lock`.
 
 Up to 64 connections over the limits are accepted (`crowded`). They serve only management tokens, so
 that an operator can still diagnose an overload, and existing locks (`consul/reserve.py`).
@@ -24,7 +24,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from coordd.client.connections.http_base import RESERVE_HEADER
 from coordd.errors import InUseError
@@ -70,6 +70,21 @@ class Counted(Protocol):
     def expire(self) -> None: ...
 
     def abort(self) -> None: ...
+
+
+@runtime_checkable
+class _Pinged(Counted, Protocol):
+    """An HTTP/2 connection. Its class can't be imported without the dependencies of etcd's API."""
+
+    def is_silent(self) -> bool: ...
+
+    def evict(self, reply: Reply) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+_Candidates = dict[str, dict[Counted, Callable[[Reply], bool]]]
+"""Connections by host, each with its method `evict`."""
 
 
 class _Limit(NamedTuple):
@@ -230,10 +245,12 @@ class HttpServer:
         """Ordered, so that a simulated run closes them in the same order each time."""
         self._crowded: set[Counted] = set()
         """The surplus connections. They are in `_connections` too."""
-        self._pooled: dict[str, dict[Connection, None]] = {}
+        self._pooled: _Candidates = {}
         """The candidates for eviction by address, least recently used first. Some may be busy again."""
-        self._background: dict[str, dict[Connection, None]] = {}
+        self._background: _Candidates = {}
         """The same for connections with a background query, which are evicted only if none is idle."""
+        self._silent: _Candidates = {}
+        """The same for connections with an unanswered PING, which are evicted first."""
         self._counts = counts or ConnectionCounts()
         self._descriptors = descriptors_for_connections()
         self._retry: asyncio.TimerHandle | None = None
@@ -311,28 +328,30 @@ class HttpServer:
         servers = (
             server for server in _LISTENERS if server._counts is self._counts or limit.name == "file_descriptors"
         )
-        return any(server._evict(address if limit.name == "connections_per_address" else None) for server in servers)
+        host = address if limit.name == "connections_per_address" else None
+        return any(server._evict(host) for server in sorted(servers, key=lambda server: not server._silent))
 
     def _evict(self, address: str | None) -> bool:
-        """Close an idle pooled or a background connection of this address, or of any. Return whether there was one."""
-        for by_address in (self._pooled, self._background):
+        """Close a silent, idle or background connection of this address, or of any. Return whether there was one."""
+        for by_address in (self._silent, self._pooled, self._background):
             while candidates := by_address.get(address or next(iter(by_address), "")):
-                self._remove_candidate(connection := next(iter(candidates)))
-                if connection.evict(plain(429, _TOO_MANY)):
+                connection, evict = next(iter(candidates.items()))
+                self._remove_candidate(connection)
+                if evict(plain(429, _TOO_MANY)):
                     self._unregister(connection)
                     return True
         return False
 
-    def _add_candidate(self, by_address: dict[str, dict[Connection, None]], connection: Connection) -> None:
+    def _add_candidate(self, by_address: _Candidates, connection: Connection | _Pinged) -> None:
         if connection in self._crowded:
             connection.close()  # the reserve for management tokens is not for idle connections
         elif connection in self._connections:
             self._remove_candidate(connection)
-            by_address.setdefault(host_of(connection.address), {})[connection] = None
+            by_address.setdefault(host_of(connection.address), {})[connection] = connection.evict
 
-    def _remove_candidate(self, connection: Connection) -> None:
+    def _remove_candidate(self, connection: Counted) -> None:
         host = host_of(connection.address)
-        for by_address in (self._pooled, self._background):
+        for by_address in (self._silent, self._pooled, self._background):
             if (candidates := by_address.get(host)) is not None:
                 candidates.pop(connection, None)
                 if not candidates:
@@ -374,8 +393,7 @@ class HttpServer:
         if connection not in self._connections:
             return
         del self._connections[connection]
-        if isinstance(connection, Connection):
-            self._remove_candidate(connection)
+        self._remove_candidate(connection)
         if connection in self._crowded:
             self._crowded.discard(connection)
         else:
@@ -388,6 +406,8 @@ class HttpServer:
         for connection in [candidate for candidate in self._connections if candidate.deadline < now]:
             try:
                 connection.expire()
+                if isinstance(connection, _Pinged) and connection.is_silent():
+                    self._add_candidate(self._silent, connection)
             except Exception as error:
                 to_client_error(error)  # logs it
                 self._unregister(connection)

@@ -77,7 +77,10 @@ WRITE_S = 60.0
 """A client that is too slow to read its replies is disconnected after this time."""
 KEEPALIVE_S = 20.0
 """Keepalive interval of a connection with streams. A client that was silent for one interval gets a
-PING."""
+PING, which also keeps idle watches open through proxies."""
+_PING_TIMEOUT_S = 15 * 60.0
+"""Time for the reply to a PING, about as long as Linux retransmits. A client that is disconnected during
+a network outage may never notice, and then waits for its watches forever."""
 
 _DATA, _HEADERS, _PRIORITY_FRAME, _RESET, _SETTINGS, _PUSH, _PING, _GOAWAY, _WINDOW, _CONTINUATION = range(10)
 _ACK = 0x1
@@ -140,7 +143,7 @@ class Http2(asyncio.Protocol):
         processed."""
         self._closed = False
         self._received_at = self._pinged_at = 0.0
-        """When data was last received, and when the last PING was sent."""
+        """When data was last received, and when the last period of silence got its first PING."""
         self._received = 0
         self._out: list[bytes] = []
         """Frames that are written together at the end of this loop iteration. One system call per
@@ -574,7 +577,7 @@ class Http2(asyncio.Protocol):
             self.close()
         elif self._is_paused:  # whatever the client has sent is still unread
             self.deadline = time.monotonic() + KEEPALIVE_S
-        elif self._pinged_at > self._received_at:
+        elif self._is_ping_overdue(_PING_TIMEOUT_S):
             self.abort()
         else:
             self._check_timeouts(time.monotonic())
@@ -585,10 +588,24 @@ class Http2(asyncio.Protocol):
         for stream in [stream for stream in waiting if stream.has_timed_out(now, WRITE_S)]:
             self._reset(stream, CANCEL)
         if now - self._received_at >= KEEPALIVE_S:
-            self._pinged_at = now
+            if self._pinged_at <= self._received_at:
+                self._pinged_at = now
             self.write(frame(_PING, 0, 0, bytes(8)))
         self.deadline = now + KEEPALIVE_S
         self._reset_idle_deadline()
+
+    def _is_ping_overdue(self, timeout_s: float) -> bool:
+        return self._received_at < self._pinged_at <= time.monotonic() - timeout_s
+
+    def is_silent(self) -> bool:
+        """Return whether a PING has been unanswered for a whole keepalive interval."""
+        return self._is_ping_overdue(KEEPALIVE_S)
+
+    def evict(self, reply: Reply) -> bool:
+        """Abort the connection if it is still silent, and return whether it was."""
+        if is_silent := self.is_silent():
+            self.abort()
+        return is_silent
 
     def refuse(self, reply: Reply) -> None:
         self.crowded = reply

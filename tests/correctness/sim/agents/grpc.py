@@ -14,7 +14,8 @@ from coordd_agent.etcd.connection.http2 import PREFACE
 from coordd_agent.etcd.connection.stream import END_HEADERS, END_STREAM, MAX_WINDOW, frame
 from tests.correctness.sim.agents.sockets import Listener
 
-_DATA, _HEADERS, _RESET, _SETTINGS, _WINDOW_UPDATE = 0, 1, 3, 4, 8
+_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
+_ACK = 1
 _INITIAL_WINDOW_SIZE = b"\x00\x04"
 _MAX_FRAME_BYTES = 16_384
 _GREETING = (
@@ -75,6 +76,8 @@ class Call:
             kind, payload = await self._next_frame()
             if kind == _DATA:
                 self._messages += payload
+            elif kind == _PING:
+                self._stream.write(frame(_PING, _ACK, 0, payload))
             elif kind == _RESET:
                 raise ConnectionResetError
             elif kind == _HEADERS and "grpc-status" in (headers := dict(self._decoder.decode(payload))):

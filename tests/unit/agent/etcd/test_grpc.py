@@ -250,9 +250,13 @@ async def test_silent_client_is_pinged_and_then_disconnected(client: GrpcClient)
     client.server.expire()
     assert not client.closed
     client.server._received_at -= KEEPALIVE_S
+    client.server._pinged_at -= KEEPALIVE_S
     client.server.expire()
-    client.server.expire()
-    assert client.closed
+    for elapsed_s, is_closed in ((60, False), (12 * 60, False), (2 * 60 + 1, True)):
+        client.server._received_at -= elapsed_s
+        client.server._pinged_at -= elapsed_s
+        client.server.expire()
+        assert client.closed == is_closed
 
 
 async def test_window_updates_flush_streams_once_per_read(client: GrpcClient) -> None:
