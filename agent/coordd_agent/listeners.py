@@ -146,7 +146,7 @@ class Listeners:
             rates,
         )
         parts.metrics.is_etcd_ready = api.is_ready
-        parts.start(api.enable_history(parts.is_enrolling))
+        parts.start(api.keep_history_enabled(parts.is_enrolling))
         browsers = self._browsers(parts.host, self._certificates if self._etcd_tls else None)
         return api.server(listener, self._http, browsers, self._etcd_tls, memory)
 

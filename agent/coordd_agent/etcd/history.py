@@ -1,4 +1,5 @@
-"""Enables the watch history when the agent starts. Without it, the cluster refuses etcd's key operations."""
+"""Enables the watch history when the agent starts, and in each new cluster. Without it, the cluster
+refuses etcd's key operations."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,6 +13,32 @@ from coordd_agent.etcd.caller import REQUEST_S, Backend
 
 _MIN_RETRY_S, _MAX_RETRY_S = 0.05, 2.0
 _POLL_S = 0.5
+
+
+async def enable_in_each_cluster(
+    cluster: Backend, is_enrolling: Callable[[], bool], cluster_id: Callable[[], str]
+) -> None:
+    """Run `enable_history` now, and whenever `cluster_id` changes. That id is "" until it is known."""
+    while True:
+        prepared_id = cluster_id()
+        await enable_history(cluster, is_enrolling)
+        while (prepared_id := prepared_id or cluster_id()) == cluster_id():  # noqa: ASYNC110  the client has no callback
+            await asyncio.sleep(_POLL_S)
+        cluster.health.is_starting = True
+        cluster.prepared.clear()
+        if cluster.id:
+            cluster.start_refresh()
+
+
+async def is_replaced(cluster: Backend, cluster_id: str) -> bool:
+    """Return whether a new cluster has replaced `cluster_id`. If so, first let `enable_in_each_cluster`
+    notice it, so that the client's next request waits for the history and does not fail."""
+    with suppress(CoorddError):
+        await cluster.refresh(now=True)
+    if not cluster_id or cluster.id in ("", cluster_id):
+        return False
+    await asyncio.sleep(_POLL_S)
+    return True
 
 
 async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> None:

@@ -39,6 +39,8 @@ class Event(NamedTuple):
     revision: Index
     encoded: bytes
     """The event, encoded once for all clients as part of a `WatchResponse`."""
+    lock_key: str = ""
+    """The event's key if it is `NAME/.lock`."""
 
 
 class Page(NamedTuple):
@@ -150,4 +152,22 @@ def encode_event(event: KvEvent) -> Event:
     if event.previous is not None:
         fields["prev_kv"] = key_value(event.previous)
     response = wire.WatchResponse(events=[fields])
-    return Event(_DELETE if event.deleted else _PUT, event.revision, response.SerializeToString())
+    lock_key = event.pair.key if event.pair.key.endswith("/.lock") else ""
+    return Event(_DELETE if event.deleted else _PUT, event.revision, response.SerializeToString(), lock_key)
+
+
+def without_transient_puts(events: list[Event]) -> list[Event]:
+    """Omit each put of a lock's key that the same revision deletes afterwards, as a release does. etcd
+    never sends such a pair, and Go's `Observe` would take the put for a leader that never resigns."""
+    deleted_at = {
+        (event.revision, event.lock_key): place
+        for place, event in enumerate(events)
+        if event.lock_key and event.type == _DELETE
+    }
+    if not deleted_at:
+        return events
+    return [
+        event
+        for place, event in enumerate(events)
+        if event.type == _DELETE or place > deleted_at.get((event.revision, event.lock_key), -1)
+    ]

@@ -32,6 +32,7 @@ from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import UNAUTHENTICATED, EtcdError, ReconnectError
+from coordd_agent.etcd.history import is_replaced
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event
 from coordd_agent.etcd.watch_delivery import Timeline, Watch
@@ -184,6 +185,13 @@ class WatchStream:
         an error. It does report a compaction, and the refusal of a watch that it resumes on a new
         stream. A new stream also makes clients log in again.
         """
+        cluster, timeline = self.caller.cluster, watch.timeline
+        if (
+            isinstance(error, HistoryOffError)
+            and not timeline.group
+            and await is_replaced(cluster, timeline.cluster_id)
+        ):
+            error = CompactedError("the keys are in another cluster now", str(cluster.revision or 1))
         if isinstance(error, CompactedError):
             await self.close(watch, compact_revision=int(error.hint or 0))
             return

@@ -32,7 +32,7 @@ from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.event_buffers import EventReader
-from coordd_agent.etcd.pages import Event, Page
+from coordd_agent.etcd.pages import Event, Page, without_transient_puts
 from coordd_agent.future import Future
 from coordd_agent.keys.pacer import Pacer
 
@@ -286,6 +286,8 @@ class Watch:
                 timeline.lifted.then(lambda _: stream.pacer.wake((self._step,)))
                 return False
             events, pending[:count] = pending[:count], ()
+            if count > 1:
+                events = without_transient_puts(events)
             if revision > timeline.sent:
                 timeline.sent = revision
             if not (cluster := stream.caller.cluster).is_fresh:

@@ -52,6 +52,7 @@ class Api:
         rates: RateLimiter,
     ) -> None:
         """`address` returns this host's advertised address."""
+        self._cluster_id = lambda: client.foreign_cluster_id or client.cluster_id
         self._cluster = Backend(
             requests.queued(),
             authorizers,
@@ -97,6 +98,9 @@ class Api:
 
     async def enable_history(self, is_enrolling: Callable[[], bool]) -> None:
         await history.enable_history(self._cluster, is_enrolling)
+
+    async def keep_history_enabled(self, is_enrolling: Callable[[], bool]) -> None:
+        await history.enable_in_each_cluster(self._cluster, is_enrolling, self._cluster_id)
 
     def is_ready(self) -> bool:
         """Return whether the cluster has been prepared for etcd's clients."""

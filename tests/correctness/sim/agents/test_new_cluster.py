@@ -12,6 +12,7 @@ from coordd.messages.acl import AclConfigure
 from coordd.messages.client import Body, Keepalive, Read, ServersRequest
 from coordd.messages.codec import decode_request
 from coordd.messages.query import ResolveToken
+from coordd_agent.etcd.connection import wire
 from coordd_agent.settings import ServerEntry
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -195,3 +196,16 @@ async def test_cluster_may_turn_its_access_control_off(cluster: SimulatedCluster
     await assert_follows(cluster, host)
     await cluster.bootstrap()
     await assert_follows(cluster, host)
+
+
+async def test_etcd_api_recovers_in_each_new_cluster(cluster: SimulatedCluster) -> None:
+    host = await cluster.start_agent("h1")
+    for _ in range(2):
+        with host.grpc("etcdserverpb.Watch/Watch") as call:
+            call.send(wire.WatchRequest(create_request={"key": b"a"}).SerializeToString())
+            assert not wire.WatchResponse.FromString(await call.receive()).canceled
+            await cluster.bootstrap()
+            response = wire.WatchResponse.FromString(await asyncio.wait_for(call.receive(), 60))
+        await host.etcd("etcdserverpb.KV/Put", key=b"a")
+        assert (response.canceled, response.cancel_reason) == (True, "")
+        assert response.compact_revision
