@@ -41,7 +41,14 @@ from coordd.state import views
 from coordd.state.datacenters.read_only import require_own, require_own_range
 from coordd.state.keys import kv
 from coordd.state.keys.mvcc import position
-from coordd.state.keys.mvcc_reads import PAIR_BYTES, ResponseBudget, check_revision, read_range
+from coordd.state.keys.mvcc_reads import (
+    PAIR_BYTES,
+    ResponseBudget,
+    check_revision,
+    later_events,
+    read_range,
+    scans_earlier_events,
+)
 from coordd.state.keys.ranges import keys_within, narrow_events, sort_key, sort_range
 from coordd.state.keys.schema import KvRow
 from coordd.state.locks import locks
@@ -106,9 +113,9 @@ def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> Kv
 def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
     before = position(rows).revision
     if type(operation) is Choice:
-        _check_transaction(rows, operation)
+        _check_transaction(rows, operation, for_query=not index)
     elif _compares_values(operation):
-        _check_work(rows, operation, parts(operation))
+        _check_work(rows, operation, parts(operation), for_query=not index)
     step = _resolved(rows, operation)
     leaves = _leaves(step)
     _require_possible(rows, leaves)
@@ -150,18 +157,21 @@ def checked_parts(
     return all_parts
 
 
-def _check_transaction(rows: Rows, choice: Choice) -> None:
+def _check_transaction(rows: Rows, choice: Choice, *, for_query: bool) -> None:
     """Raises: Refused if a transaction is too large or too deep, could change a key twice, or
     would take too much work."""
     max_depth = limits.ETCD_TRANSACTION.depth if rows.feature_level >= levels.ETCD_LIMITS else _MAX_DEPTH_BELOW_11
     all_parts = checked_parts(choice, max_depth)
     if len([part for part in all_parts if type(part) not in _READING]) > 1:
         _changed(rows, choice)
-    _check_work(rows, choice, all_parts)
+    _check_work(rows, choice, all_parts, for_query=for_query)
 
 
-def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange | Put | DeleteRange | Compare]) -> None:
-    """Raises: Refused if the ranges are too large, whichever branch will be taken."""
+def _check_work(
+    rows: Rows, operation: Operation, all_parts: Iterable[ReadRange | Put | DeleteRange | Compare], *, for_query: bool
+) -> None:
+    """Raises: Refused if the ranges are too large, whichever branch will be taken. A command always
+    counts the events before a range's revision, because servers of all versions must agree on its result."""
     keys, size, passed = _MAX_SCANNED, _MAX_COMPARED_BYTES, _MAX_PASSED_BYTES
     for part in all_parts:
         if type(part) is Put:
@@ -173,7 +183,12 @@ def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange 
             continue
         within = keys_within(rows, part.key, part.end, rows.kv)
         for table in tables:
-            where, bounds, _ = within if table == "kv" else narrow_events(within, part.key, part.end)
+            if table == "kv":
+                where, bounds, _ = within
+            elif for_query and type(part) is ReadRange and not scans_earlier_events(rows, part):
+                where, bounds, _ = later_events(rows, part)
+            else:
+                where, bounds, _ = narrow_events(within, part.key, part.end)
             sql = f"SELECT count(*), total(size) FROM (SELECT length(value) AS size FROM {table} WHERE {where} LIMIT ?)"  # noqa: S608
             ((count, value_bytes),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
             keys -= count if part.end is not None or table != "kv" else 0

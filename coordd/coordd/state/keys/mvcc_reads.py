@@ -174,7 +174,7 @@ def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
     where, values, _ = keys_within(rows, read.key, read.end, rows.kv)
     count = rows.kv.scalar("count(*)", f"WHERE {where}", values)
     if is_past:
-        where, values, _ = _later_events(rows, read)
+        where, values, _ = later_events(rows, read)
         count += rows.key_events.scalar("sum((deleted > 0) - (create_index = 0))", f"WHERE {where}", values)
     return count
 
@@ -215,7 +215,7 @@ def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
     if read.lease:
         present, later = _keys_of_lease(rows, read, is_past)
     elif is_past:
-        present, later = keys_by_index(rows, read.key, read.end), _later_events(rows, read)
+        present, later = keys_by_index(rows, read.key, read.end), later_events(rows, read)
     else:
         present, later = keys_within(rows, read.key, read.end, rows.kv), None
     if later is None:
@@ -225,6 +225,15 @@ def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
         _Source("kv", f"{present.where} AND modify_index <= ?", (*present.values, read.revision), present.order),
         _Source("key_events", f"{later.where} AND {existed}", (*later.values, read.revision), later.order),
     )
+
+
+def attached_keys(rows: Rows, lease: str, revision: Index) -> Iterator[str]:
+    """Yield all keys that a lease had at a revision, or has now for 0, in any order."""
+    is_past = 0 < revision < position(rows).revision
+    for table, where, values, _ in _sources(rows, ReadRange("", "", revision, lease=lease), is_past):
+        for (key,) in rows.look(f"SELECT key FROM {table} WHERE {where}", values):  # noqa: S608
+            rows.meter.spend(1)
+            yield key
 
 
 def _keys_of_lease(rows: Rows, read: ReadRange, is_past: bool) -> tuple[Keys, Keys | None]:
@@ -244,12 +253,19 @@ def _keys_of_lease(rows: Rows, read: ReadRange, is_past: bool) -> tuple[Keys, Ke
     return of_lease(present if is_text else keys_within(rows, read.key, read.end)), later
 
 
-def _later_events(rows: Rows, read: ReadRange) -> Keys:
+def scans_earlier_events(rows: Rows, read: ReadRange) -> bool:
+    """Return whether `later_events` has to scan the range's earlier events too."""
+    return read.end is not None and bool(
+        rows.look("SELECT 1 FROM key_events WHERE revision > ? LIMIT 1 OFFSET ?", (read.revision, _FEW_EVENTS))
+    )
+
+
+def later_events(rows: Rows, read: ReadRange) -> Keys:
     """Return SQL for the events of the range after the revision of `read`."""
     if read.end is None:
         where, values, order = events_of_key(read.key)
         return Keys(f"{where} AND revision > ?", (*values, read.revision), order)
-    if rows.look("SELECT 1 FROM key_events WHERE revision > ? LIMIT 1 OFFSET ?", (read.revision, _FEW_EVENTS)):
+    if scans_earlier_events(rows, read):
         where, values, order = events_by_index(rows, read.key, read.end)
         return Keys(f"{where} AND +revision > ?", (*values, read.revision), order)
     # With an index by key, SQLite would read the whole history of these keys.

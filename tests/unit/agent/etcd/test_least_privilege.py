@@ -11,10 +11,15 @@ from unittest.mock import patch
 
 import pytest
 
+from coordd.errors import DeniedError
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
+from coordd.messages.keyspace import ReadRange
+from coordd.state.keys import mvcc_reads
 from coordd_agent.etcd import passwords
+from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import NO_USER, UNIMPLEMENTED, EtcdError
+from coordd_agent.etcd.keys import session_of
 from tests.unit.access.etcd_api import KEY, fields_of, populated
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
@@ -57,7 +62,7 @@ CASES = (
     Case("Lease/LeaseRevoke", "session:read", {"ID": OWN_LEASE}),
     Case("Lease/LeaseTimeToLive", "session:read", {"ID": OWN_LEASE}),
     Case("Lease/LeaseTimeToLive", "session:read", {"ID": OTHER_LEASE}),
-    Case("Lease/LeaseTimeToLive", "session:read *key:read"),
+    Case("Lease/LeaseTimeToLive", "session:read key:read"),
     Case("Lease/LeaseLeases", "session:read", filtered={"session:read": ""}),
     Case("Lock/Lock", "key:write", {"name": b"other/l", "lease": OWN_LEASE}),
     Case("Lock/Lock", "key:write session:write"),
@@ -197,3 +202,20 @@ async def test_lease_is_reported_as_expired_only_after_it_has_expired(
     assert not (await etcd.call("LeaseLeases", "root")).leases
     for lease in (OWN_LEASE, OTHER_LEASE, 0):
         assert await answer(etcd, method, token, {"ID": lease}) == await answer(etcd, method, "root", {"ID": lease})
+
+
+async def test_keys_of_a_lease_are_denied_if_any_is_hidden(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mvcc_reads, "_RESPONSE_BYTES", 300)  # one key per page
+    etcd, fields = await with_token(cluster), {"ID": OTHER_LEASE, "keys": True}
+    revision = (await etcd.call("Put", "root", key=b"secret", lease=OTHER_LEASE)).header.revision
+    assert "secret" in await answer(etcd, "LeaseTimeToLive", "root", fields)
+    assert await answer(etcd, "LeaseTimeToLive", "app", fields) == DENIED
+    await etcd.call("DeleteRange", "root", key=b"secret")
+    assert (await etcd.call("LeaseTimeToLive", "app", **fields)).keys == [b"other/a", b"other/e/7"]
+    for start in ("s", "t"):  # the bounds must not reveal the key's name
+        read = ReadRange(start, "", revision, keys_only=True, lease=session_of(OTHER_LEASE))
+        with pytest.raises(DeniedError) as raised:
+            await Caller(etcd.backend, "app").read_kv(read)
+        assert "secret" not in str(raised.value)

@@ -501,6 +501,15 @@ def test_ranges_of_a_transaction_are_bounded_together(mvcc: StateHarness, monkey
         assert "one by one" in mvcc.failed(k.KvChange(refused))
     assert error_code(lambda: read(mvcc, k.Choice((), (whole, whole)))) == "invalid"
     assert isinstance(read(mvcc, whole), k.Range)
+    assert error_code(lambda: read(mvcc, k.Choice((), (old, old, old)))) == "invalid"
+    for end in (None, "b"):  # only a command counts the events before its revision
+        change(mvcc, k.Put("a", b"3"))
+        recent = k.Choice((), 3 * (k.ReadRange("a", end, revision=mvcc.index),))
+        change(mvcc, k.Put("a", b"4"))
+        assert isinstance(read(mvcc, recent), k.TxnResult)
+        assert "one by one" in mvcc.failed(k.KvChange(recent))
+    monkeypatch.setattr(mvcc_reads, "_FEW_EVENTS", 0)  # the range now has to scan those events
+    assert error_code(lambda: read(mvcc, recent)) == "invalid"
 
 
 def test_work_of_an_operation_is_bounded_by_the_size_of_values(
