@@ -37,7 +37,7 @@ from coordd.state.datacenters import mirror
 from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import NOT_PASSING, OWNER
-from coordd.state.keys import etcd_operations, intents, kv, mvcc, transactions
+from coordd.state.keys import etcd_operations, intents, kv, lease_keys, mvcc, transactions
 from coordd.state.keys.versions import history as version_history
 from coordd.state.keys.versions import prefixes as versioned_prefixes
 from coordd.state.keys.versions.store import TOPIC as VERSIONS
@@ -497,7 +497,7 @@ _KINDS: dict[type, _Kind] = {
         lambda query: (Permission("key", query.prefix, "read", prefix=True),),
     ),
     KvRead: _Kind(
-        etcd_operations.read, lambda query: etcd_operations.topics(query.operation), whole, permissions.key_operation
+        lease_keys.read, lambda query: etcd_operations.topics(query.operation), lease_keys.scope, lease_keys.needs
     ),
     ListKvEvents: _Kind(
         events_or_delta,
