@@ -73,6 +73,8 @@ class NodeCatalog(Wire, frozen=True, tag="qo"):
     """Return one node with its services and checks. Result: Catalog with one entry or none."""
 
     node: str
+    after: str | None = None
+    """As in `KvList`. Each page repeats the node. Servers up to 0.7 ignore this."""
 
 
 class ListServices(Wire, frozen=True, tag="qs"):

@@ -255,6 +255,7 @@ class Nodes(Wire, frozen=True, tag="rn"):
 
 class Catalog(Wire, frozen=True, tag="rc"):
     entries: tuple[CatalogEntry, ...]
+    next: str = ""
 
 
 class ServiceNames(Wire, frozen=True, tag="rs"):

@@ -143,16 +143,18 @@ def _node_catalog(rows: Rows, query: q.NodeCatalog, authorizer: Authorizer, acce
     if not visible.sees_all(authorizer, "service"):
         own_services = visible.among("node, id", visible.instances(authorizer, node.node))
         own_checks = visible.checks(authorizer, node.node)
-    tail = "WHERE {} AND +node = ? ORDER BY id"  # before feature level 3 two nodes could differ only in case
-    services = rows.services.select(tail.format(own_services.text), (*own_services.values, node.node))
-    all_checks = rows.checks.select(tail.format(own_checks.text), (*own_checks.values, node.node))
-    checks = filter(_check_seen(rows, authorizer), all_checks)
-    entry = q.CatalogEntry(
-        views.node(rows, node),
-        tuple(views.service(rows, row) for row in services if authorizer.sees(row.node, row.name)),
-        tuple(views.check(rows, row, views.service_of(rows, row)) for row in checks),
+    where = "{} AND +node = ?"  # before feature level 3 two nodes could differ only in case
+    last_service, last_check = pages.entry_position(query.after or "")
+    service_rows = pages.of_node(
+        rows.services, where.format(own_services.text), (*own_services.values, node.node), last_service
     )
-    return q.Catalog((entry,))
+    check_rows = pages.of_node(rows.checks, where.format(own_checks.text), (*own_checks.values, node.node), last_check)
+    services = (views.service(rows, row) for row in service_rows if authorizer.sees(row.node, row.name))
+    seen = filter(_check_seen(rows, authorizer), check_rows)
+    checks = (views.check(rows, row, views.service_of(rows, row)) for row in seen)
+    if query.after is not None:
+        return pages.node_entry(views.node(rows, node), services, checks)
+    return q.Catalog((q.CatalogEntry(views.node(rows, node), tuple(services), tuple(checks)),))
 
 
 def _list_services(rows: Rows, query: q.ListServices, authorizer: Authorizer, accessor: str) -> q.QueryResult:
@@ -563,7 +565,7 @@ _KINDS: dict[type, _Kind] = {
     ListGroups: _Kind(groups.listed, _on("groups"), whole),
     ListIntents: _Kind(intents.listed, _on(intents.TOPIC), whole, INTERNAL),
     q.ReadPart: _Kind(intents.read_part, lambda query: transactions.topics(query.steps), whole, INTERNAL),
-    GetUsage: _Kind(_get_usage, lambda query: (("nodes",), ("services",), (KV_PREFIX, "")), whole, OPERATOR_READ),
+    GetUsage: _Kind(_get_usage, lambda query: (*_ALL_INSTANCES, (KV_PREFIX, "")), whole, OPERATOR_READ),
     GetAutopilot: _Kind(settings.autopilot, _on("settings"), whole, OPERATOR_READ),
     GetServerStatuses: _Kind(server_statuses.listed, _on(server_statuses.TOPIC), whole),
     q.ReadTransaction: _Kind(_read_transaction, lambda query: transactions.topics(query.steps), scopes.transaction),
