@@ -1,4 +1,4 @@
-"""Run the gateway of one server: `python -m coordd.gateway.main DESCRIPTOR CACHE_FILE`.
+"""Run a server's gateway: `python -m coordd.gateway.main DESCRIPTOR CACHE_FILE [LOG_FORMAT LOG_LEVEL]`.
 
 DESCRIPTOR is one end of a pipe to the server. The process exits when the server closes the other
 end or dies. CACHE_FILE belongs to `stale_cache.py`.
@@ -10,6 +10,7 @@ response fails only its own request. A write whose response is lost fails with `
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import socket
@@ -33,7 +34,10 @@ from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.query import KvList, ReadTransaction
 from coordd.messages.reasons import reply_of
+from coordd.processes.log_output import open_log
 from coordd.transport.pipe import Pipe, wait_for_hangup
+
+_log = logging.getLogger(__name__)
 
 _REPORT_S = 1.0
 _SAVE_S = 10.0
@@ -180,7 +184,7 @@ def _error(error: Exception) -> Error:
         return reply_of(error)
     if isinstance(error, CoorddError):
         return Error("error", str(error))
-    sys.stderr.write(f"gateway: {error!r}\n")
+    _log.error("gateway: %r", error)
     return Error(InternalError.code, "internal error of the gateway: see the server's log")
 
 
@@ -194,6 +198,7 @@ def main() -> None:
     os.nice(5)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("500", encoding="ascii")
+    open_log(*sys.argv[3:5] or ["text"])
     end = int(sys.argv[1])
     threading.Thread(target=_exit_with_server, args=(end,), daemon=True).start()
     asyncio.run(serve(socket.socket(fileno=end), Path(sys.argv[2])))

@@ -290,7 +290,7 @@ class Daemon:
             clock=clock,
             wall=time.time,
             open_state=self._open_state,
-            start_gateway=partial(start_process, settings.data_dir),
+            start_gateway=partial(start_process, settings.data_dir, settings.log_format, settings.log_level),
             watch=lambda thing, begins: (self._poller.register if begins else self._poller.unregister)(thing),
             delegated_acl=self._delegated_acl,
             on_event=self._on_event,

@@ -440,7 +440,7 @@ class GatewayProcess:
             (pending.waiter.then or partial(self._replies.send_to, pending.waiter))(body)  # type: ignore[arg-type]
 
 
-def start_process(directory: Path) -> tuple[Pipe, Process]:
+def start_process(directory: Path, log_format: str = "text", log_level: str = "info") -> tuple[Pipe, Process]:
     """Start the gateway, which exits when this process does. Raises: OSError."""
-    end, process = start_child("coordd.gateway.main", str(directory / "elsewhere.cache"))
+    end, process = start_child("coordd.gateway.main", str(directory / "elsewhere.cache"), log_format, log_level)
     return Pipe(end), process
