@@ -24,7 +24,7 @@ from coordd.messages.server_health import Problem
 from coordd.messages.usage import GetUsage, Usage
 from coordd.services.server_instances import CONSUL_VERSION, SERVERS
 from coordd.types import server_name
-from coordd_agent.consul import schemas
+from coordd_agent.consul import replies, schemas
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request
 from coordd_agent.consul.keys.kv import number
 from coordd_agent.httpserver.errors import HttpError
@@ -235,16 +235,17 @@ async def _show_state(request: Request) -> Answer[schemas.ServersState]:
 
 
 async def _usage(request: Request) -> Answer[schemas.UsageReport]:
-    result = await request.cluster.read(GetUsage())
+    result = await request.cluster.read_as_asked(GetUsage())
     usage = request_types.expect(result.value, Usage)
     is_registered = (await request.cluster.find(ServiceHealth(SERVERS), Health)).entries
     servers = 0 if is_registered else len(request.agent.servers)
+    proxies = sum(count for kind, count in usage.mesh_instances.items() if kind != "connect-native")
     counts: schemas.UsageOfDatacenter = {
         "Nodes": usage.nodes,
         "Services": usage.services + bool(servers),
         "ServiceInstances": usage.instances + servers,
         "ConnectServiceInstances": {kind: usage.mesh_instances.get(kind, 0) for kind in _MESH_KINDS},
-        "BillableServiceInstances": usage.instances - sum(usage.mesh_instances.values()),
+        "BillableServiceInstances": usage.instances - proxies,
     }
     return Answer(
         {
@@ -252,7 +253,8 @@ async def _usage(request: Request) -> Answer[schemas.UsageReport]:
             "Index": result.index,
             "LastContact": result.age_ms,
             "KnownLeader": result.known_leader,
-        }
+        },
+        headers=replies.query_meta_headers(result, request.cluster.options.consistency, request.token),
     )
 
 

@@ -1,5 +1,6 @@
 """The endpoints below /v1/operator, and /v1/snapshot."""
 
+import asyncio
 from urllib.parse import quote
 
 import pytest
@@ -92,6 +93,16 @@ async def test_usage_counts_nodes_services_and_instances(consul: ConsulApi) -> N
     usage = (await consul.get("/v1/operator/usage")).json["Usage"]["dc1"]
     assert (usage["Nodes"], usage["Services"], usage["ServiceInstances"]) == (1, 2, 3)
     assert usage["BillableServiceInstances"] == 2  # as in Consul, without the servers
+    index = (await consul.get("/v1/operator/usage")).index
+    waiting = asyncio.create_task(consul.get(f"/v1/operator/usage?index={index}"))
+    await asyncio.sleep(1)
+    await consul.put(
+        "/v1/catalog/register",
+        {"Node": "here", "Address": "10.0.0.1", "Service": {"Service": "web", "Connect": {"Native": True}}},
+    )
+    changed = await waiting
+    assert changed.index > index
+    assert changed.json["Usage"]["dc1"]["BillableServiceInstances"] == 3
 
 
 @for_each(
