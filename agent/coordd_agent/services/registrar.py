@@ -28,6 +28,7 @@ from coordd_agent.services.registrations import (
     LocalCheck,
     LocalService,
     Registrations,
+    describe_owner,
     from_bytes,
     only_withdraws,
     remove_service,
@@ -151,6 +152,7 @@ class Registrar:
             for file, error in errors.items():
                 log.error("%s: %s: %s", self._refusal, file, error)
             self.file_errors = errors
+            _warn_of_taken_check_ids(changed, known)
             return changed
 
         return change
@@ -191,6 +193,16 @@ def _warn_of_invalid_dns_names(registered: Registrations, before: Registrations)
             log.warning("%s", problem)
 
 
+def _warn_of_taken_check_ids(registered: Registrations, before: Registrations) -> None:
+    taken = [
+        (new.file, key, describe_owner(old))
+        for key, old in before.checks.items()
+        if not old.file and (new := registered.checks.get(key)) and new.service_id != old.service_id
+    ]
+    for file, key, owner in taken[:MAX_LINES]:
+        log.warning("%s takes check id %s from %s, which loses that check; use another id", file, key, owner)
+
+
 def _log_changes(registered: Registrations, before: Registrations) -> None:
     """Log registrations and deregistrations. Operators watch these lines in `/v1/agent/monitor`."""
     was = {key: service.definition for key, service in before.services.items()}
@@ -204,6 +216,9 @@ def _log_changes(registered: Registrations, before: Registrations) -> None:
     ended = [key for key in before.maintenance if key in was and key not in now and before.services[key].container]
     for key in ended[:MAX_LINES]:
         log.warning(_MAINTENANCE_ENDED, key)
+    resumed = [key for key in before.maintenance if key in now and key not in registered.maintenance]
+    for key in resumed[:MAX_LINES]:
+        log.info("maintenance of service %s ended", key)
 
 
 def _resolve(done: "asyncio.Future[None]", error: RequestError | None) -> None:

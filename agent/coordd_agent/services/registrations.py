@@ -261,10 +261,11 @@ def with_unique_ids(known: Registrations, service_id: str, specs: Iterable[Check
     for spec in specs:
         own = _qualified_id(spec.id, service_id)
         first, second = (known.checks[key].service_id if key in known.checks else None for key in (spec.id, own))
-        if first == service_id or (first is None and second != service_id):
+        was_renamed = second == service_id and known.checks[own].spec.is_renamed
+        if first == service_id or (first is None and not was_renamed):
             yield spec
         elif second in (None, service_id):
-            yield msgspec.structs.replace(spec, id=own)
+            yield msgspec.structs.replace(spec, id=own, is_renamed=True)
         else:
             raise ConflictError(f"check ids {spec.id} and {own} are in use by others")
 
@@ -275,19 +276,21 @@ def checks_with(known: Registrations, check_id: str) -> dict[str, LocalCheck]:
     exact = {check_id: known.checks[check_id]} if check_id in known.checks else {}
     prefix = _qualified_id(check_id, "")
     return exact | {
-        key: check
-        for key, check in known.checks.items()
-        if key.startswith(prefix) and key == prefix + check.service_id and not _has_default_id(known, check)
+        key: check for key, check in known.checks.items() if check.spec.is_renamed and key == prefix + check.service_id
     }
 
 
-def _has_default_id(known: Registrations, check: LocalCheck) -> bool:
-    """Return whether a file, container or holder gave the check the id `service:ID`. In a request,
-    that id may also be the qualified form of the id `service`."""
-    key, service = check.spec.id, known.services.get(check.service_id)
-    if service is None or key != holder_check(check.service_id):
-        return False
-    return bool(check.file or service.holders) or key in service.container_checks
+def _with_inferred_rename(check: LocalCheck, service: ServiceWithChecks | None, ids: Collection[str]) -> LocalCheck:
+    """Infer `is_renamed` from the id, for compatibility with the files of releases up to 0.7."""
+    key = check.spec.id
+    if not key.endswith(_qualified_id("", check.service_id)):
+        return check
+    if service and key in service.container_checks:
+        return check
+    is_default = (service and service.holders) or not (check.spec.ttl_ms or "service" in ids)
+    if key == holder_check(check.service_id) and is_default:
+        return check
+    return msgspec.structs.replace(check, spec=msgspec.structs.replace(check.spec, is_renamed=True))
 
 
 def _qualified_id(check_id: str, service_id: str) -> str:
@@ -545,6 +548,8 @@ class _Saved(msgspec.Struct, frozen=True):
     """Checks of the host itself, and checks that were added to services of files."""
     maintenance: dict[str, str] = {}
     kept_maintenance: dict[str, KeptMaintenance] = {}
+    marks_renames: bool = False
+    """Whether the writer knew `CheckSpec.is_renamed`."""
 
 
 def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWithChecks:
@@ -572,7 +577,7 @@ def to_bytes(known: Registrations) -> bytes:
     rest += [check for key, check in known.orphaned_checks.items() if key not in known.checks]
     services = tuple(_with_checks(known.services[key], specs) for key, specs in by_service.items())
     maintenance = {**known.orphaned_maintenance, **known.maintenance}
-    saved = _Saved(VERSION, services, tuple(rest), maintenance, dict(known.kept_maintenance))
+    saved = _Saved(VERSION, services, tuple(rest), maintenance, dict(known.kept_maintenance), marks_renames=True)
     return msgspec.json.encode(saved)
 
 
@@ -587,6 +592,11 @@ def from_bytes(content: bytes) -> Registrations:
         raise StorageError("the agent's saved registrations were written by a newer version of coordd-agent")
     checks = {spec.id: LocalCheck(spec, entry.definition.id) for entry in saved.services for spec in entry.checks}
     checks |= {check.spec.id: check for check in saved.checks}
+    if not saved.marks_renames:
+        services = {entry.definition.id: entry for entry in saved.services}
+        checks = {
+            key: _with_inferred_rename(check, services.get(check.service_id), checks) for key, check in checks.items()
+        }
     return Registrations(
         {
             row.definition.id: LocalService(

@@ -55,3 +55,5 @@ class CheckSpec(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     tries_default_port: bool = False
     """Whether an HTTP check also tries port 80 or 443 if the port in its URL does not serve the path.
     The agent sets this field for a container whose port it had to choose."""
+    is_renamed: bool = False
+    """Whether the agent has appended the service id to `id`, because the requested id was in use."""

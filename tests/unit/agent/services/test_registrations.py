@@ -114,6 +114,11 @@ def test_check_id_service_does_not_match_default_ids_of_files_containers_and_hol
     assert list(checks_with(known, "service")) == ["service", "service:b"]
 
 
+def test_renamed_check_from_an_earlier_release_still_gets_its_reports() -> None:
+    saved = b'{"version":1,"services":[{"definition":["web","web"],"checks":[["alive:web"]]}]}'
+    assert list(checks_with(from_bytes(to_bytes(from_bytes(saved))), "alive")) == ["alive:web"]
+
+
 def test_maintenance_keeps_its_first_reason() -> None:
     known = set_maintenance(register(NO_REGISTRATIONS, WEB), "web", "first")
     known = set_maintenance(known, "web", "second")
