@@ -130,10 +130,10 @@ class Agent:
             on_claimed=lambda: self._node_claimed(run),
             describe=self._describe_host,
             written_ids=WrittenIds(settings.data_dir),
+            can_number_writes=lambda: self._client.is_registered,
+            on_stall_change=lambda: self._overlay.stall_changed(),
         )
         self._overlay = LocalOverlay(self._registry, self._anti_entropy, self._client, self._own_state_changed)
-        self._anti_entropy.can_number_writes = lambda: self._client.is_registered
-        self._anti_entropy.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
         self._unwritable = UnwritableServices(self._registry, self._authorizers)
         self._open_cache()

@@ -2,6 +2,7 @@
 
 - `anti_entropy.py` syncs the agent's services and checks to the catalog. `diff.py` computes the
   changes and tracks rejected items. `written_ids.py` remembers the ids that a filtered read hides.
+  `node_entry.py` reads the entry in pages.
 - `heartbeats.py` reports to the servers that this host is alive, and estimates its network
   coordinate.
 """

@@ -40,7 +40,7 @@ from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
 from coordd.messages.client import HeartbeatAck, Read, ReadResult
 from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
-from coordd.messages.query import Catalog, NodeCatalog, ResolveToken
+from coordd.messages.query import ResolveToken
 from coordd.services.check_kinds import CONFLICT_CHECK
 from coordd.types import Index
 from coordd_agent.catalog.diff import (
@@ -51,7 +51,6 @@ from coordd_agent.catalog.diff import (
     SyncCommand,
     apply_command,
     batch_of,
-    catalog_copy,
     claim,
     conflict_report,
     difference,
@@ -63,6 +62,7 @@ from coordd_agent.catalog.diff import (
     split_command,
     with_node_check,
 )
+from coordd_agent.catalog.node_entry import read_entry
 from coordd_agent.catalog.written_ids import Lineage, WrittenIds
 from coordd_agent.cluster_client import ClusterClient, send_with_downgrade
 from coordd_agent.services.registry import Registry, maintenance_check
@@ -97,6 +97,32 @@ class Pushed:
 
 
 class AntiEntropy:
+    """Syncs the registry to the catalog, one round at a time.
+
+    Invariants:
+
+    1. `_copy` is the last read plus the writes acknowledged since then. A failed round discards
+       it, because a failed write may have had its effect.
+    2. The ids of a service and its checks are in `_written_ids` before they are sent.
+    3. No service is written until the catalog has accepted this run's claim (`_is_claimed`).
+       `was_claimed` is set with the first claim, and is never cleared.
+    4. `_attempted_generation <= _generation`. Each change up to the former has been through a
+       round, which may have failed: `problem` and `_refusals` hold the outcome.
+    5. `_lineage` differs from `_written_ids.lineage` only while a full sync is pending.
+    6. No round begins once `_stopped` is set.
+
+    | State | Event | Next state |
+    |---|---|---|
+    | unclaimed, conflict | the claim is accepted | claimed (`_is_claimed`) |
+    | unclaimed | another agent owns the node | conflict (`has_conflict`); the claim is retried |
+    | claimed | `node_unknown` | unclaimed, without a copy or refusals |
+    | claimed | `node_lost`, or a write conflicts | unclaimed, without a copy; the next claim insists |
+    | any | `stop`, `shut_down` | stopped, which is final |
+
+    `is_stalled` is independent of these states. It is set when a round fails or exceeds `STALL_S`,
+    and cleared when a round completes.
+    """
+
     def __init__(
         self,
         node: LocalNode,
@@ -107,21 +133,27 @@ class AntiEntropy:
         on_claimed: Callable[[], None] = lambda: None,
         describe: Callable[[], Awaitable[LocalNode]] | None = None,
         written_ids: WrittenIds | None = None,
+        *,
+        can_number_writes: Callable[[], bool] = lambda: False,
+        on_stall_change: Callable[[], None] = lambda: None,
+        slowdown: float = 1.0,
+        was_claimed_before: bool = False,
     ) -> None:
         """`on_claimed` is called when the catalog accepts this agent as the node's owner.
-        `describe` returns the host's current description, since its address may change."""
+        `describe` returns the host's current description, since its address may change. Heartbeats
+        update `slowdown`, and the disk cache updates `was_claimed_before` when it is loaded."""
         self.problem = "the agent has not reached a server yet"
         """Why the catalog is not up to date, or "" if it is."""
         self.was_claimed = False
         """Whether this run has ever owned the node in the catalog."""
-        self.was_claimed_before = False
+        self.was_claimed_before = was_claimed_before
         """Whether an earlier run owned the node. This only counts while the cluster can't decide."""
         self.denied = False
-        self.can_number_writes: Callable[[], bool] = lambda: False
+        self.can_number_writes = can_number_writes
         self.is_stalled = False
         """Whether the last round failed, or the current one is overdue."""
-        self.on_stall_change: Callable[[], None] = lambda: None
-        self.slowdown = 1.0
+        self.on_stall_change = on_stall_change
+        self.slowdown = slowdown
         """The factor for the interval of full syncs."""
         self.synced_at: float | None = None
         self.node = node
@@ -397,7 +429,7 @@ class AntiEntropy:
             self._written_ids.begin_lineage(lineage)
             self._refusals.clear()
         if copy.is_filtered:
-            copy.hidden = self._written_ids.present - ids_in(copy)
+            copy.hidden |= self._written_ids.present - ids_in(copy)
         self._written_ids.update(ids_in(copy))
         if not self.was_claimed:
             self._registry.recover_results(copy.checks)
@@ -409,7 +441,7 @@ class AntiEntropy:
         self._written_ids.update(self._written_ids.present.union(*map(ids_written_by, commands)))
         if not copy.is_filtered:
             return
-        if copy.node is not None and not self._has_logged_filtering:
+        if copy.node is not None and not copy.is_oversized and not self._has_logged_filtering:
             self._has_logged_filtering = True
             log.warning(
                 "the agent's token may not read all services: the agent can remove an unreadable service from the "
@@ -596,9 +628,8 @@ class AntiEntropy:
         return len(({key for kind, key in denied if kind == "service"} | of_checks) - {""})
 
     async def _read(self) -> CatalogCopy:
-        result = await self._cluster.read(NodeCatalog(self.node.name))
-        copy = catalog_copy(next(iter(result.value.entries), None) if isinstance(result.value, Catalog) else None)
-        copy.is_filtered = result.filtered
+        previous = self._copy if self._lineage == self._written_ids.lineage else None
+        copy = await read_entry(self._cluster, self.node, self._registry, previous)
         self._keep_report(copy)
         return copy
 

@@ -5,11 +5,15 @@ page size may reveal anything about hidden rows. Hidden keys and locks are skipp
 in the token's rules. Checks and instances are paginated only for tokens that may see all of them.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from itertools import chain
 from typing import Literal, TypeAlias, TypeVar
 
+import msgspec
+
 from coordd.access.authorizer import Authorizer, Span
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, NodeInfo, ServiceInfo
 from coordd.state.file.meter import spend_running
 from coordd.state.file.tables import Table
 from coordd.state.keys.schema import KvRow
@@ -111,6 +115,39 @@ def locks(rows: Rows, prefix: str, after: str | None, authorizer: Authorizer) ->
         if len(page) == MAX_LOCKS and after is not None:
             return page, page[-1].name
     return page, ""
+
+
+def of_node(table: Table[Row], where: str, values: Sequence[str | int | bytes], after: str | None) -> Iterator[Row]:
+    """Yield one node's rows whose id is above `after`, in chunks. None yields no rows."""
+    while after is not None:
+        chunk = table.select(f"WHERE {where} AND id > ? ORDER BY id LIMIT ?", (*values, after, MAX_ROWS))
+        yield from chunk
+        after = chunk[-1].id if len(chunk) == MAX_ROWS else None
+
+
+def entry_position(after: str) -> tuple[str | None, str]:
+    """Return the last service id and check id for a cursor of `node_entry`. None is past all services."""
+    kind, _, last_id = after.partition(_BETWEEN)
+    return (None, last_id) if kind == "check" else (last_id, "")
+
+
+def node_entry(node: NodeInfo, services: Iterable[ServiceInfo], checks: Iterable[CheckInfo]) -> Catalog:
+    """Return a page of a node's entry. Services come before checks."""
+    shown_services: list[ServiceInfo] = []
+    shown_checks: list[CheckInfo] = []
+    room, cursor = MAX_BYTES, ""
+    for info in chain[ServiceInfo | CheckInfo](services, checks):
+        if isinstance(info, ServiceInfo):
+            shown_services.append(info)
+            position = "service", info.service.id
+        else:
+            shown_checks.append(info)
+            position = "check", info.check.id
+        room -= len(msgspec.msgpack.encode(info))
+        if room < 0 or len(shown_services) + len(shown_checks) == MAX_ROWS:
+            cursor = _BETWEEN.join(position)
+            break
+    return Catalog((CatalogEntry(node, tuple(shown_services), tuple(shown_checks)),), cursor)
 
 
 def _by_node(

@@ -9,10 +9,13 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.archive_file import ArchiveWriter
+from coordd.client.aio import AsyncClient
 from coordd.client.procedures import archives
-from coordd.messages.command import AclDeleteToken, Deregister, KvPut
+from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Coordinates, ListCoordinates, NodeCatalog
+from coordd.server.requests import client_handler
 from coordd.services.check_kinds import NODE_CHECK, REFUSED_CHECK
+from coordd.state import pages
 from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
 from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S
 from coordd_agent.catalog.written_ids import FILE
@@ -135,6 +138,62 @@ async def test_catalog_follows_random_changes_whatever_the_agent_may_read(cluste
         cluster.network.heal()
         expected = dict.fromkeys(services, ()) | {key: "passing" for keys in services.values() for key in keys}
         await eventually(lambda expected=expected: in_catalog(cluster) == expected)
+
+
+@pytest.mark.parametrize("reads", ["all services", "one service"])
+@pytest.mark.parametrize("paginates", [True, False])
+async def test_entry_that_exceeds_one_response_is_synced(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, reads: str, paginates: bool
+) -> None:
+    read = AsyncClient.read
+
+    async def read_without_cursor(self: AsyncClient, query: Any, **options: Any) -> Any:
+        return await read(self, NodeCatalog(query.node) if isinstance(query, NodeCatalog) else query, **options)
+
+    if not paginates:  # as servers up to 0.7
+        monkeypatch.setattr(AsyncClient, "read", read_without_cursor)
+    monkeypatch.setattr(pages, "MAX_BYTES", 20_000)
+    host = await start_agent(cluster, reads)
+    expected: dict[str, object] = {"db": ("replica",), "db-alive": "passing"}
+    for key in ("a0", "a1", "a2", "a3"):
+        checks = [{"CheckID": f"{key}-{n}", "TTL": "1h", "Status": "passing", "Notes": "x" * 1000} for n in range(60)]
+        await register(host, "a", ID=key, Checks=checks)
+        expected |= {key: ()} | {check["CheckID"]: "passing" for check in checks}
+    await register(host, "gone")
+    await register(host, "a", "db-alive", ID="db", Tags=["primary"], EnableTagOverride=True)
+    demoted = ServiceDefinition("db", "a", tags=("replica",), enable_tag_override=True)
+    cluster.state.done(Register("h1", "", services=(demoted,), skip_node_update=True))
+    restore = await save(cluster)
+    monkeypatch.setattr(client_handler, "MAX_FRAME_BYTES", 150_000)
+    await host.stop()  # this puts the node into maintenance
+    await host.start()
+    await put(host, "check/fail/a3-0")
+    await put(host, "service/deregister/gone")
+    expected["a3-0"] = "critical"
+    await asyncio.sleep(10.0)
+    assert in_catalog(cluster) == expected
+    await put(host, "service/deregister/a0")
+    await put(host, "check/deregister/a1-0")
+    await restore()
+    expected = {key: value for key, value in expected.items() if not key.startswith(("a0", "a1-0"))}
+    await asyncio.sleep(10.0)
+    assert in_catalog(cluster) == expected
+
+
+async def test_report_reaches_only_checks_that_were_registered_with_its_id(cluster: UnitCluster) -> None:
+    host = await start_agent(cluster, "all services")
+    for name, check in (("api", "health:api"), ("db", "health"), ("web", "health")):
+        await register(host, name, check)
+    await host.stop()
+    await host.start()
+    await put(host, "check/fail/health")
+    expected = {"health:api": "passing", "health": "critical", "health:web": "critical"}
+    await eventually(lambda: in_catalog(cluster).items() >= expected.items())
+    for name in ("db", "web"):
+        await put(host, f"service/deregister/{name}")
+    assert (await host.http("PUT", "/v1/agent/check/deregister/health", token=OWNER)).status == 404
+    await register(host, "api", "health:api", "health")
+    assert in_catalog(cluster) == {"api": (), "health:api": "passing", "health": "passing"}
 
 
 async def test_unreadable_service_that_no_token_may_update_leaves_when_it_fails(cluster: UnitCluster) -> None:
