@@ -288,6 +288,12 @@ async def test_calls_of_go_clients_need_no_task(agent: Agent, tasks: list[EagerT
     await call("Range", wire.RangeRequest(key=b"a/", range_end=b"a0", limit=500))
     assert not tasks
 
+    # Nothing that these calls have cached serves another token.
+    await agent.etcd.apply(AclPutToken("other", secret_hash("other"), ()))
+    for method, request in (("Range", wire.RangeRequest(key=b"a/1")), ("Txn", kubernetes_update(b"a/2", 0))):
+        calls = (agent.call(Call(method, framed(request), token, {})) for token in (credential, "other") * 2)
+        assert await asyncio.gather(*calls) == ["0", "7"] * 2
+
 
 async def test_write_gives_its_token_a_share_of_the_memory_quota(agent: Agent) -> None:
     for token, status in (("unknown", "16"), ("acl", "0")):

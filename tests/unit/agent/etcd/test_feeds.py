@@ -263,6 +263,9 @@ async def test_token_with_single_keys_gets_exact_feeds_until_it_is_revoked(etcd:
         for key in keys:
             assert not (await stream.create(key=key.encode())).canceled
         assert {query.key for query in etcd.subscriptions} == set(keys)
+        await etcd.apply(AclPutToken("other", secret_hash("other"), ()))
+        async with WatchStream(etcd, "other") as other:
+            assert "permission denied" in (await other.create(key=keys[0].encode())).cancel_reason
         await etcd.apply(AclPutPolicy("p", "{}"))
         await etcd.apply(KvPut(keys[0], b"secret"))
         for _ in keys:

@@ -169,6 +169,15 @@ async def test_revoked_token_is_denied_although_no_push_has_arrived(etcd: EtcdWi
     await load(etcd, "t")
     with pytest.raises(EtcdError):
         await value(etcd, "another")
+    await etcd.apply(AclPutToken("other", secret_hash("other"), ()))
+    with pytest.raises(EtcdError, match="permission denied"):
+        await value(etcd, "other")
+    for query in (KvGet("a/1"), KvList("a/")):
+        hits = etcd.replicas.hits
+        reads = (etcd.requests.ask(Read(query), token, 5) for token in ("t", "other"))
+        own, other = await asyncio.gather(*reads, return_exceptions=True)
+        assert ("KvPair(" in repr(own), "KvPair(" in repr(other)) == (True, False)
+        assert etcd.replicas.hits == hits + 1
     etcd.is_pushing = False
     allow("deny")
     with pytest.raises(EtcdError, match="permission denied"):

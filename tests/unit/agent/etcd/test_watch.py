@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from coordd.errors import BusyError, DeniedError, NoAnswerError, NoLeaderError, RequestError
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request
-from coordd.messages.command import AclDeleteToken
+from coordd.messages.command import AclDeleteToken, AclPutToken
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, Choice, DeleteRange, KvChange, KvEvents, ListKvEvents, Put
 from coordd.quotas import OverShareError
 from coordd.state.keys import mvcc_reads
@@ -27,6 +27,7 @@ from tests.support.waiting import eventually
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import add_reader
+from tests.unit.agent.support.cluster import secret_hash
 from tests.unit.agent.support.proxy import Forward
 
 (METHOD,) = METHODS
@@ -242,9 +243,12 @@ async def test_revision_from_before_a_restore_counts_as_compacted(etcd: EtcdApi)
     assert [event.kv.mod_revision for event in (await second(revision)).events] == [revision]
 
 
-async def test_shared_page_is_denied_to_a_revoked_token(etcd: EtcdApi, last: int) -> None:
+async def test_shared_page_is_denied_to_another_or_a_revoked_token(etcd: EtcdApi, last: int) -> None:
     token, shared = await add_reader(etcd, ""), Pages(etcd.requests)
     body = Read(ListKvEvents("a", "z"), index=1, wait_ms=1000)
+    await etcd.apply(AclPutToken("other", secret_hash("other"), ()))
+    _, other = await asyncio.gather(shared.next(body, token, 1), shared.next(body, "other", 1), return_exceptions=True)
+    assert isinstance(other, DeniedError)
     assert (await shared.next(body, token, 1)).changes is (await shared.next(body, token, 1)).changes
     await etcd.apply(AclDeleteToken("reader"))
     with pytest.raises(DeniedError):
