@@ -186,4 +186,4 @@ def _first_of_many(item: Command | Query | Body) -> KvRead | None:
     if len(all_parts := parts(item.operation)) <= MAX_OPERATIONS:
         return None
     first = all_parts[0]
-    return KvRead(Choice((first,)) if type(first) is Compare else first)
+    return KvRead(Choice((first,)) if type(first) is Compare else Choice((), (first,)))

@@ -42,7 +42,9 @@ def test_each_range_is_authorized_once_and_only_with_access_to_the_first(
         return of_range(*arguments)
 
     monkeypatch.setattr(permissions, "_of_range", recorded)
+    lease_listing = k.ReadRange(RANGES[0].key, "", keys_only=True, lease=k.lease_session("1"))
     for kind in (k.KvRead, k.KvChange):
+        assert send(leader, kind(in_lists([lease_listing, *RANGES[1:]])), "") == "denied"
         assert send(leader, kind(in_lists(RANGES)), "") == "denied"
     assert set(seen) == {RANGES[0].key}
     assert send(leader, k.KvRead(in_lists(RANGES)), token) == "ReadResult"
