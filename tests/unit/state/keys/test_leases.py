@@ -5,6 +5,9 @@ import random
 import msgspec
 import pytest
 
+from coordd.access.authorizer import Authorizer
+from coordd.access.rules import Rules
+from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.command import Failure
@@ -132,6 +135,33 @@ def test_lease_lists_its_keys_at_every_revision(level: int) -> None:
         assert isinstance(result, k.Range)
         expected = [key for key in history[revision] if key >= first]
         assert ([bytes_of(pair.key) for pair in result.pairs], result.count) == (expected, len(expected))
+
+
+def test_listing_a_lease_requires_access_to_each_attached_key() -> None:
+    state = with_leases()
+    own_keys = Rules(prefix={"key": {"app/": "read"}})
+    user = Authorizer([own_keys, Rules(exact={"session": {"": "read"}})])
+    state.run(k.KvChange(k.Put("app/a", b"", ONE)))
+    state.run(k.KvChange(k.Put("secret", b"", ONE)))
+    before_move = state.index
+    state.run(k.KvChange(k.Put("secret", b"", TWO)))
+
+    def listing(lease: str, start: str = "", revision: int = 0) -> k.KvRead:
+        return k.KvRead(k.ReadRange(start, "", revision, keys_only=True, lease=lease))
+
+    assert not state.machine.required(listing(ONE), 0)
+    assert state.machine.required(k.KvRead(k.ReadRange("", "", lease=ONE)), 0)
+    assert state.value(listing(ONE), user) == state.value(listing(ONE))
+    assert state.ask(listing(ONE), user).filtered
+    for query, authorizer in (
+        (listing(TWO), user),
+        (listing(TWO, start="t"), user),
+        (listing(ONE, revision=before_move), user),
+        (listing(ONE), Authorizer([own_keys])),
+    ):
+        with pytest.raises(DeniedError) as raised:
+            state.ask(query, authorizer)
+        assert "secret" not in str(raised.value)
 
 
 def test_leases_leave_sessions_for_locks() -> None:
