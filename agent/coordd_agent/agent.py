@@ -365,7 +365,13 @@ class Agent:
             self._registrar.run(),
             self._critical.run(),
             self._try_fallback_servers(),
-            Invalidator(self._client, self._authorizers, self._permissions, self._permissions_changed).run(),
+            Invalidator(
+                self._client,
+                self._authorizers,
+                self._permissions,
+                self._permissions_changed,
+                lambda: self._heartbeats.last_reply.agents,
+            ).run(),
             self._sweep(),
             self._join(),
         ):
