@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Set
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from coordd import limits
 from coordd.errors import BusyError, InvalidError
@@ -121,7 +121,9 @@ def _newest(holders: dict[str, Holder], now_ms: int) -> Holder:
 
 
 def _digest(request: RegisterService) -> str:
-    content = msgspec.msgpack.encode((request.service, request.checks, request.later), order="deterministic")
+    # Digests are saved, so they must match those of 0.7, whose checks lack the last field, `is_renamed`.
+    checks = [astuple(spec)[:-1] for spec in request.checks]
+    content = msgspec.msgpack.encode((request.service, checks, request.later), order="deterministic")
     return hashlib.blake2b(content, digest_size=8).hexdigest()
 
 

@@ -119,6 +119,13 @@ def test_renamed_check_from_an_earlier_release_still_gets_its_reports() -> None:
     assert list(checks_with(from_bytes(to_bytes(from_bytes(saved))), "alive")) == ["alive:web"]
 
 
+def test_holder_that_joins_after_an_upgrade_keeps_added_checks() -> None:
+    known = join(NO_REGISTRATIONS, RegisterService(WEB, (TTL,), holder="a"), set(), 0)
+    known = add_check(known, CheckSpec(id="port", name="Port", tcp="h:1"), "web")
+    saved = to_bytes(known).replace(known.services["web"].digest.encode(), b"1930a246528e9f57")  # as 0.7.0 computes it
+    assert "port" in join(from_bytes(saved), RegisterService(WEB, (TTL,), holder="b"), set(), 0).checks
+
+
 def test_maintenance_keeps_its_first_reason() -> None:
     known = set_maintenance(register(NO_REGISTRATIONS, WEB), "web", "first")
     known = set_maintenance(known, "web", "second")
