@@ -112,6 +112,26 @@ def test_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -
     assert full.get(q.Health, q.ServiceHealth("web", after="")).next
 
 
+@pytest.mark.parametrize(("max_bytes", "sizes"), [(1, [1] * 7 + [0]), (10_000, [4, 3])])
+@pytest.mark.parametrize("authorizer", [ALLOW_ALL, with_rules('{"node": {"n1": "read"}, "service": {"web": "read"}}')])
+def test_node_pages_skip_nothing_if_earlier_rows_are_removed(
+    full: StateHarness, monkeypatch: pytest.MonkeyPatch, authorizer: Authorizer, max_bytes: int, sizes: list[int]
+) -> None:
+    monkeypatch.setattr(pages, "MAX_BYTES", max_bytes)
+    if authorizer is not ALLOW_ALL:
+        check = c.CheckDefinition("c0-hidden", "", "passing", "hidden")
+        full.done(c.Register("n1", "1", services=(c.ServiceDefinition("hidden", "db"),), checks=(check,)))
+    after, ids = "", []
+    for size in sizes:
+        page = full.get(q.Catalog, q.NodeCatalog("n1", after), authorizer)
+        (entry,), after = page.entries, page.next
+        assert len(entry.services) + len(entry.checks) == size
+        ids += [info.service.id for info in entry.services] + [info.check.id for info in entry.checks]
+        for info in entry.checks:
+            full.done(c.Deregister("n1", check_id=info.check.id))
+    assert (ids, after) == (["v", "w", "c0", "c1", "c2", "c3", "c4"], "")
+
+
 def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
     """Neither the cursors nor the page sizes depend on hidden keys."""
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
