@@ -20,6 +20,7 @@ from coordd.messages.shapes import Wire as Wire
 from coordd.messages.timeline import ListTimeline
 from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage
+from coordd.types import Index
 
 
 class KvGet(Wire, frozen=True, tag="qk"):
@@ -54,6 +55,9 @@ class KvList(Wire, frozen=True, tag="ql"):
     lasting: bool = False
     """Omit ephemeral keys, because a copy would outlive their session or lease. Older servers
     ignore this."""
+    since: Index = 0
+    """With `after`: return the whole prefix's changes after this index instead of a page, and set
+    `KvPairs.deleted`. A server that can't show all changes ignores this, as older servers do."""
 
 
 class ListNodes(Wire, frozen=True, tag="qn"):

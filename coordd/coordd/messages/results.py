@@ -242,6 +242,8 @@ class KvPairs(Wire, frozen=True, tag="rk"):
     pairs: tuple[KvPair, ...]
     next: str = ""
     """Where the next page begins; "" after the last one."""
+    deleted: tuple[str, ...] | None = None
+    """With `KvList.since`: the keys that have left the list. None if `pairs` is an ordinary page."""
 
 
 class Keys(Wire, frozen=True, tag="ry"):

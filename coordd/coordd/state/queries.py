@@ -400,6 +400,8 @@ def _kv_list(rows: Rows, query: q.KvList, authorizer: Authorizer, accessor: str)
         return views.folded_keys(filter(may_see, keys), query, following)
     if query.after is None:
         matches, following = views.rows_in(rows, pages.readable_ranges(query.prefix, "", authorizer)), ""
+    elif query.since >= max(1, rows.topic_floor) and query.part is None and not is_restricted(query, authorizer):
+        return views.changed_pairs(rows, query)
     else:
         matches, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
     if query.lasting:

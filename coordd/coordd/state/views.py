@@ -19,15 +19,16 @@ from coordd.messages.query import (
 from coordd.messages.refusals import Invalid, Refused
 from coordd.state import pages
 from coordd.state.events.wall_clock import WallClock
-from coordd.state.keys.kv import unsigned
+from coordd.state.keys.kv import is_persistent, unsigned
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows, from_json
 from coordd.state.schema import CheckRow, CoordinateRow, NodeRow, ServiceRow, SessionRow
 from coordd.state.services import extension_fields
-from coordd.state.topics import key_range
+from coordd.state.topics import KV, key_range, prefix_range
 
 _LARGEST_LIST = MAX_FRAME_BYTES // 2
 _KEY_BYTES = "length(CAST(key AS BLOB))"
+_PAIRS_BYTES = f"sum({_KEY_BYTES} + length(value) + 64)"
 _WITHOUT_VALUES = f"SELECT {', '.join(KvRow._fields[:-1])}, x'' FROM kv"  # noqa: S608  no input
 _STATUS: dict[str, CheckStatus] = {"passing": "passing", "warning": "warning", "critical": "critical"}
 _BEHAVIOR: dict[str, SessionBehavior] = {"release": "release", "delete": "delete"}
@@ -128,12 +129,28 @@ def rows_in(rows: Rows, ranges: Iterable[Span], *, values: bool = True) -> list[
     """Return the keys in these ranges, optionally without reading their values. Raises:
     Refused if they are too large."""
     parts = [key_range("key", low, high) for low, high in ranges]
-    size = f"sum({_KEY_BYTES} + length(value) + 64)"
-    _check_size(sum(rows.kv.scalar(size, f"WHERE {where}", bounds) for where, bounds in parts))
+    _check_size(sum(rows.kv.scalar(_PAIRS_BYTES, f"WHERE {where}", bounds) for where, bounds in parts))
     if values:
         return [row for where, bounds in parts for row in rows.kv.select(f"WHERE {where} ORDER BY key", bounds)]
     selects = ((f"{_WITHOUT_VALUES} WHERE {where} ORDER BY key", bounds) for where, bounds in parts)
     return [KvRow._make(row) for sql, bounds in selects for row in rows.look(sql, bounds)]
+
+
+def changed_pairs(rows: Rows, query: KvList) -> KvPairs:
+    """Return a list's changes after `query.since`. That index must not be below the topic floor,
+    or tombstones may be missing. Raises: Refused if the changes are too large."""
+    (keys, bounds), (names, _) = prefix_range("key", query.prefix), prefix_range("name", query.prefix)
+    written, tombstones = f"WHERE {keys} AND modify_index > ?", f"WHERE kind = '{KV}' AND {names} AND modify_index > ?"
+    values = (*bounds, query.since)
+    deleted_bytes = rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", tombstones, values)
+    _check_size(rows.kv.scalar(_PAIRS_BYTES, written, values) + deleted_bytes)
+    listed, deleted = [], [str(name) for name in rows.topics.column("name", tombstones, values)]
+    for row in rows.kv.select(f"{written} ORDER BY key", values):
+        if query.lasting and not is_persistent(rows, row.key, row.session):
+            deleted.append(row.key)
+        else:
+            listed.append(row)
+    return KvPairs(pairs(listed).pairs, deleted=tuple(deleted))
 
 
 def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[str]:

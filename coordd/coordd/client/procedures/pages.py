@@ -8,26 +8,34 @@
 **A list of keys is a snapshot.** Pages with the same index form one. If a page has another index, or
 the token sees only a part of the prefix, the list is requested in one piece instead.
 
-If it is too large for that, it is read in pages again, up to twice. The indexes of filtered pages
-are not comparable, so the version of the visible keys is read before and after them
-(`KvList.only_index`). If the keys change during both passes, a `consistent` read fails, and any other
-read returns the last pass, which is not a snapshot.
+If it is too large for that, it is read in pages again, up to twice. If the indexes of a pass
+differ, the pass catches up: one more request returns all changes since its oldest page
+(`KvList.since`), and merging them gives the list as of that reply.
+
+Lists of names, lists in Raft groups and filtered lists can't catch up, and need a pass without
+changes. The indexes of filtered pages are not comparable, so the version of the visible keys is read
+before and after them (`KvList.only_index`). If neither pass gives a snapshot, a `consistent` read
+fails, and any other read returns the last pass.
 
 Lists that span Raft groups are routed as described in `routing.py`. Checks, instances and locks are
 no snapshot.
 
 **A filtered page's index follows only that page.** The lowest index would hide a change from a
 blocking query. The highest may be newer than the pages before it, so it is valid only for a later
-pass. Filtered checks, instances and locks are therefore read twice if a later page is the newest.
+pass. Filtered locks are therefore read twice if a later page is the newest. Filtered checks and
+instances arrive in one reply.
 """
+
+from bisect import bisect_left
+from operator import attrgetter
 
 from msgspec.structs import replace
 
-from coordd.client.protocol.routing import cluster_of
+from coordd.client.protocol.routing import NO_SNAPSHOT, cluster_of
 from coordd.errors import ConflictError, RequestError
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.pages import first_page, joined, next_page
-from coordd.messages.query import Keys, KvList, KvPairs, Query
+from coordd.messages.query import Keys, KvList, KvPair, KvPairs, Query
 from coordd.types import Index
 
 _MAX_PASSES = 2
@@ -37,6 +45,19 @@ _MAX_PASSES = 2
 def hides_later_changes(query: Query, page: ReadResult) -> bool:
     """Return whether the list can change without raising the index of this page."""
     return page.filtered and next_page(query, page.value) is not None
+
+
+def _merged(pairs: tuple[KvPair, ...], changes: KvPairs) -> KvPairs:
+    """Apply changes to sorted pairs. Unchanged pairs are copied in slices, because an agent's loop runs this."""
+    written = {pair.key: pair for pair in changes.pairs}
+    merged, start = list[KvPair](), 0
+    for key in sorted({*written, *(changes.deleted or ())}):
+        end = bisect_left(pairs, key, start, key=attrgetter("key"))
+        merged += pairs[start:end]
+        if key in written:
+            merged.append(written[key])
+        start = end + 1 if end < len(pairs) and pairs[end].key == key else end
+    return KvPairs((*merged, *pairs[start:]))
 
 
 class Pages:
@@ -59,6 +80,9 @@ class Pages:
         if self._list is not None and self._awaits_version:
             self._add_version(self._list, page)
             return
+        if self._list is not None and self._awaits_changes:
+            self._add_changes(self._list, page)
+            return
         self._pages.append(page)
         following = next_page(self.query, page.value)
         if following is None and page.filtered and not self._floor and not isinstance(self.query, KvList):
@@ -71,6 +95,9 @@ class Pages:
             self.query, self._is_filtered, self._pages = self._list, page.filtered, []
         elif following is None and self._version is not None:
             self.query = replace(self._list, only_index=True)
+        elif self._is_torn() and self._can_catch_up():
+            oldest = min(page.index for page in self._pages)
+            self.query = following or replace(self._list, after=NO_SNAPSHOT, since=oldest)
         elif (page.filtered and self._version is None) or self._is_torn():
             self._retry(self._list, following)
         else:
@@ -83,6 +110,8 @@ class Pages:
             raise error
         if self.query == self._list:
             self._begin_pass(self._list)
+        elif self._awaits_changes:
+            self._retry(self._list, None)
         elif self._awaits_version and not self._must_be_snapshot:  # a list across groups has no version
             self._passes, self._version = _MAX_PASSES, None
             self._continue(None if self._pages else first_page(self._list))
@@ -92,6 +121,25 @@ class Pages:
     @property
     def _awaits_version(self) -> bool:
         return isinstance(self.query, KvList) and self.query.only_index
+
+    @property
+    def _awaits_changes(self) -> bool:
+        return isinstance(self.query, KvList) and self.query.since > 0 and self.query.after == NO_SNAPSHOT
+
+    def _can_catch_up(self) -> bool:
+        return all(  # a list across groups may begin with an empty page without an index
+            isinstance(page.value, KvPairs) and not page.filtered and page.index and not cluster_of(page.index)
+            for page in self._pages
+        )
+
+    def _add_changes(self, whole: KvList, reply: ReadResult) -> None:
+        """Complete the list as of `reply`, unless its server lags behind a page or has ignored `since`."""
+        changes, listed = reply.value, self.result.value
+        is_newest = not cluster_of(reply.index) and all(page.index <= reply.index for page in self._pages)
+        if is_newest and isinstance(listed, KvPairs) and isinstance(changes, KvPairs) and changes.deleted is not None:
+            self._pages, self.complete = [replace(reply, value=_merged(listed.pairs, changes))], True
+        else:
+            self._retry(whole, None)
 
     def _continue(self, following: Query | None) -> None:
         if following is None:

@@ -1,0 +1,154 @@
+"""A list that exceeds one reply is a snapshot, whatever happens between its pages."""
+
+import random
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from coordd.client.procedures.pages import Pages
+from coordd.client.protocol.routing import INDEXES
+from coordd.errors import ConflictError, InvalidError
+from coordd.messages import command as c
+from coordd.messages import levels
+from coordd.messages.archive import ClearRestore
+from coordd.messages.client import Consistency, ReadResult
+from coordd.messages.query import KvGet, KvList, KvPair, KvPairs
+from coordd.state import pages, views
+from coordd.state.limits import Limits
+from tests.support.seeds import seeds
+from tests.support.state.harness import StateHarness, with_rules
+
+KEYS = sorted(f"{top}/{tree}/{leaf}" for top in "ab" for tree in "0123é\uffff😀" for leaf in range(6))
+
+
+@pytest.fixture(autouse=True)
+def small_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "MAX_ROWS", 10)
+    monkeypatch.setattr(views, "_LARGEST_LIST", 1200)
+
+
+def reply(state: StateHarness, query: KvList) -> ReadResult:
+    answer = state.ask(query)
+    return ReadResult(answer.index, answer.value)
+
+
+def read(query: KvList, consistency: Consistency, ask: Callable[[KvList], ReadResult]) -> ReadResult:
+    reader = Pages(query, consistency)
+    for _ in range(100):
+        assert isinstance(reader.query, KvList)
+        try:
+            reader.add(ask(reader.query))
+        except InvalidError as error:
+            reader.refused(error)
+        if reader.complete:
+            return reader.result
+    raise AssertionError("the read does not end")
+
+
+class BusyCluster:
+    """A leader that applies a random change before each reply, and a follower that lags."""
+
+    def __init__(self, seed: int, hazard: str = "") -> None:
+        self.rng, self.hazard = random.Random(seed), hazard
+        limits = Limits(topics=2) if hazard == "reaping" else None
+        self.leader, self.follower = StateHarness(limits=limits, level=levels.SUPPORTED), StateHarness(limits=limits)
+
+    def fill(self) -> None:
+        self.leader.run(c.CreateSession("s", "", ttl_ms=60_000, node_checks=(), behavior="delete", lock_delay_ms=0))
+        self.leader.run(c.Transaction(tuple(c.Step(change=self._put(key)) for key in KEYS[:45])))
+        self._replicate(self.leader.index)
+
+    def _put(self, key: str) -> c.KvPut:
+        return c.KvPut(key, b"%d" % self.leader.index)
+
+    def _replicate(self, until: int) -> None:
+        if entries := self.leader.log[self.follower.index : until]:
+            self.follower.machine.apply(self.follower.index + 1, entries)
+
+    def change(self) -> None:
+        key, other = self.rng.sample(KEYS[:50], 2)
+        if self.hazard == "restores" and self.rng.random() < 0.15:
+            self.leader.restore_tables(kv=[(name, 0, 1, 1, 0, 1, "", b"old") for name in self.rng.sample(KEYS, 70)])
+            while self.leader.run(ClearRestore()) == c.Done(self.leader.index):
+                pass
+            return
+        move = c.Transaction((c.Step(change=c.KvDelete(key)), c.Step(change=self._put(other))))
+        lock = replace(self._put(key), acquire="s")
+        commands: list[c.Command] = [self._put(key), move, lock, c.KvDeleteTree(key[:4]), c.DestroySession("s")]
+        self.leader.run(self.rng.choices(commands, (4, 6, 4, 2, 1))[0])
+
+    def ask(self, query: KvList) -> ReadResult:
+        if self.hazard == "lag" and self.rng.random() < 0.5:
+            self._replicate(self.follower.index + self.rng.randrange(3))
+            return reply(self.follower, query)
+        if self.hazard == "old servers" and self.rng.random() < 0.5:
+            query = replace(query, since=0)
+        return reply(self.leader, query)
+
+    def listed(self, query: KvList) -> tuple[KvPair, ...]:
+        pairs = (self.leader.get(KvPairs, KvGet(key)).pairs for key in KEYS if key.startswith(query.prefix))
+        return tuple(pair for found in pairs for pair in found if not (query.lasting and pair.session))
+
+
+def check_snapshot(cluster: BusyCluster, query: KvList, consistency: Consistency) -> None:
+    moments = list[ReadResult]()
+
+    def record() -> None:
+        index = cluster.leader.ask(replace(query, only_index=True)).index
+        moments.append(ReadResult(index, KvPairs(cluster.listed(query))))
+
+    def ask(page: KvList) -> ReadResult:
+        cluster.change()
+        record()
+        return cluster.ask(page)
+
+    cluster.fill()
+    record()
+    assert read(query, consistency, ask) in moments
+
+
+@seeds(25)
+@pytest.mark.parametrize("consistency", ["default", "consistent"])
+def test_busy_list_is_a_snapshot(seed: int, consistency: Consistency) -> None:
+    cluster = BusyCluster(seed)
+    for lasting in (False, True) * 3:
+        check_snapshot(cluster, KvList("a/", lasting=lasting), consistency)
+
+
+@seeds(25)
+@pytest.mark.parametrize("hazard", ["reaping", "lag", "restores", "old servers"])
+def test_consistent_list_is_a_snapshot_or_fails(seed: int, hazard: str) -> None:
+    cluster, failures = BusyCluster(seed, hazard), 0
+    for lasting in (False, True) * 6:
+        try:
+            check_snapshot(cluster, KvList("a/", lasting=lasting), "consistent")
+        except ConflictError:
+            failures += 1
+    assert failures < 12
+
+
+@pytest.mark.parametrize("obstacle", ["too many changes", "move to a group"])
+def test_list_that_cannot_catch_up_fails_only_if_consistent(obstacle: str) -> None:
+    cluster = BusyCluster(0)
+    cluster.fill()
+
+    def ask(query: KvList) -> ReadResult:
+        if obstacle == "too many changes":
+            cluster.fill()
+        elif query.since:
+            return ReadResult(INDEXES + 1, KvPairs((), deleted=()))
+        cluster.leader.done(c.KvPut(KEYS[0], b"%d" % cluster.leader.index))
+        return cluster.ask(query)
+
+    with pytest.raises(ConflictError, match="keep changing"):
+        read(KvList("a/"), "consistent", ask)
+    value = read(KvList("a/"), "default", ask).value
+    assert isinstance(value, KvPairs)
+    assert [pair.key for pair in value.pairs] == KEYS[:42]
+
+
+def test_changes_reveal_no_hidden_keys(state: StateHarness) -> None:
+    for command in c.KvPut("b/1", b""), c.KvPut("b/2", b""), c.KvDelete("b/1"):
+        state.done(command)
+    assert state.value(KvList("", after="", since=1), with_rules('{"key_prefix": {"a/": "read"}}')) == KvPairs(())
