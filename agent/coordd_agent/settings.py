@@ -315,6 +315,10 @@ class HttpSettings:
         form=DASHBOARD,
     )
     tls: TlsSettings = setting("the same API over HTTPS; `coordctl tls` creates certificates", default=TlsSettings())
+    literal_deletions: bool = setting(
+        "take the prefix of a recursive deletion as it is sent; otherwise deleting a// can delete all of a/",
+        default=False,
+    )
 
 
 @table

@@ -103,6 +103,8 @@ class Application:
         rates: RateLimiter | None = None,
         datacenters: Datacenters | None = None,
         plans: Plans | None = None,
+        *,
+        literal_deletions: bool = False,
     ) -> None:
         """`authorizer` returns a token's permissions, and raises DeniedError for an unknown token.
         `default_token` returns the token for requests without one."""
@@ -116,6 +118,7 @@ class Application:
         self._rates = rates or RateLimiter(0, lambda token: False)
         self._datacenters = datacenters
         self._plans = Plans() if plans is None else plans
+        self._literal_deletions = literal_deletions
         self._reserve = dict(reserve.MAX_CONCURRENT)
         """How many more requests of each kind may run beyond the connection limits."""
         self._unrouted = CONSUL_REQUESTS[OTHER]
@@ -321,6 +324,8 @@ class Application:
             if caller.options.cache is not None:
                 caller.cache = _cached_reads(endpoint, caller.options.cache)
         context = caller.token, caller, agent
+        if self._literal_deletions and endpoint.method == "DELETE" and "recurse" in parameters:
+            moved = None
         request = Request(endpoint.method, path, arguments, parameters, headers, body, *context, moved)
         if parameters or tenancy.has_header(headers):
             tenancy.check_request(endpoint.path, parameters, headers)

@@ -224,6 +224,8 @@ def _import_files(
         )
     public_key = _own_key(out / KEY_FILE, dry_run) if is_server else ""
     converted = _convert(call, config, address, public_key)
+    if _gets_literal_deletions(out / "agent.toml"):
+        converted.agent["http"]["literal_deletions"] = True
     if not dry_run:
         make_directory(out / str(converted.agent["services_dir"]))
     wanted = new_files(out, converted, config.definitions)
@@ -250,6 +252,12 @@ def _import_files(
         "leaves_dns": [risk._asdict() for risk in leaving],
         "next": [step._asdict() for step in sorted(steps, key=lambda step: step.step)],
     }
+
+
+def _gets_literal_deletions(agent_file: Path) -> bool:
+    """Return False for an existing file without that setting, so that a repeated import reports it as unchanged."""
+    http = (_existing(agent_file) or {}).get("http")
+    return not isinstance(http, dict) or "literal_deletions" in http
 
 
 def _undefined_checks(old: "OldState", node: str, config: "ConsulConfig") -> Iterator[str]:

@@ -376,11 +376,8 @@ def plan_agent(ticket: AgentTicket, facts: Facts) -> Plan:
         return Plan([], warning=f"{AGENT.config} names no join_token_file: see install.md" if lacks_token else "")
     settings: dict[str, Any] = {"join": ticket.join, "cluster_key": ticket.key, "services_dir": SERVICES.name}
     settings |= {"join_token_file": JOIN_TOKEN.name} if ticket.token else {}
-    files = [
-        File(
-            AGENT.config, _toml(settings | {"cache": {"idle_s": _CACHE_IDLE_S}, "http": {"address": "127.0.0.1:8500"}})
-        )
-    ]
+    settings |= {"cache": {"idle_s": _CACHE_IDLE_S}, "http": {"address": "127.0.0.1:8500", "literal_deletions": True}}
+    files = [File(AGENT.config, _toml(settings))]
     return _missing([*files, secret_file(JOIN_TOKEN, ticket.token)] if ticket.token else files, AGENT.ports, facts)
 
 

@@ -195,6 +195,14 @@ def test_new_agent_caches_the_names_of_a_daily_job() -> None:
     assert after(plan.plan_agent(AGENTS, facts), facts).settings["cache"]["idle_s"] > 25 * 3600
 
 
+def test_only_a_new_agent_gets_literal_deletions() -> None:
+    facts = replace(NEW, daemon=AGENT)
+    planned = plan.plan_agent(AGENTS, facts)
+    assert after(planned, facts).settings["http"]["literal_deletions"] is True
+    earlier = [file._replace(text=file.text.replace("literal_deletions = true\n", "")) for file in planned.files]
+    assert not plan.plan_agent(AGENTS, after(planned._replace(files=earlier), facts)).files
+
+
 def test_server_listens_where_the_ticket_says() -> None:
     settings = settings_of(plan.plan_server(msgspec.structs.replace(SERVERS, join=("alpha=[fd00::1]:9312",)), NEW))
     assert (settings.raft_address, settings.join_listen_address) == ("[::]:8310", "[::]:9312")

@@ -72,7 +72,7 @@ def _key(request: Request) -> str:
 _REDIRECT_WARNING = ThrottledWarning(
     log,
     "redirected a recursive deletion whose path has an empty, '.' or '..' segment, so that"
-    " 'a//' deletes all of 'a/': check the client for an empty variable, or use /v1/kv/?key=PREFIX",
+    " 'a//' deletes all of 'a/': check the client for an empty variable, and set http.literal_deletions = true",
 )
 
 

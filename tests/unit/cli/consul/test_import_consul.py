@@ -114,6 +114,11 @@ def test_local_programs_get_the_local_address_after_the_import() -> None:
 def test_import_is_idempotent_and_keeps_edited_files(run: Run, tmp_path: Path) -> None:
     arguments = (*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     assert {row["state"] for row in run(*arguments)["files"]} == {"written"}
+    written = (tmp_path / "agent.toml").read_text()
+    assert "literal_deletions = true\n" in written
+    for text in written, written.replace("literal_deletions = true\n", ""):  # the latter is from an earlier release
+        (tmp_path / "agent.toml").write_text(text)
+        assert {row["state"] for row in run(*arguments)["files"]} == {"unchanged"}
     (tmp_path / "agent.toml").write_text("mine")
     again = {Path(row["file"]).name: row["state"] for row in run(*arguments)["files"]}
     assert again.pop("agent.toml").startswith("left alone")
