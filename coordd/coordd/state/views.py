@@ -141,7 +141,7 @@ def changed_pairs(rows: Rows, query: KvList) -> KvPairs:
     or tombstones may be missing. Raises: Refused if the changes are too large."""
     (keys, bounds), (names, _) = prefix_range("key", query.prefix), prefix_range("name", query.prefix)
     written, tombstones = f"WHERE {keys} AND modify_index > ?", f"WHERE kind = '{KV}' AND {names} AND modify_index > ?"
-    values = (*bounds, query.since)
+    values: tuple[str | int, ...] = (*bounds, query.since)
     deleted_bytes = rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", tombstones, values)
     _check_size(rows.kv.scalar(_PAIRS_BYTES, written, values) + deleted_bytes)
     listed, deleted = [], [str(name) for name in rows.topics.column("name", tombstones, values)]

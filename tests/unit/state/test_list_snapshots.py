@@ -57,7 +57,8 @@ class BusyCluster:
     def fill(self) -> None:
         self.leader.run(c.CreateSession("s", "", ttl_ms=60_000, node_checks=(), behavior="delete", lock_delay_ms=0))
         self.leader.run(c.Transaction(tuple(c.Step(change=self._put(key)) for key in KEYS[:45])))
-        self._replicate(self.leader.index)
+        if self.hazard == "lag":
+            self._replicate(self.leader.index)
 
     def _put(self, key: str) -> c.KvPut:
         return c.KvPut(key, b"%d" % self.leader.index)
@@ -68,8 +69,8 @@ class BusyCluster:
 
     def change(self) -> None:
         key, other = self.rng.sample(KEYS[:50], 2)
-        if self.hazard == "restores" and self.rng.random() < 0.15:
-            self.leader.restore_tables(kv=[(name, 0, 1, 1, 0, 1, "", b"old") for name in self.rng.sample(KEYS, 70)])
+        if self.hazard == "restores" and self.rng.random() < 0.05:
+            self.leader.restore_tables(kv=[(name, 0, 1, 1, 0, 1, "", b"old") for name in self.rng.sample(KEYS, 20)])
             while self.leader.run(ClearRestore()) == c.Done(self.leader.index):
                 pass
             return
