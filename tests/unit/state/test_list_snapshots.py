@@ -118,6 +118,7 @@ def test_busy_list_is_a_snapshot(seed: int, consistency: Consistency) -> None:
 
 
 @seeds(25)
+@pytest.mark.slow
 @pytest.mark.parametrize("hazard", ["reaping", "lag", "restores", "old servers"])
 def test_consistent_list_is_a_snapshot_or_fails(seed: int, hazard: str) -> None:
     cluster, failures = BusyCluster(seed, hazard), 0
