@@ -151,7 +151,7 @@ class Gateway:
         if isinstance(body, Read) and (request.choice is not None or body.consistency == "stale"):
             try:
                 return await self._cache.read(link, body, token, budget, request.choice)
-            except ConflictError:  # keys that span Raft groups can be read, but not subscribed to
+            except ConflictError:  # a list's changes, and keys that span Raft groups, are read without a subscription
                 if not isinstance(body.query, KvList | ReadTransaction):
                     raise
         return await link.forward(body, token, budget)

@@ -25,12 +25,12 @@ import msgspec
 from coordd.access.builtin import ANONYMOUS
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.routing import cluster_of
-from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError
+from coordd.errors import BusyError, ConflictError, CoorddError, NoLeaderError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import Health, Query
+from coordd.messages.query import Health, KvList, ListChecks, NodeCatalog, Query
 from coordd.messages.value_count import FREE_BYTES, decoded_size
 from coordd.processes.files import write_atomically
 from coordd.quotas import Caller, OverShareError, Quota, Share
@@ -45,6 +45,13 @@ _UNUSED_S = 600.0
 """How long an unused result is kept. It does not expire during a partition."""
 _FILE_TTL_S = 7 * 24 * 3600.0
 """How long a result stays in the file without an update."""
+_NEW_FIELDS: dict[type, dict[str, object]] = {
+    KvList: {"since": 0},
+    ListChecks: {"servers": False},
+    NodeCatalog: {"after": None},
+}
+"""The query fields that 0.7.0 lacks, with their defaults. Keys omit these defaults, so that the file
+still serves after an upgrade or a rollback."""
 _encoder = msgspec.msgpack.Encoder()
 _health = msgspec.msgpack.Decoder(Health)
 
@@ -117,7 +124,10 @@ class StaleCache:
         """Serve a `stale` read. With an index, block until the result changes. With `choice`,
         return only the instances that this prepared query selects. Raises: NoPathError if nothing
         recent enough is cached and there is no path; NoLeaderError if the result exceeds
-        `max_stale_ms` although there is a path; the remote side's error."""
+        `max_stale_ms` although there is a path; ConflictError if the query must be forwarded
+        instead; the remote side's error."""
+        if isinstance(read.query, KvList) and read.query.since:  # read once, but it would grow and evict others
+            raise ConflictError("the changes of a list are not cached")
         entry = self._find(link, read.query, token)
         entry.readers += 1
         try:
@@ -273,7 +283,12 @@ def _result(view: View) -> _Result:
 
 
 def _key(link: WanLink, query: Query, token: str) -> bytes:
-    encoded = _encoder.encode([link.joined.name, link.joined.cluster_id, query, token])
+    fields = [query.__struct_config__.tag, *msgspec.structs.astuple(query)]
+    for name, default in reversed(_NEW_FIELDS.get(type(query), {}).items()):
+        if getattr(query, name) != default:
+            break
+        fields.pop()
+    encoded = _encoder.encode([link.joined.name, link.joined.cluster_id, fields, token])
     return hashlib.sha256(encoded).digest()
 
 

@@ -6,6 +6,7 @@ from coordd.access.authorizer import Authorizer, Span
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition, SessionBehavior
 from coordd.messages.coordinate import Coordinate
+from coordd.messages.key_versions import MAX_INDEX
 from coordd.messages.query import (
     CheckInfo,
     Keys,
@@ -141,7 +142,7 @@ def changed_pairs(rows: Rows, query: KvList) -> KvPairs:
     or tombstones may be missing. Raises: Refused if the changes are too large."""
     (keys, bounds), (names, _) = prefix_range("key", query.prefix), prefix_range("name", query.prefix)
     written, tombstones = f"WHERE {keys} AND modify_index > ?", f"WHERE kind = '{KV}' AND {names} AND modify_index > ?"
-    values: tuple[str | int, ...] = (*bounds, query.since)
+    values: tuple[str | int, ...] = (*bounds, min(query.since, MAX_INDEX))
     deleted_bytes = rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", tombstones, values)
     _check_size(rows.kv.scalar(_PAIRS_BYTES, written, values) + deleted_bytes)
     listed, deleted = [], [str(name) for name in rows.topics.column("name", tombstones, values)]

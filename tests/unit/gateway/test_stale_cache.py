@@ -9,13 +9,13 @@ import pytest
 
 from coordd.client import settings
 from coordd.client.protocol.routing import INDEXES
-from coordd.errors import DeniedError, NoLeaderError, NoPathError
+from coordd.errors import ConflictError, DeniedError, NoLeaderError, NoPathError
 from coordd.gateway import stale_cache as module
 from coordd.gateway.stale_cache import StaleCache
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import KvGet, KvPairs, ServiceHealth
+from coordd.messages.query import KvGet, KvList, KvPairs, ListChecks, NodeCatalog, Query, ServiceHealth
 from tests.support.state.harness import StateHarness
 from tests.unit.gateway.fake_link import READ, FakeLink, read, view
 
@@ -217,3 +217,28 @@ async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.Mo
     link.up = True
     cache.tick()
     assert (len(cache._entries), cache._quota.taken) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("query", "digest"),
+    [
+        (KvList("a/", after=""), "7e06f942b3afa861"),
+        (NodeCatalog("n1"), "9643dabb8cd42bae"),
+        (ListChecks(), "676f774fafb8db5d"),
+        (ServiceHealth("web"), "893401e9c8412ad4"),
+        (KvGet("a"), "fe6cb2afd4d13da5"),
+    ],
+)
+def test_keys_in_the_file_are_those_of_release_0_7(query: Query, digest: str) -> None:
+    assert module._key(FakeLink(), query, "t").hex().startswith(digest)
+
+
+def test_new_field_that_is_set_changes_the_key() -> None:
+    assert module._key(FakeLink(), NodeCatalog("n1"), "t") != module._key(FakeLink(), NodeCatalog("n1", ""), "t")
+
+
+async def test_changes_of_a_list_get_no_subscription() -> None:
+    link = FakeLink()
+    link.partition(1)
+    with pytest.raises(ConflictError):
+        await read(StaleCache(None), link, Read(KvList("a/", after="", since=5), "stale"))

@@ -154,3 +154,8 @@ def test_changes_reveal_no_hidden_keys(state: StateHarness) -> None:
     for command in c.KvPut("b/1", b""), c.KvPut("b/2", b""), c.KvDelete("b/1"):
         state.done(command)
     assert state.value(KvList("", after="", since=1), with_rules('{"key_prefix": {"a/": "read"}}')) == KvPairs(())
+
+
+def test_index_beyond_all_others_has_no_changes(state: StateHarness) -> None:
+    state.done(c.KvPut("a", b""))
+    assert state.value(KvList("", after="", since=2**63)) == KvPairs((), deleted=())
