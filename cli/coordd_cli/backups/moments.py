@@ -7,12 +7,14 @@ can show that too: if a group has the index at which its log ends, nothing was w
 import os
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from datetime import time as clock_time
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
+
+from msgspec.structs import replace
 
 from coordd.backups import synced_file
 from coordd.backups.archive_file import Archive, GroupArchive, Meta
@@ -38,6 +40,7 @@ from coordd_cli.call import Call, UsageError
 from coordd_cli.parsing.values import whole_number
 
 LATEST = "latest"
+_PRECISION_NS = 5_000_000
 _Clock: TypeAlias = Callable[[tzinfo | None], datetime]
 
 
@@ -128,20 +131,42 @@ class _Rebuild:
         self._commits = RootCommits()
 
     def at(self, moment: Moment, backup: Path) -> Backup:
-        """Rebuild a moment from the newest backup before it, or from one whose log reaches further."""
+        first, backup = self._root_before(moment, backup, self._backups)
+        self._warn_if_later(first, moment.time, "")
+        time = moment.time or first.meta.time
+        groups = {group.name: self._group(time, group, log_of(backup)) for group in first.meta.groups}
+        return Backup(first, groups)
+
+    def _root_before(self, moment: Moment, backup: Path, candidates: list[Path]) -> tuple[Archive, Path]:
+        """Rebuild a moment from `backup`, or from another candidate if that backup turns out to be too new
+        or its log too short. Return the state, and the backup that was used."""
+        older = candidates[: candidates.index(backup)]
         try:
             first = self._root(moment, backup)
         except LogEndsError as error:
-            base = self._furthest_before(moment)
+            if 0 < moment.time <= error.time:  # the backup is too new
+                return self._root_before(moment, newest_before(moment, older), older)
+            base = self._furthest_before(moment, candidates)
             if base.last_index > error.index and base.file != backup:
-                return self.at(moment, base.file)
+                return self._root_before(moment, base.file, candidates)
             if moment.index:
                 raise
             later = (meta.time for file in self._backups if (meta := group_in(file, "")) is not None)
             resumes_at = min((time for time in later if time > moment.time), default=0)
             raise NotFoundError(f"{error.text}, or {_choices(error.time, resumes_at)}") from error
-        time = moment.time or first.meta.time
-        return Backup(first, {group.name: self._group(time, group, log_of(backup)) for group in first.meta.groups})
+        if _is_later(first, moment.time):
+            commits = self._commits
+            with suppress(InvalidError, NotFoundError):
+                return self._root_before(moment, newest_before(moment, older), older)
+            self._commits = commits
+        return first, backup
+
+    def _warn_if_later(self, state: Archive, time: int, group: str) -> None:
+        if _is_later(state, time):
+            self._call.render.note(
+                f"warning: the state of {_describe(group)} may include writes up to {_format(state.meta.time)},"
+                " because no earlier backup and log reach the requested time"
+            )
 
     def latest(self) -> tuple[Backup, int]:
         """Rebuild the state at the time until which all logs are complete, and return that time too."""
@@ -157,8 +182,8 @@ class _Rebuild:
                 ends[group.name], complete[group.name] = latest_of(self._backups, note, group.name, group.cluster_id)
             limiting = min(complete, key=complete.__getitem__)
             time = complete[limiting]
-            if limiting and time < first.meta.time:
-                root = self._furthest_before(Moment(time=time))
+            if limiting and time < min(first.meta.time, root.last_time):
+                root = self._furthest_before(Moment(time=time), self._backups)
                 first = self._root(Moment(time=time), root.file, saved_after(root.file))
             groups = {
                 group.name: self._group(time, group, root.log, complete.get(group.name, 0))
@@ -175,8 +200,8 @@ class _Rebuild:
                 )
         return Backup(first, groups), time
 
-    def _furthest_before(self, moment: Moment) -> Coverage:
-        metas = ((file, group_in(file, "")) for file in self._backups)
+    def _furthest_before(self, moment: Moment, candidates: list[Path]) -> Coverage:
+        metas = ((file, group_in(file, "")) for file in candidates)
         earlier = [coverage_of(file, meta) for file, meta in metas if meta is not None and moment.reached_by(meta)]
         if not earlier:
             raise NotFoundError("there is no backup from before that moment")
@@ -191,6 +216,20 @@ class _Rebuild:
         """Return the state of a group at a time. `known_complete` is a time until which its furthest log
         is complete. Raises: CoorddError."""
         candidates = list(self._backups_of(group))
+        state, base = self._group_from(candidates, time, group, root_log, known_complete)
+        if not known_complete:
+            with suppress(InvalidError, NotFoundError):
+                while state.meta.index == base and _is_later(state, time):
+                    candidates = [_dated(backup, state.meta) for backup in candidates]
+                    state, base = self._group_from(candidates, time, group, root_log, 0)
+            if state.meta.index == base:
+                self._warn_if_later(state, time, group.name)
+        return state
+
+    def _group_from(
+        self, candidates: list[_GroupBackup], time: int, group: GroupArchive, root_log: Path, known_complete: int
+    ) -> tuple[Archive, int]:
+        """Return the state for `_group`, and the index of the backup that was used."""
         is_too_new = partial(self._commits.has_later_decision, group.name, root_log)
         earlier = (backup for backup in reversed(candidates) if backup.meta.time <= time)
         base = next((backup for backup in earlier if not is_too_new(backup.root_index)), None)
@@ -214,16 +253,19 @@ class _Rebuild:
                 " until that moment, its last writes are missing"
             )
             complete_at = time
+        # The replay dates the last write more exactly than `last_time`, which must not exclude that write.
+        moment = Moment(index=last) if known_complete and chosen.last_time <= time <= complete_at else Moment(time=time)
         with chosen.file.open("rb") as source, ExitStack() as files:
             with name_invalid(chosen.file):
                 archive = read_archive(source, files, group.name)
             try:
-                return self._state_at(Moment(time=time), log.with_suffix(".snap"), archive, group.name, complete_at)
+                state = self._state_at(moment, log.with_suffix(".snap"), archive, group.name, complete_at)
             except LogEndsError as error:
                 raise NotFoundError(
                     f"the archived log of the group {group.name} does not reach that moment:"
                     f" {_choices(error.time, resumes_at)}"
                 ) from error
+        return state, archive.meta.index
 
     def _backups_of(self, group: GroupArchive) -> Iterator[_GroupBackup]:
         for file in self._backups:
@@ -241,6 +283,17 @@ class _Rebuild:
         if state.meta.index > archive.meta.index and (warning := shifted.get(log_of(backup))):
             self._call.render.note(f"warning: {warning}")
         return state
+
+
+def _is_later(state: Archive, time: int) -> bool:
+    return 0 < time < state.meta.time - _PRECISION_NS
+
+
+def _dated(backup: _GroupBackup, meta: Meta) -> _GroupBackup:
+    """Correct the time of a backup that includes the state of `meta`."""
+    if backup.meta.index < meta.index:
+        return backup
+    return backup._replace(meta=replace(backup.meta, time=max(backup.meta.time, meta.time)))
 
 
 def _describe(group: str) -> str:

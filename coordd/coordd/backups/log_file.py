@@ -11,9 +11,8 @@ leader, and syncs each batch before it requests the next.
   the cluster was bootstrapped again. The follower then makes a new backup, and starts its log
   there.
 - **Times** from users are wall-clock times, and replicated time may be hours behind
-  (`server/leader/state_time.py`). Each batch records that *lag*. An entry of an earlier leader has
-  the lag of the previous batch. While the lag shrinks, an entry's time is off by 1 % of the time
-  until it was fetched, which is about 0.01 s for a running follower.
+  (`server/leader/state_time.py`). Each batch records that *lag*. `dating.py` derives the time of
+  each entry.
 - **Completeness.** A log that ends says nothing about the time after its last entry: the cluster may
   have been idle, or the follower stopped. So `NAME.complete` records when a leader last confirmed that
   there is no later entry. It is a file of its own, which earlier versions ignore.
@@ -35,9 +34,11 @@ from typing import IO, Annotated, NamedTuple, TypeAlias
 import msgspec
 
 from coordd import limits
+from coordd.backups.dating import Batch, Dating
 from coordd.errors import InvalidError
-from coordd.messages.entry import COMMAND, COMMAND_BEGIN, UNREADABLE, decode_command
+from coordd.messages.entry import COMMAND, COMMAND_BEGIN, UNREADABLE
 from coordd.processes.files import replacing, sync_directory
+from coordd.state.schema import ClockRow
 from coordd.types import Index, Term
 
 _FORMAT = "coordd-log-1"
@@ -211,6 +212,8 @@ class BackupLog:
         except BaseException:
             newer.close()
             raise
+        if not os.path.lexists(self.path):  # retention has removed it, and `mark_complete` may have run since
+            mark_of(self.path).unlink(missing_ok=True)
         self.close()
         return newer
 
@@ -225,10 +228,11 @@ class BackupLog:
         os.fsync(self._file.fileno())
 
 
-def read_entries(path: Path) -> Iterator[LoggedEntry]:
-    """Yield all entries of a file in order. Raises: InvalidError where it is damaged; OSError."""
+def read_entries(path: Path, clock: ClockRow | None = None) -> Iterator[LoggedEntry]:
+    """Yield all entries of a file in order. Without `clock`, the lag at the backup, times before the
+    first `NoteLeader` are less exact. Raises: InvalidError where it is damaged; OSError."""
     with path.open("rb") as file:
-        yield from _entries(file, path)
+        yield from _entries(file, path, clock)
 
 
 def first_entry(path: Path) -> LoggedEntry | None:
@@ -250,8 +254,10 @@ def extent_of(path: Path) -> Extent:
             if start := next((_decode_start(record, path) for record, _ in _records(file, path)), None):
                 index, end = start.index, file.tell()
             file.seek(0)
-            for entry in _entries(file, path):
-                index, time, end = entry.index, entry.time or time, file.tell()
+            dating = Dating(None)
+            for first, batch, following, offset in _with_following(file, path):
+                time = next(filter(None, reversed(dating.times(batch, following))), time)
+                index, end = first + len(batch.entries) - 1, offset
     except FileNotFoundError:
         pass
     except InvalidError as invalid:
@@ -261,15 +267,26 @@ def extent_of(path: Path) -> Extent:
     return Extent(start, index, time, mark, end < size, error)
 
 
-def _entries(file: IO[bytes], path: Path) -> Iterator[LoggedEntry]:
-    lag_before = None
-    for first, batch in _batches(file, path):
-        last_term = batch.entries[-1][0]
-        for index, (term, entry) in enumerate(batch.entries, first):
-            lag = batch.lag if term == last_term or lag_before is None else lag_before
-            time = decode_command(entry)[0].state_time + lag if entry[0] == COMMAND else 0
-            yield LoggedEntry(index, term, entry, time)
-        lag_before = batch.lag
+def _entries(file: IO[bytes], path: Path, clock: ClockRow | None) -> Iterator[LoggedEntry]:
+    dating = Dating(clock)
+    for first, batch, following, _ in _with_following(file, path):
+        for position, time in enumerate(dating.times(batch, following)):
+            yield LoggedEntry(first + position, *batch.entries[position], time)
+
+
+def _with_following(file: IO[bytes], path: Path) -> Iterator[tuple[Index, Batch, Batch | None, int]]:
+    """Yield each batch's first index, the batch, the next batch, and the offset between the two.
+    Damage is raised only after the last intact batch."""
+    batches = ((first, Batch(batch.lag, batch.entries), file.tell()) for first, batch in _batches(file, path))
+    upcoming = next(batches, None)
+    while upcoming:
+        first, batch, offset = upcoming
+        try:
+            upcoming = next(batches, None)
+        except (InvalidError, OSError):
+            yield first, batch, None, offset
+            raise
+        yield first, batch, upcoming[1] if upcoming else None, offset
 
 
 def _batches(file: IO[bytes], path: Path) -> Iterator[tuple[Index, _Batch]]:

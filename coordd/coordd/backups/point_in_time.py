@@ -24,7 +24,8 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.archive_file import Archive, ArchiveWriter, GroupArchive, Meta, groups_with_keys, read_meta
-from coordd.backups.log_file import LoggedEntry, complete_until, log_of, read_entries
+from coordd.backups.dating import is_predicted
+from coordd.backups.log_file import LoggedEntry, complete_until, first_entry, log_of, read_entries
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import Command, DecideTransaction, command_decoder, encode
@@ -35,8 +36,10 @@ from coordd.messages.two_phase import ForgetCommits, ResolveIntent
 from coordd.processes.file_access import exists
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
+from coordd.state.events import wall_clock
 from coordd.state.keys.schema import CommitRow
 from coordd.state.machine import Machine, StateView
+from coordd.state.schema import ClockRow
 from coordd.types import Index, Term
 
 _SECOND = 1_000_000_000
@@ -54,6 +57,8 @@ class _Segment:
     time: int
     """Replicated time."""
     lag: int
+    jumps: int = 0
+    """The sum of the jumps of the lag before this segment."""
 
     def continues(self, time: int, lag: int) -> bool:
         return abs(lag - self.lag) <= _SECOND + (time - self.time) // _SLEW
@@ -94,16 +99,25 @@ class ClockSteps:
         """Add an entry. `time` is by the leader's clock."""
         lag = time - state_time
         known = self._segments
-        back = next((n for n in reversed(range(len(known))) if known[n].continues(state_time, lag)), None)
+        back = next((n for n in reversed(range(len(known))) if self._resumes(known[n], state_time, lag)), None)
         if back is None:
+            jumps = 0
             if known:
                 self._jumped(known[-1], term, state_time, lag)
-            known.append(_Segment(index, term, state_time, lag))
+                jumps = known[-1].jumps + lag - known[-1].lag
+            known.append(_Segment(index, term, state_time, lag, jumps))
         else:
             if back < len(known) - 1:
                 self._mark_wrong_after(back)
             known[back].term, known[back].time, known[back].lag = term, state_time, lag
         self._last = index
+
+    def _resumes(self, segment: _Segment, time: int, lag: int) -> bool:
+        """Return whether an entry belongs to a segment. For an earlier segment, the entry's jump must undo
+        most of the jumps since then: elections and slewing can lead to a similar lag too."""
+        last = self._segments[-1]
+        jump = lag - last.lag
+        return segment.continues(time, lag) and (segment is last or abs(last.jumps - segment.jumps + jump) < abs(jump))
 
     def _jumped(self, before: _Segment, term: Term, time: int, lag: int) -> None:
         if lag < before.lag:
@@ -298,8 +312,8 @@ def _stored_commits(machine: Machine) -> list[CommitRow]:
     return [row for group, ids in state.commit_ids().items() for id in ids if (row := state.commit_of(group, id))]
 
 
-def _entries(log: Path) -> Iterator[LoggedEntry]:
-    return read_entries(log) if exists(log) else iter(())
+def _entries(log: Path, clock: ClockRow | None = None) -> Iterator[LoggedEntry]:
+    return read_entries(log, clock) if exists(log) else iter(())
 
 
 def _command_in(entry: LoggedEntry) -> Command | None:
@@ -366,6 +380,7 @@ def state_at(
     """Return the state at a moment as an archive. `archive` is the content of the file `backup`.
     `directory` and `spool` must be empty. Pass the same `commits` for the root cluster and then for
     each `group`. `complete_at` is a time up to which other backups show the log to be complete.
+    If the backup turns out to be from after the moment, so is the time of the result.
     Raises: LogEndsError, InvalidError, NotFoundError, UnsupportedError, StorageError, OSError."""
     meta = archive.meta
     if meta.feature_level > levels.SUPPORTED:
@@ -377,8 +392,10 @@ def state_at(
     path = directory / "state.db"
     with closing(load(path, archive.chunks(others=True))) as machine:
         log = log_of(backup)
-        steps = _clock_steps(moment, meta, machine.state_time, log)
-        entries = _until(moment, meta, log, steps, complete_at)
+        if clock := _backup_clock(meta, machine, log):
+            meta = replace(meta, time=clock.since + clock.ahead, term=clock.term)
+        steps = _clock_steps(moment, meta, machine.state_time, log, clock)
+        entries = _until(moment, meta, log, steps, complete_at, clock)
         if commits is None:
             _apply(machine, entries)
         elif group:
@@ -387,11 +404,24 @@ def state_at(
             commits.replay_root(machine, entries)
         writer = ArchiveWriter(spool)
         writer.groups, writer.cluster_id, writer.group_of = _groups(machine), meta.cluster_id, meta.group_of
-        time = _time_at(machine.applied, meta, log, steps)
+        time = _time_at(machine.applied, meta, log, steps, clock)
     with closing(Export(path, meta.cluster, whole=True)) as export:
         while chunk := export.next():
             writer.add(chunk, other=export.other)
     return writer.unpacked(replace(export.info, time=time))
+
+
+def _backup_clock(meta: Meta, machine: Machine, log: Path) -> ClockRow | None:
+    """Return the lag at a backup's last write, or None if no leader has logged its clock. `meta.time` has
+    the lag at the time of the save, or none at all after a stale save up to 0.7.0."""
+    if (clock := wall_clock.latest(machine.file.rows)) is None:
+        return None
+    time, first = machine.state_time, first_entry(log)
+    lag, before = meta.time - time, (first.term, first.entry) if first else None
+    logged = wall_clock.lag_at(clock, time)
+    if lag in (0, logged) or (clock.term == meta.term and is_predicted(lag, clock, time, before)):
+        return ClockRow(time, clock.term, logged)
+    return ClockRow(time, meta.term, lag)
 
 
 def _groups(machine: StateView) -> tuple[GroupArchive, ...]:
@@ -409,24 +439,26 @@ def time_of(moment: Moment, backup: Path) -> int:
     return _time_at(moment.index, meta, log, _clock_steps(moment, meta, None, log))
 
 
-def _time_at(index: Index, meta: Meta, log: Path, steps: ClockSteps) -> int:
+def _time_at(index: Index, meta: Meta, log: Path, steps: ClockSteps, clock: ClockRow | None = None) -> int:
     """Return the time of the last write up to `index`, by the leader's clock. The state has only
     replicated time, which may be hours behind."""
     time = meta.time
-    for entry in islice(_entries(log), index - meta.index):
+    for entry in islice(_entries(log, clock), index - meta.index):
         if entry.time:
             time = steps.corrected(entry.index, entry.time)
     return time
 
 
-def _clock_steps(moment: Moment, meta: Meta, state_time: int | None, log: Path) -> ClockSteps:
+def _clock_steps(
+    moment: Moment, meta: Meta, state_time: int | None, log: Path, clock: ClockRow | None = None
+) -> ClockSteps:
     """Return the jumps of clocks. `state_time` is the backup's replicated time, if it is known.
     Raises: InvalidError if the moment is a time within a jump."""
     steps = ClockSteps()
     if state_time is not None:
         steps.note(meta.index, meta.term, state_time, meta.time)
     try:
-        for entry in _entries(log):
+        for entry in _entries(log, clock):
             if entry.time:
                 steps.note(entry.index, entry.term, decode_command(entry.entry)[0].state_time, entry.time)
     except InvalidError:
@@ -441,12 +473,14 @@ def _clock_steps(moment: Moment, meta: Meta, state_time: int | None, log: Path) 
     return steps
 
 
-def _until(moment: Moment, meta: Meta, log: Path, steps: ClockSteps, complete_at: int) -> Iterator[LoggedEntry]:
+def _until(
+    moment: Moment, meta: Meta, log: Path, steps: ClockSteps, complete_at: int, clock: ClockRow | None
+) -> Iterator[LoggedEntry]:
     """Yield the entries up to the moment. Raises: LogEndsError if the log may end before it."""
     last, last_time = meta.index, meta.time
     if last == moment.index:
         return
-    for entry in _entries(log):
+    for entry in _entries(log, clock):
         time = steps.corrected(entry.index, entry.time)
         if moment.before(entry._replace(time=time)):
             return

@@ -27,8 +27,8 @@ class ArchiveInfo(Row, frozen=True):
     """The archive holds the state after this entry."""
     term: Term
     time: int
-    """Unix nanoseconds of the last change, by the leader's clock, or by the replicated clock if a
-    follower answers."""
+    """Unix nanoseconds of the last change, by the leader's clock. A stale save of a server up to
+    0.7.0 has the replicated time instead."""
     feature_level: int
     access_control: bool
     """Whether ACLs were enabled. Only then are tokens, policies and roles restored."""

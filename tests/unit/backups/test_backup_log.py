@@ -80,6 +80,7 @@ def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path
     before = list(read_entries(path))
     log = BackupLog(path, START)
     path.unlink()  # Retention may have deleted the older backup.
+    log.mark_complete(0)
     newer = log.hand_over(path.with_name("b.log"), Start(index, 3, "c1"))
     assert newer.index == 13
     newer.append([(4, b"four")], 0)

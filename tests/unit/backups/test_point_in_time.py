@@ -9,7 +9,7 @@ import pytest
 
 from coordd.backups.archive_file import read
 from coordd.backups.log_file import BackupLog, Start, log_of
-from coordd.backups.point_in_time import Moment, newest_before, state_at, time_of
+from coordd.backups.point_in_time import ClockSteps, Moment, newest_before, state_at, time_of
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import KvPut, encode
@@ -176,6 +176,14 @@ def test_backup_dated_by_a_fast_clock_is_chosen_by_its_index(machine: Machine, t
     log.hand_over(log_of(second), Start(2, 1, "c1")).close()
     with pytest.raises(InvalidError, match="clock jumped"):
         value_at(Moment(time=35 * SECOND), second, tmp_path)
+
+
+@pytest.mark.parametrize("lags", [(0, 7, 3.8, 5.1), (5, 7, 3.8, 5.1), (0, 7, 3.8, 2.5)])
+def test_election_that_leads_to_an_earlier_lag_corrects_no_time(lags: tuple[float, ...]) -> None:
+    steps = ClockSteps()
+    for index, (term, time, lag) in enumerate(zip((1, 2, 2, 3), (0, 0, 325, 325), lags, strict=True)):
+        steps.note(index, term, time * SECOND, int((time + lag) * SECOND))
+    assert steps.corrected(2, HOUR) == HOUR
 
 
 def test_leaderless_period_is_not_a_clock_jump(machine: Machine, tmp_path: Path) -> None:

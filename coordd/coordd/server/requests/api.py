@@ -556,7 +556,8 @@ class Api:
                 self._require_leader()  # a hedged request must not fail the leader's stream
             return self.saving.next_chunk(body, waiter.connection, now)
         if body.stale:
-            return self.saving.begin(body, request.token, now)
+            known_lag = self._duties.clock_lag(now, self._wall()) if self._node.ready else None
+            return self.saving.begin(body, request.token, now, lag=known_lag)
         self._require_leader()
         lag = self._duties.clock_lag(now, self._wall())
         begin = partial(self.saving.begin, body, request.token, lag=lag)

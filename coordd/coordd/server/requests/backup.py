@@ -77,10 +77,10 @@ class Saving:
     def __contains__(self, name: str) -> bool:
         return self._find(name) is not None
 
-    def begin(self, request: SaveRequest, token: str, now: float, *, lag: int = 0) -> StateChunk:
+    def begin(self, request: SaveRequest, token: str, now: float, *, lag: int | None = 0) -> StateChunk:
         """Open a snapshot of the current state, unless the request is a repeat, and return chunk 0.
-        For `lag` see `LeaderDuties.clock_lag`. A stale save may lack the last applied entries if the
-        disk is full. Raises: BusyError, DamagedError, StorageError."""
+        For `lag` see `LeaderDuties.clock_lag`; None takes it from the state. A stale save may lack the
+        last applied entries if the disk is full. Raises: BusyError, DamagedError, StorageError."""
         for save in (*self._open, *self._finished):
             if request.id and (save.request, save.token) == (request, token):
                 return self._chunk(save, EMPTY_PORTION)
@@ -90,7 +90,7 @@ class Saving:
         path = self._files.path(self._node.state_file)
         state_bytes = self._node.machine.file_usage().used
         export = Export(path, self._cluster, whole=request.whole)
-        export.info = replace(export.info, time=export.info.time + lag)
+        export.info = replace(export.info, time=export.info.time + (export.lag if lag is None else lag))
         name = f"{uuid.uuid4().hex}@{self._node.raft.replica.me}"
         save = _Save(name, token, request, export, path, wal_bytes(path), state_bytes, now)
         self._open.append(save)

@@ -15,6 +15,7 @@ import msgspec
 from coordd.errors import StorageError
 from coordd.messages.archive import ArchiveInfo, Portion
 from coordd.messages.refusals import Invalid, Refused
+from coordd.state.events import wall_clock
 from coordd.state.file.connections import FAILURES, storage_error
 from coordd.state.limits import Limits
 from coordd.state.rows import Rows
@@ -60,6 +61,7 @@ class Export:
             rows = Rows(self._connection, Limits())
             rows.leave_out_missing()
             meta = next(rows.meta.rows(), None)
+            clock = wall_clock.latest(rows) if rows.clock in rows.tables else None
         except FAILURES as error:
             self._connection.close()
             raise storage_error(error, done="read") from error
@@ -69,6 +71,8 @@ class Export:
         self.info = ArchiveInfo(
             meta.applied, meta.applied_term, meta.state_time, meta.feature_level, meta.acl_enabled > 0, cluster
         )
+        self.lag = wall_clock.lag_at(clock, meta.state_time) if clock else 0
+        """How far `info.time` is behind the leader's clock, by the offset that the leader has logged."""
         self.other = False
         """Whether the last chunk came from a table that archives don't contain."""
         self._tables = [table for table in rows.tables if table.name in ARCHIVED]

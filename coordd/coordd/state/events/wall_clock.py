@@ -44,6 +44,17 @@ def _least_significant(clock: Sequence[ClockRow]) -> list[ClockRow]:
     return [row for _, row in nsmallest(_DROPPED_AT_ONCE, steps)]
 
 
+def latest(rows: Rows) -> ClockRow | None:
+    return next(iter(rows.clock.select("ORDER BY since DESC LIMIT 1")), None)
+
+
+def lag_at(clock: ClockRow, time: int) -> int:
+    """Return what remains of an offset at a replicated time of the same term. That time runs at 101 %
+    while it is behind, and at 99 % while it is ahead."""
+    elapsed = max(0, time - clock.since)
+    return max(0, clock.ahead - elapsed // 101) if clock.ahead > 0 else min(0, clock.ahead + elapsed // 99)
+
+
 class WallClock:
     """Converts replicated times. Create one per response."""
 
