@@ -58,10 +58,15 @@ class _Saved(NamedTuple):
     """Why groups are missing, by name."""
 
 
-def _require_complete(name: Path | str, errors: Mapping[str, CoorddError]) -> None:
+def _require_complete(
+    name: Path | str, errors: Mapping[str, CoorddError], warn: Callable[[str], None] | None = None
+) -> None:
     if errors:
         reasons = "; ".join(f"{group}: {error}" for group, error in errors.items())
-        raise CoorddError(f"{name} lacks the keys of some groups ({reasons})")
+        message = f"{name} lacks the keys of some groups ({reasons})"
+        if warn is None:
+            raise CoorddError(message)
+        warn(f"warning: {message}")
 
 
 def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
@@ -103,9 +108,12 @@ def require_directory(directory: Path) -> None:
         raise CoorddError(f"{directory} can't be written: no such directory; create it first: {create}")
 
 
-def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) -> tuple[Path, Meta]:
+def save_in(
+    link: Link, directory: Path, keep: int = 0, *, stale: bool = False, warn: Callable[[str], None] | None = None
+) -> tuple[Path, Meta]:
     """Save the cluster's state in a directory, in a form that can be rolled forward. Unless `keep`
-    is 0, keep only that many of this cluster's newest backups. Raises: CoorddError."""
+    is 0, keep only that many of this cluster's newest backups. With `warn`, a partial backup is only
+    a warning. Raises: CoorddError."""
 
     def name(meta: Meta) -> Path:
         """Return an unused name. Another cluster may have saved a backup in the same second."""
@@ -120,7 +128,7 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
     saved = _save(link, directory / "state", name, stale=stale, owner=directory)
     if keep:
         _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster), saved.file)
-    _require_complete(saved.file, saved.errors)
+    _require_complete(saved.file, saved.errors, warn)
     return saved.file, saved.meta
 
 

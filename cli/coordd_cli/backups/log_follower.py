@@ -8,11 +8,13 @@ is taken.
 import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from coordd.backups.archive_file import meta_of
 from coordd.backups.log_file import BackupLog, Start, log_of
+from coordd.backups.with_groups import missing_groups
 from coordd.client.procedures import archives
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.groups import AddGroup, GroupInfo
@@ -33,6 +35,10 @@ _RETRY_S = 30.0
 _BETWEEN_S = 600.0
 """Minimum time between two backups with no log entry in between, so that they can't fill the
 disk."""
+
+
+class _GroupMissingError(CoorddError):
+    """A group's follower has no log, because its new backup lacks that group."""
 
 
 class LogFollower:
@@ -64,7 +70,11 @@ class LogFollower:
         self._lock = FollowerLock(directory, render.note)
         self._cluster = self._await_origin()
         self._await_lock()
-        self._log = self._resumed() or self._begun()
+        log = self._resumed()
+        if group and log is None:  # fail now if it has no leader, or each retry would add a partial backup
+            with suppress(NotFoundError, ConflictError):
+                link.client.ask(archives.log_request(0, 0, link.client.timeout))
+        self._log = log or self._begun()
 
     def run_once(self) -> bool:
         """Write new log entries. Returns False if there are no more. Raises: DeniedError,
@@ -186,10 +196,12 @@ class LogFollower:
         self._cluster = fetch_origin(self._link)
         self._await_lock()
         self._superseded = set(kept_in(self._directory))
-        backup, meta = save_in(self._first, self._directory)
+        backup, meta = save_in(self._first, self._directory, warn=self._render.note)
         self._superseded.discard(backup)  # a deleted backup may have had this name
-        if self._records:
+        if self._records and not missing_groups(meta):
             record(self._first, self._render, meta)
+        if self._group and group_in(backup, self._group) is None:
+            raise _GroupMissingError(f"the log of the group {self._group} can't begin, because {backup} lacks its keys")
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")
@@ -241,9 +253,14 @@ class Followers:
         news = self._first.run_once()  # first, because it takes the lock if the cluster was replaced
         if time.monotonic() >= self._look_at:
             self._look_at = time.monotonic() + self._look()
-        for group in self._groups.values():
+        for cluster_id, group in list(self._groups.items()):
             if time.monotonic() >= group.again_at:
-                news = group.follower.run_once() or news
+                try:
+                    news = group.follower.run_once() or news
+                except _GroupMissingError as error:
+                    self._render.note(str(error))
+                    self._groups.pop(cluster_id).link.close()
+                    self._look_at = time.monotonic() + _RETRY_S
                 if group.follower.trouble:  # it must not hold up the others
                     group.again_at = time.monotonic() + _RETRY_S
         return news

@@ -248,6 +248,8 @@ def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool, y
         f"keys restored as they were at {then}: {count}" if count else f"nothing to restore: unchanged since {then}"
     )
     call.render.done(message, keys=count, index=meta.index, new=new)
+    if ephemeral := [pair.key for pair in backup.all_keys() if pair.key.startswith(prefix) and not pair.lasting]:
+        call.render.note(f"keys that expire with a session or lease were skipped: {shortened(' '.join(ephemeral))}")
     if new:
         call.render.note(f"keys created after the backup were kept: {shortened(' '.join(new))}")
     if held:
@@ -321,6 +323,8 @@ def _opened(call: Call, file: str, at: str = "", cluster: str = "") -> "Abstract
         if at == LATEST:
             return opened_latest(call, _directory(file, "--at"), cluster)
         return opened_at(call, _directory(file, "--at"), _moment(at), cluster)
+    if cluster:
+        call.render.note("warning: --cluster is ignored without --at")
     return opened_stdin() if file == "-" else opened(Path(file))
 
 

@@ -190,3 +190,22 @@ def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
             run("backup", "restore", incomplete)
             keys = {row["key"]: row["value"] for row in json.loads(run("kv", "list", "-o", "json"))}
             assert keys == {"app/a": "1", "m/a": change[0], "n/a": "1"}
+
+
+def test_archiver_begins_while_a_group_is_unreachable(tmp_path: Path) -> None:
+    (directory := tmp_path / "backups").mkdir()
+    with GroupCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+        run_coordctl(cluster, "group", "add", "g", "--prefix", "m/")
+        command = [sys.executable, "-c", COORDCTL_WITHOUT_GROUPS, "backup", "follow", directory]
+        with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as follower:
+            try:
+                wait_for(lambda: follower.poll() or list(directory.glob("*.log")), "a log of the root cluster")
+                assert follower.poll() is None
+                run_coordctl(cluster, "kv", "put", "r", "archived")
+                wait_for(lambda: b"archived" in next(directory.glob("*.log")).read_bytes(), "the write")
+            finally:
+                follower.kill()
+            assert "lacks the keys of some groups" in follower.communicate()[1]
+        assert not cluster.metrics(cluster.leader())["has_backup"]
+        assert [file.suffix for file in sorted(directory.glob("state-*"))] == [".complete", ".log", ".partial"]

@@ -77,6 +77,7 @@ def test_backup_save_check_show_and_restore(cli: Cli, tmp_path: Path) -> None:
     cli("kv", "put", "a", "2")
     cli("snapshot", "restore", file)
     assert cli("kv", "get", "a") == "1"
+    assert "--cluster is ignored" in cli("backup", "restore", file, "--cluster", "other")
 
 
 def test_prefix_restore_leaves_other_keys_unchanged(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
