@@ -62,6 +62,8 @@ class Server(NamedTuple):
     """Its highest supported feature level, or None if not reported yet."""
     admitted_for: ServerId | None = None
     """The voter that this learner will replace, if the leader admitted it automatically."""
+    has_responded: bool = True
+    """Whether it has responded to this leader. Until then, `silent` counts from the election."""
 
     @property
     def name(self) -> str:
@@ -100,7 +102,7 @@ def is_stable(server: Server, settings: Autopilot) -> bool:
 
 def withdraw(servers: Sequence[Server]) -> Iterator[Advice]:
     """Advise removing a server whose earlier incarnation has reappeared."""
-    heard = {server.id for server in servers if server.voter and server.silent < 1}
+    heard = {server.id for server in servers if server.voter and server.has_responded and server.silent < 1}
     for server in servers:
         if server.admitted_for in heard:
             text = f"the earlier server is back with its disk: the new one, {server.id}, is removed"

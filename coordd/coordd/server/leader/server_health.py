@@ -217,12 +217,14 @@ class HealthWatch:
     def _autopilot_server(self, member: Member, now: float) -> Server:
         silent = self._seen(member, now).contact
         hello = self._levels.hello_of(member)
+        replica = self._node.raft.replica
+        progress = replica.leading.peers.get(member.id) if replica.leading else None
         return Server(
             id=member.id,
             voter=member.voter,
             standby=bool(member.standby),
             joining=member.promote,
-            leads=member.id == self._node.raft.replica.leader,
+            leads=member.id == replica.leader,
             silent=silent,
             full=now - self._full.get(member.id, now),
             stable=self._stable(member.id, now),
@@ -230,6 +232,7 @@ class HealthWatch:
             zone=hello.zone if hello else None,
             level=self._levels.supported_by(member),
             admitted_for=member.replaces if member.admitted else None,
+            has_responded=member.id == replica.me or bool(progress and progress.boot),
         )
 
     def _report_one(self, member: Member, address: str, settings: Autopilot, now: float) -> ServerHealth:

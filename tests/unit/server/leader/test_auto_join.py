@@ -161,6 +161,10 @@ def test_new_incarnation_is_removed_if_the_old_one_returns_first(server: Request
     server.roster.greeted(NEW, key("s3"))
     run_until(server, lambda: configuration(server).member(NEW) is not None)
     server.advance(2.0)
+    server.depose()
+    server.become_leader()
+    server.advance(2.0)
+    assert configuration(server).member(NEW) is not None, "a new leader has not heard the old one"
     assert old in configuration(server).voters
     server.links.unreachable = {NEW}
     run_until(server, lambda: configuration(server).member(NEW) is None)
