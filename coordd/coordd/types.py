@@ -205,3 +205,11 @@ class SnapshotMeta(msgspec.Struct, frozen=True):
     """Size of the file in bytes."""
     digest: str = ""
     """SHA-256 of the file in hexadecimal digits."""
+
+
+Gaps: TypeAlias = tuple[tuple[Index, Index], ...]
+"""The first and last index of each range that a quorum recovery has skipped. Only lost writes had them."""
+
+
+def is_skipped(index: Index, gaps: Gaps) -> bool:
+    return any(first <= index <= last for first, last in gaps)

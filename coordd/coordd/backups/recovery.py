@@ -11,17 +11,22 @@ recover`):
 The new cluster has a new id, and its first server a new incarnation. So the new cluster and servers
 with the old log refuse each other (rules 75, 76). The other servers must join with empty data
 directories.
+
+Its log starts at an index that the lost servers have not reached, so no fencing token or revision
+repeats (`state/backups/gaps.py`).
 """
 
 import shutil
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal, TypeAlias
 
 import msgspec
 
+from coordd.backups.offline_restore import first_index
 from coordd.errors import ConflictError, DamagedError, InvalidError, NotFoundError, StorageError
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
@@ -35,6 +40,7 @@ from coordd.server.peers.foreign_clusters import new_cluster_id
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
 from coordd.settings.formats import JOIN_PORT, split_seed
+from coordd.state.machine import Machine
 from coordd.state.machine import examine as examine_state
 from coordd.storage.bootstrap import read_bootstrap
 from coordd.storage.examine import HIGH_WATER, examine
@@ -42,7 +48,19 @@ from coordd.storage.files import DIRECTORY_MODE, DirectoryLock, as_owner, sync_d
 from coordd.storage.identity import new_identity, read_identity, write_identity
 from coordd.storage.journal import JOURNAL
 from coordd.storage.log_store import LogStore
-from coordd.types import BOOTSTRAP_TERM, Configuration, HardState, Index, LogSlice, LogWrite, Member, Term, server_name
+from coordd.storage.snapshot_store import SnapshotStore
+from coordd.types import (
+    BOOTSTRAP_TERM,
+    Base,
+    Configuration,
+    HardState,
+    Index,
+    LogSlice,
+    LogWrite,
+    Member,
+    Term,
+    server_name,
+)
 
 BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
@@ -234,14 +252,22 @@ def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]
             warnings.append(f"The last write that is left was made at or after {content.written}. {lag}")
         if content.committed < chosen.index:
             warnings.append(f"Entries after {content.committed} may never have been acknowledged, but now take effect.")
-    warnings.append(
-        "Fencing tokens that were issued after that may be issued again: reset systems that store the highest token."
-    )
-    warnings.append(
-        "Indexes and etcd revisions are used again too, so a resumed watch may silently skip changes: after the"
-        " recovery, restart all programs that watch, and let them read their keys again."
-    )
+        if _next_index(chosen.index)[1]:
+            warnings.append(
+                "This host's clock seems to be wrong, so fencing tokens may be issued again: check the clock first."
+            )
+    warnings.append("Indexes, etcd revisions and fencing tokens jump ahead: programs must store them in 64 bits.")
     return tuple(warnings)
+
+
+def _next_index(last: Index) -> tuple[Index, bool]:
+    """Return the new cluster's first index, and whether the clock is unusable for choosing it."""
+    now = time.time_ns()
+    try:
+        index, warning = first_index(last, now, now)
+    except ConflictError:  # the clock is decades ahead
+        index, warning = first_index(last, 0, 0)
+    return index, bool(warning)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -272,29 +298,42 @@ def _force_new_cluster(content: DirectoryContent) -> Path:
         lock.release()
     me = msgspec.structs.replace(content.member, id=identity.server, voter=True, promote=False, replaces=None)
     me = msgspec.structs.replace(me, standby=msgspec.UNSET)
-    _append(directory, name, Configuration(identity.cluster_id, content.configuration.cluster_name, (me,)))
+    _restart_log(directory, name, Configuration(identity.cluster_id, content.configuration.cluster_name, (me,)))
     return backup
 
 
-def _append(directory: Path, name: str, configuration: Configuration) -> None:
-    """Append the new configuration, in a term that never had a leader.
+def _restart_log(directory: Path, name: str, configuration: Configuration) -> None:
+    """Apply the whole log, skip the lost servers' indexes, and apply the new configuration in a term that
+    never had a leader. Then restart the log after that state, as after a snapshot.
 
-    The high-water mark then no longer requires the missing entries. Before the configuration
-    changes, the feature level rises to the first one at which the state keeps the cluster id with
-    which passwords are salted. It rises no further, because an upgrade may be held.
+    Before the configuration changes, the feature level rises to the first one at which the state keeps
+    the cluster id with which passwords are salted. It rises no further, because an upgrade may be held.
     """
-    store = LogStore.open(directory, name)
-    try:
+    with closing(LogStore.open(directory, name)) as store:
         recovered = store.recover()
-        term = max(recovered.hard_state.term, recovered.last_term) + 1
-        index = recovered.tail.last + 1
-        rise = encode_command(
-            CommandHeader(state_time=0), encode(RaiseFeatureLevel(term, int(levels.STORED_PASSWORD_SALT)))
-        )
-        entries = LogSlice(index, [rise, encode_configuration(configuration)], ((index, term),))
-        store.write([LogWrite(1, HardState(term, None, recovered.hard_state.commit), entries)])
-    finally:
-        store.close()
+        state_file = recovered.base.state_file or SnapshotStore(directory).new_name(0)
+        with closing(Machine.open(str(directory / state_file))) as machine:
+            _apply_log(store, machine)
+            # After an interrupted recovery, the state is ahead of the log.
+            term = max(recovered.hard_state.term, recovered.last_term, machine.applied_term) + 1
+            machine.skip_to(max(_next_index(store.last)[0], machine.applied + 1), term)
+            rise = encode(RaiseFeatureLevel(term, int(levels.STORED_PASSWORD_SALT)))
+            entries = encode_command(CommandHeader(state_time=0), rise), encode_configuration(configuration)
+            machine.apply(machine.applied + 1, [(term, entry) for entry in entries])
+            if not machine.checkpoint():
+                raise StorageError(f"{directory / state_file} can't be checkpointed: close its readers, and try again")
+            base = Base(machine.applied, term, 1, configuration, machine.applied, state_file)
+        store.write([LogWrite(1, HardState(term, None, recovered.hard_state.commit), None)])
+        store.install(base)
+
+
+def _apply_log(store: LogStore, machine: Machine) -> None:
+    while machine.applied < store.last:
+        if (read := store.read(machine.applied + 1, _TAIL_BYTES)) is None:
+            raise DamagedError(f"the state in {store.directory} is older than its log: choose the next newest")
+        chunk = read[1]
+        machine.apply(chunk.first, zip(chunk.terms(), chunk.entries, strict=True))
+        machine.checkpoint()
 
 
 def _copy(directory: Path) -> Path:

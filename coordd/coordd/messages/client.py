@@ -26,7 +26,7 @@ from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.messages.renewals import Renewal, RenewalResult
 from coordd.messages.stream import Checkpoint, Delta
-from coordd.types import Index, ServerId, Term, server_name
+from coordd.types import Gaps, Index, ServerId, Term, server_name
 
 PROTOCOL_VERSION = 1
 PUSHED = 0
@@ -404,6 +404,8 @@ class View(Wire, frozen=True, tag="vw"):
     reset: bool = False
     """Whether the history was replaced since the last view, as by a new bootstrap. Earlier indexes
     can't be compared with this one."""
+    gaps: Gaps = ()
+    """The skipped indexes after `changed`. A reader with such an index may have seen a lost write."""
 
 
 class Renewed(Wire, frozen=True, tag="rw"):

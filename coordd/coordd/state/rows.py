@@ -29,7 +29,7 @@ from coordd.state.schema import ADDED, ARCHIVED, SCHEMA_VERSION, TABLES, ClockRo
 from coordd.state.stream.changelog import Changelog, Touch
 from coordd.state.stream.key_log import KeyLog
 from coordd.state.topics import ACL_KINDS, KV, KV_PREFIX, PrefixIndexes, Topic, prefix_range
-from coordd.types import Configuration, Index, Term
+from coordd.types import Configuration, Gaps, Index, Term
 
 _encoder = msgspec.json.Encoder(order="deterministic")
 from_json = msgspec.json.decode
@@ -87,6 +87,7 @@ class Rows(Tables):
         """State time of the entry that is being applied."""
         self.max_topics = limits.topics + limits.topics // 8
         """If there are more topic rows than this, the oldest are removed, down to `limits.topics`."""
+        self.gaps: Gaps = ()
         self.topic_floor: Index = 0
         self.acl_enabled: Index = 0
         self.feature_level = FIRST

@@ -388,7 +388,7 @@ class DatacenterTokenRow(NamedTuple):
 
 class RestoreRow(NamedTuple):
     """A restore (`restore.py`). There is one row for the restore under way, and one for the last
-    that has finished."""
+    that has finished. Other rows record that `portions` indexes from `begun` on were skipped (`gaps.py`)."""
 
     name: str
     id: str

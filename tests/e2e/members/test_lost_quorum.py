@@ -4,19 +4,24 @@ import re
 import shlex
 import shutil
 import tomllib
+from concurrent.futures import ThreadPoolExecutor, wait
+from urllib.request import urlopen
 
 import pytest
 
 from coordd.client import Client
-from coordd.errors import ConflictError
+from coordd.errors import CompactedError, ConflictError
 from coordd.messages.client import AddServerRequest
+from coordd.messages.command import KvPut
+from coordd.messages.keyspace import ListKvEvents, SetHistory
+from coordd.messages.query import KvGet, KvList
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.hosts import ServerHost
 from tests.e2e.manual.steps import change_members, logged_add_peer, wait_for_voter
 from tests.e2e.members.recovery import recover, survivor
 from tests.support.agents import AgentProcess
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, retry, wait_for_log
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 SWITCHED = "the cluster was bootstrapped again: switching"
 
@@ -115,6 +120,41 @@ def test_agent_switches_to_the_recovered_cluster(cluster: ServerCluster, remedy:
             agent.configure()
             agent.start()
         wait_for_log(agent, SWITCHED)
+
+
+def test_readers_of_lost_writes_must_read_again(cluster: ServerCluster) -> None:
+    left, *others = cluster.servers
+    with cluster.client() as client:
+        client.write(SetHistory())
+        kept = client.write(KvPut("a", b"kept")).index
+        cluster.converged()
+        left.kill()
+        lost = max(client.write(KvPut("a", b"lost")).index for _ in range(3))
+    for server in others:
+        server.kill()
+    assert recover(left, survivor(left), "--write", typed="test\n").returncode == 0
+    left.start()
+    cluster.servers[:] = [left]
+    with cluster.client() as client, ThreadPoolExecutor() as pool, AgentProcess(cluster, "h1") as agent:
+        agent.start()
+        for end in (None, "b"):
+            with pytest.raises(CompactedError):
+                client.read(ListKvEvents("a", end, lost))
+        assert client.read(KvList("a")).index > lost
+
+        def over_http(index: int) -> int:
+            with urlopen(f"http://127.0.0.1:{agent.http_port}/v1/kv/a?index={index}", timeout=TIMEOUT_S) as response:
+                return int(response.headers["X-Consul-Index"])
+
+        def at_server(index: int) -> int:
+            return client.read(KvGet("a"), index=index, wait=2 * TIMEOUT_S).index
+
+        for read in (over_http, at_server):
+            assert read(0) == pool.submit(read, lost).result(TIMEOUT_S) == kept
+        blocked = [pool.submit(read, kept) for read in (over_http, at_server)]
+        assert not wait(blocked, timeout=0.3).done
+        written = client.write(KvPut("a", b"new")).index
+        assert [query.result() for query in blocked] == [written, written]
 
 
 def parse_add_peer(line: str) -> AddServerRequest:

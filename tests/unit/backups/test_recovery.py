@@ -2,7 +2,6 @@
 
 import os
 import tempfile
-from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -19,7 +18,6 @@ from coordd.storage import identity as identities
 from coordd.storage.log_store import LogStore
 from coordd.storage.resync import discard_log
 from coordd.types import Base, Configuration, HardState, LogSlice, LogWrite, Member, ServerId, Term
-from tests.support.state.empty import open_state
 
 SECOND = 10**9
 NOBODY = 65_534
@@ -178,7 +176,7 @@ def test_plan_names_hosts_and_commands_in_order(stopped: StoppedServer) -> None:
     assert "after entry 5 of term 3 is lost" in recovery.may_be_lost[0]
     assert "was made at or after" in recovery.may_be_lost[1]
     assert "Entries after 4 may never have been acknowledged" in recovery.may_be_lost[2]
-    assert "restart all programs that watch" in recovery.may_be_lost[-1]
+    assert "64 bits" in recovery.may_be_lost[-1]
 
 
 @pytest.mark.parametrize(
@@ -212,7 +210,7 @@ def reopened(stopped: StoppedServer) -> tuple[identities.Identity, Configuration
     recovered = store.recover()
     store.close()
     assert not recovered.forgot
-    assert recovered.tail.last == 7
+    assert recovered.tail.last > 1 << 28
     return store.identity, recovered.newest_configuration, recovered.last_term
 
 
@@ -233,12 +231,7 @@ def test_rule_75_76_new_cluster_and_its_server_have_new_identities(stopped: Stop
 def test_passwords_of_etcd_users_keep_working(stopped: StoppedServer) -> None:
     """They are salted with the old cluster's id, which a state below feature level 7 does not hold."""
     force_new_cluster(stopped.inspect())
-    store = LogStore.open(stopped.data, "s1")
-    tail = store.recover().tail
-    store.close()
-    terms = [term for (begin, term), (end, _) in pairwise((*tail.runs, (tail.last + 1, 0))) for _ in range(begin, end)]
-    machine = open_state()
-    machine.apply(1, list(zip(terms, tail.entries, strict=True)))
+    machine = Machine.open(str(stopped.data / "state-0-a.db"))
     rules = machine.query(ResolveToken(), ALLOW_ALL).value
     assert isinstance(rules, TokenRules)
     assert rules.salt == "old"
@@ -246,13 +239,25 @@ def test_passwords_of_etcd_users_keep_working(stopped: StoppedServer) -> None:
     machine.close()
 
 
-def test_interrupted_recovery_can_be_repeated(stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("year", [1970, 2200])
+def test_wrong_clock_gets_a_warning(stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch, year: int) -> None:
+    monkeypatch.setattr("time.time_ns", lambda: (year - 1970) * 365 * 86_400 * SECOND)
+    content = stopped.inspect()
+    assert "check the clock" in plan(content, [content.end]).may_be_lost[-2]
+    force_new_cluster(content)
+    assert 268_000_000 < stopped.inspect().end.index < 269_000_000
+
+
+@pytest.mark.parametrize("step", ["_restart_log", "Machine.skip_to", "encode", "LogStore.write", "LogStore.install"])
+def test_interrupted_recovery_can_be_repeated(
+    stopped: StoppedServer, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def killed(*args: object) -> None:
         raise KeyboardInterrupt
 
     content = stopped.inspect()
     with monkeypatch.context() as patched:
-        patched.setattr("coordd.backups.recovery._append", killed)
+        patched.setattr(f"coordd.backups.recovery.{step}", killed)
         with pytest.raises(KeyboardInterrupt):
             force_new_cluster(content)
     assert force_new_cluster(stopped.inspect()).name == "before-recovery-2"

@@ -202,7 +202,8 @@ def with_group_offset(result: R, number: int) -> R:
             return replace(result, index=first + result.index)
         case View():
             previous, changed = (first + index if index else 0 for index in (result.previous, result.changed))
-            return replace(result, index=first + result.index, previous=previous, changed=changed)
+            gaps = tuple((first + low, first + high) for low, high in result.gaps)
+            return replace(result, index=first + result.index, previous=previous, changed=changed, gaps=gaps)
     return result
 
 

@@ -55,8 +55,8 @@ def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> Boo
         record = BootstrapRecord()
     if replace(record, heard_of="") == BootstrapRecord() and recovered.configurations:
         index, configuration = recovered.configurations[0]
-        # After `coordctl operator recover` the log begins with the configuration of an earlier
-        # cluster.
+        # After `coordctl operator recover` of 0.7.0 or earlier, the log begins with the configuration
+        # of the lost cluster.
         if index == 1 and configuration.cluster_id == recovered.configurations[-1][1].cluster_id:
             tail = recovered.tail
             entries = enumerate(zip(tail.terms(), tail.entries, strict=True), tail.first)

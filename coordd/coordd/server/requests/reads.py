@@ -30,8 +30,8 @@ from coordd.server.requests.watches import BlockedRead, Subscription, Watch, Wat
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.time_slices import SLICE_S, begin_slice, until
 from coordd.state.file.meter import OverBudgetError
-from coordd.state.machine import QueryAnswer
-from coordd.types import Index
+from coordd.state.machine import QueryAnswer, StateView
+from coordd.types import is_skipped
 
 _MAX_WATCHES_PER_SLICE = 256
 """Maximum watches evaluated per loop iteration."""
@@ -158,7 +158,7 @@ class Reads:
             resume = partial(self._evaluate, pending, under_lease=under_lease)
             self._barrier.intents.hold(footprint(read.query), pending.waiter, resume)
             return None
-        blocks = bool(read.index) and pending.until > now and not _is_of_another_cluster(read, machine.applied)
+        blocks = bool(read.index) and pending.until > now and not _is_of_another_cluster(read, machine)
         answer: QueryAnswer | Error | None
         used = machine.meter.used
         try:
@@ -241,7 +241,9 @@ class Reads:
         return self._dispatch(PendingRead(watch.waiter, watch.token, watch.read, watch.until), now)
 
 
-def _is_of_another_cluster(read: Read, applied: Index) -> bool:
-    """Return whether the client's index is ahead of this state, and so comes from a lost cluster. A
-    `stale` read is exempt, because this server may just be lagging."""
-    return read.index > applied and read.consistency != "stale"
+def _is_of_another_cluster(read: Read, state: StateView) -> bool:
+    """Return whether the client's index comes from a lost cluster: a recovery has skipped it, or it is
+    ahead of this state. The latter proves nothing for a `stale` read, because this server may be lagging."""
+    if is_skipped(read.index, state.gaps):
+        return True
+    return read.index > state.applied and read.consistency != "stale"

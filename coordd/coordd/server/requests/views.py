@@ -141,7 +141,10 @@ class Views:
             # The state was replaced by an older one. The next view is sent once it has passed the
             # last one.
             return
-        view = View(watch.request.subscription, index, watch.sent, answer.value, answer.filtered, answer.index)
+        gaps = tuple(gap for gap in self._node.machine.gaps if gap[0] > answer.index)
+        view = View(
+            watch.request.subscription, index, watch.sent, answer.value, answer.filtered, answer.index, gaps=gaps
+        )
         if self._replies.send_to(watch.waiter, view):
             watch.dirty = False
             watch.credit -= 1

@@ -21,7 +21,7 @@ from coordd.state.keys.ranges import Keys, events_by_index, events_of_key, keys_
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
-from coordd.types import Index
+from coordd.types import Index, is_skipped
 
 _RESPONSE_BYTES = 1 << 20
 PAIR_BYTES = 256
@@ -387,6 +387,8 @@ def _may_have_deleted(rows: Rows, query: ListKvEvents, at: KeyHistoryRow, revisi
 
 def _changed_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index:
     """Return the last revision before `at.begins` that may have changed the range."""
+    if is_skipped(query.revision + 1, rows.gaps):
+        return at.begins - 1
     written = 0
     for table, by_index in ((rows.kv, keys_by_index), (rows.key_events, events_by_index)):
         where, bounds, _ = by_index(rows, query.key, query.end)

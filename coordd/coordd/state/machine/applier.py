@@ -46,6 +46,7 @@ from coordd.messages.entry import (
     COMMAND,
     CONFIGURATION,
     NOOP,
+    NOOP_ENTRY,
     UNREADABLE,
     CommandHeader,
     decode_command,
@@ -54,6 +55,7 @@ from coordd.messages.entry import (
 from coordd.messages.refusals import Internal, Refused
 from coordd.state import refusals
 from coordd.state.access import invalidation
+from coordd.state.backups import gaps
 from coordd.state.commands import USING_KEYS, Result
 from coordd.state.events import timeline
 from coordd.state.file.connections import (
@@ -157,6 +159,18 @@ class Applier(StateView):
         if pause is None:
             self.publish(first)
         return applied
+
+    def skip_to(self, index: Index, term: Term) -> None:
+        """Apply an empty entry at `index`, and record the gap before it. The state must have no readers."""
+        self.commit()
+        first, self.applied = self.applied + 1, index - 1
+        self.apply(index, [(term, NOOP_ENTRY)], held=True)
+        try:
+            gaps.record(self._rows, first)
+        except FAILURES as error:
+            raise storage_error(error) from error
+        self.commit()
+        self._rows.gaps = gaps.load(self._rows)
 
     def publish(self, first: Index) -> None:
         """Update the caches and the change logs after the batch that began at `first`."""

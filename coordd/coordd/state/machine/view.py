@@ -24,6 +24,7 @@ from coordd.services.query_selection import select_instances
 from coordd.state import queries, refusals, views
 from coordd.state.access.acl import accessor_is_free, started
 from coordd.state.access.authorizers import Authorizers
+from coordd.state.backups import gaps
 from coordd.state.commands import Commands
 from coordd.state.datacenters import mirror
 from coordd.state.dedup import Clients
@@ -44,7 +45,7 @@ from coordd.state.services import prepared_queries
 from coordd.state.stream.changelog import Changelog
 from coordd.state.stream.feeds import Feeds
 from coordd.state.topics import KV, Topic
-from coordd.types import Configuration, Index, Term
+from coordd.types import Configuration, Gaps, Index, Term
 
 
 class QueryAnswer(NamedTuple):
@@ -116,6 +117,10 @@ class StateView(LeaderQueries):
         if type(query) is KvRead and any(topic[0] != KV for topic in topics):  # a prefix's index takes a scan
             return QueryAnswer(max(1, self.applied), value, False)
         return QueryAnswer(max(1, self.topic_index(topics)), value, False)
+
+    @property
+    def gaps(self) -> Gaps:
+        return self._rows.gaps
 
     def cached_answer(self, query: Query) -> QueryAnswer | None:
         """Return the answer to a `KvGet` whose key is in the row cache, and None for any other
@@ -271,6 +276,7 @@ class StateView(LeaderQueries):
         self._configuration_text = text = meta.configuration
         rows.configuration = msgspec.json.decode(text, type=Configuration) if text else None
         rows.topic_floor, rows.acl_enabled, rows.feature_level = meta.topic_floor, meta.acl_enabled, meta.feature_level
+        rows.gaps = gaps.load(rows)
         rows.now, rows.index = meta.state_time, meta.applied
         rows.next_due = locks.first_due(rows)
         rows.rewritten_at = rows.last_commit_index = meta.applied

@@ -1,6 +1,7 @@
 """What must hold whatever the operator does, as long as the operator follows the advice.
 
 - At most one cluster serves. A new one appears only by `raft bootstrap` or `operator recover`.
+- No fencing token or revision repeats across a quorum recovery (`procedures._lose_quorum`).
 - The cluster never opens up: once access control was set up, no anonymous read or write succeeds, at
   a server or through the agent.
 - Enrolment never revives a deleted secret: only a restore or a recovery may.

@@ -1,10 +1,13 @@
 """The manual's procedures, and the accidents, for servers. Each begins and ends with a cluster that has settled."""
 
 import shlex
+import uuid
 from collections.abc import Callable, Sequence
 
+from coordd.messages.command import CreateSession, KvPut, LockAcquire, LockGrant
 from coordd_cli.exits import ExitCode
-from tests.correctness.sim.agents.operator.admin import Admin
+from tests.correctness.sim.agents.operator.admin import SETTLE_S, Admin
+from tests.correctness.sim.agents.operator.coordctl import BlockingClient
 from tests.correctness.sim.agents.operator.site import Host
 
 NAMES = ("alpha", "beta", "gamma", "delta", "echo", "foxtrot", "golf", "hotel", "india", "juliett", "kilo", "lima")
@@ -12,6 +15,9 @@ MAX_SERVERS = 6
 _AUTOPILOT = {"stabilization_ms": 5000}
 """A short stabilization time saves virtual time."""
 _STABLE_S = 7.0
+
+_LOST_WRITES = 100
+"""More entries than the steps of a recovery append."""
 
 
 # --- docs/install.md --------------------------------------------------------------------------------------------------
@@ -308,12 +314,42 @@ def lose_oldest_voters(admin: Admin) -> None:
 def _lose_quorum(admin: Admin, lost: Sequence[Host]) -> None:
     """Lose disks, and recover. The emptied servers may restart before that."""
     site, rng = admin.site, admin.rng
+    survivors = [host for host in site.hosts if host not in lost]
+    issued = _write_without(admin, survivors, lost)
     _lose_disks(admin, lost)
+    for host in survivors:
+        if not host.up:
+            site.start(host)
     if rng.happens(0.4):
         _start_in_any_order(admin, lost)
         site.sleep(8.0)
-    recover(admin, [host for host in site.hosts if host not in lost])
+    recover(admin, survivors)
     admin.settle()
+    if (lowest := min(_issue_numbers(admin, 1))) <= issued:
+        admin.invariants.violated("a fencing token or revision", f"is {lowest} after a recovery, and was {issued}")
+
+
+def _write_without(admin: Admin, survivors: Sequence[Host], lost: Sequence[Host]) -> int:
+    """Return the highest fencing token or revision of new writes. The survivors miss these writes
+    if the other servers are a quorum."""
+    voters = admin.voters
+    if 2 * sum(host in lost for host in voters) > len(voters):
+        for host in survivors:
+            admin.site.stop(host)
+        admin.site.run_until(lambda: admin.leader, SETTLE_S)
+    return max(_issue_numbers(admin, _LOST_WRITES))
+
+
+def _issue_numbers(admin: Admin, writes: int) -> tuple[int, int]:
+    """Return the revision of the last of some writes, and the fencing token of a new lock."""
+    seeds = [seed for host in admin.voters for seed in admin.site.join_addresses(host)]
+    session = str(uuid.uuid4())
+    with BlockingClient(admin.site.loop, seeds, token=admin.token, timeout=SETTLE_S) as client:
+        revision = max(client.write(KvPut("revision", b"")).index for _ in range(writes))
+        client.write(CreateSession(session, "", ttl_ms=60_000, node_checks=()))
+        grant = client.write(LockAcquire(f"fenced/{session}", session))
+        assert isinstance(grant, LockGrant)
+        return revision, grant.token
 
 
 def recover(admin: Admin, survivors: Sequence[Host]) -> None:

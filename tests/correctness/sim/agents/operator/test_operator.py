@@ -134,3 +134,12 @@ def test_agent_replaces_its_secret_and_follows_restores(admin: Admin, case: str)
     site.sleep(1)
     assert wait_for_token() not in (first, second)
     assert (own_token(first).status, own_token(second).status) == (403, 403)
+
+
+def test_no_fencing_token_or_revision_repeats_after_a_quorum_recovery(violations: dict[str, str]) -> None:
+    with open_site(SeededRandom("test")) as site:
+        admin = Admin(site, Invariants(site, violations), REACTIONS, Counter())
+        procedures.install(admin, servers=3, admit=False, is_released=True)
+        procedures.lose_majority(admin)
+        admin.verify()
+    assert violations == {}
