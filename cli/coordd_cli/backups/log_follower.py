@@ -190,6 +190,9 @@ class LogFollower:
         self._superseded.discard(backup)  # a deleted backup may have had this name
         if self._records:
             record(self._first, self._render, meta)
+        if not self._cluster.id:  # a server that has yet to join has answered, as during a quorum recovery
+            self._cluster = fetch_origin(self._link)
+            self._await_lock()
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")

@@ -201,6 +201,11 @@ def restore(
         lost_tokens = transfers.lost_backup_tokens(call.link, archive)
         index, left = transfers.restore(call.link, archive)
     call.render.done(f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index)
+    if index < archive.first.meta.index:
+        call.render.note(
+            "warning: this cluster's indexes, revisions and fencing tokens are lower than the backup's:"
+            " a restore with `coordctl operator recover --from` keeps them increasing"
+        )
     for note in restore_notes(before, versioned):
         call.render.note(note)
     if lost_tokens:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -18,6 +18,7 @@ from coordd.messages.archive import FollowLog, SaveRequest
 from coordd.messages.client import Error
 from coordd.messages.command import KvPut
 from coordd_cli.backups import files
+from coordd_cli.backups.clusters import Origin, fetch_origin
 from coordd_cli.backups.log_follower import LogFollower
 from coordd_cli.backups.moments import opened_offline
 from coordd_cli.connect import Link
@@ -235,3 +236,12 @@ def test_stopped_archiver_is_reported_but_an_idle_one_is_not(history: History, c
     assert reports() == [(1, True), (0, True)]
     (history.directory / ".follow-c1.lock").unlink()
     assert not any(is_reported for _, is_reported in reports())
+
+
+def test_archiver_continues_if_an_empty_server_has_named_no_cluster(history: History) -> None:
+    origins = [Origin("", ""), fetch_origin(history.link)]
+    with patch("coordd_cli.backups.log_follower.fetch_origin", side_effect=origins):
+        history.follower._replace("a gap")
+    written = history.write()
+    history.follow()
+    assert history.follower._log.index == written
