@@ -202,6 +202,9 @@ class LogFollower:
             record(self._first, self._render, meta)
         if self._group and group_in(backup, self._group) is None:
             raise _GroupMissingError(f"the log of the group {self._group} can't begin, because {backup} lacks its keys")
+        if not self._cluster.id:  # a server that has yet to join has answered, as during a quorum recovery
+            self._cluster = fetch_origin(self._link)
+            self._await_lock()
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")
