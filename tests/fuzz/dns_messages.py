@@ -177,6 +177,7 @@ def run_client(data: bytes) -> None:
         except ConfigError as error:
             check_message(str(error), data)
             targets = []
-    has_records = any(record.type == "SRV" for record in answer.answers)
+    names = [record.data.split()[-1] for record in answer.answers if record.type == "SRV"]
+    has_records = names not in ([], ["."])  # a lone "." means that there is no such service (RFC 2782)
     assert bool(targets) == (has_records and answer.status in ("NOERROR", "NXDOMAIN"))
     assert all(0 <= port < 1 << 16 for _, port in targets)
