@@ -91,7 +91,7 @@ _MAX_ADDED_BYTES = 64 * 1024
 
 
 class _Checked(NamedTuple):
-    """A write that has passed all checks."""
+    """A write that is authorized and valid."""
 
     body: wire.Write
     command: Command
@@ -235,18 +235,55 @@ class Writes:
     def _handle_special(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False
     ) -> wire.ReplyBody | None:
+        """Check a write that is not ordinary, and propose it.
+
+        The order of the stages matters. Authorization comes first, because the later stages parse the
+        command and reveal state. A write that waits starts again here, so quotas and disk space are
+        charged only after the last stage that can wait.
+        """
         machine = self._node.machine
         if type(command) not in features.fully_known(machine.feature_level):
             command = without_dispensable(command, machine.feature_level)
         requested = command  # clients route by this, hidden reads included
+        command = self._resolved(token, command)
+        if denial := self._denied_steps(token, command):
+            return denial
+        accessor, authorizer = self._authority.require(token, command)
+        command, raw = self._validate_and_encode(command, authorizer)
+        write = _Checked(body, command, raw, waiter, now, (), accessor)
+        retry = partial(self._handle_confirmed, token, body, requested, waiter)
+        if answer := self._reply_without_entry(command, authorizer, body):
+            if confirmed or self._barrier.is_current():
+                return answer
+            self._barrier.after_read_index(waiter, retry)
+            return None
+        if machine.has_shard_map and not self._is_duplicate_or_expired(body):
+            if refusal := self._check_sharding(command, now):
+                return refusal
+            if self._barrier.intents.blocks(command):
+                self._barrier.intents.hold(footprint(command), waiter, retry)
+                return None
+        self._admit(write, authorizer)
+        if not self._propose_substitute(write):
+            self._propose_requested(write, requested, authorizer)
+        return None
+
+    def _resolved(self, token: str, command: Command) -> Command:
+        """Return the command with the stored IDs of services and checks, and its reads narrowed for the token."""
         if isinstance(command, Transaction):
             command = narrowed(command.steps, self._authority.of(token)[1])
-        command = machine.known_ids(command)
+        return self._node.machine.known_ids(command)
+
+    def _denied_steps(self, token: str, command: Command) -> wire.Written | None:
+        """Return the reply to a transaction with steps that the token may not take, or None."""
         if isinstance(command, Transaction):
             refused = self._authority.refused_steps(token, command)
             if refused and self._barrier.is_denial_final():
-                return wire.Written(Transacted(machine.applied, refused))
-        accessor, authorizer = self._authority.require(token, command)
+                return wire.Written(Transacted(self._node.machine.applied, refused))
+        return None
+
+    def _validate_and_encode(self, command: Command, authorizer: Authorizer) -> tuple[Command, bytes]:
+        """Return the command with its leader-only fields, and its bytes for the log. Raises: RequestError."""
         self._levels.require(command)
         for change in changes_of(command):
             validation.require_readable(change)
@@ -254,31 +291,39 @@ class Writes:
         # Encode the command again. The client's bytes may contain unused fields that older servers
         # can't read. The result may be longer: a client can encode a number in one byte for which
         # this takes nine.
-        raw = _require_length(encode(command), added=_MAX_ADDED_BYTES)
-        if answer := self._reply_without_entry(command, authorizer, body):
-            if confirmed or self._barrier.is_current():
-                return answer
-            self._barrier.after_read_index(waiter, partial(self._handle_confirmed, token, body, requested, waiter))
-            return None
-        if machine.has_shard_map and not self._is_duplicate_or_expired(body):
-            if isinstance(command, PrepareTransaction) and self._barrier.intents.would_starve(footprint(command), now):
-                return wire.Written(Failure(machine.applied, BusyError.code, "other requests wait for these keys"))
-            if isinstance(command, KvDeleteTree) and (refusal := machine.two_phase.shard_map.refusal(command)):
-                raise refusal
-            if self._barrier.intents.blocks(command):
-                retry = partial(self._handle_confirmed, token, body, requested, waiter)
-                self._barrier.intents.hold(footprint(command), waiter, retry)
-                return None
-        self._require_space(command)
-        special = _SPECIAL.get(type(command), _DEFAULT)
-        if body.client and not special.allows_client:
+        return command, _require_length(encode(command), added=_MAX_ADDED_BYTES)
+
+    def _check_sharding(self, command: Command, now: float) -> wire.Written | None:
+        """Return the refusal of a prepare that would starve waiting requests, or None.
+        Raises: RequestError if this cluster does not own all keys of a recursive deletion."""
+        machine = self._node.machine
+        if isinstance(command, PrepareTransaction) and self._barrier.intents.would_starve(footprint(command), now):
+            return wire.Written(Failure(machine.applied, BusyError.code, "other requests wait for these keys"))
+        if isinstance(command, KvDeleteTree) and (refusal := machine.two_phase.shard_map.refusal(command)):
+            raise refusal
+        return None
+
+    def _admit(self, write: _Checked, authorizer: Authorizer) -> None:
+        """Check the disk space and the client ID, and charge the token's quotas. Raises: RequestError."""
+        self._require_space(write.command)
+        if write.body.client and not _SPECIAL.get(type(write.command), _DEFAULT).allows_client:
             raise InvalidError("a client registration must not have a client ID")
-        if not self._is_duplicate_or_expired(body):
-            if not OPERATOR_WRITE.permission.granted(authorizer):
-                self._duties.charge_quota(changes_of(command), accessor)
-            if step := self._deletion_space.admit(command):
-                self._propose_smaller_step(body, step, accessor, waiter, now)
-                return None
+        if not self._is_duplicate_or_expired(write.body) and not OPERATOR_WRITE.permission.granted(authorizer):
+            self._duties.charge_quota(changes_of(write.command), write.accessor)
+
+    def _propose_substitute(self, write: _Checked) -> bool:
+        """Reserve the space for a deletion, and return whether another command was proposed in its place.
+        Raises: RequestError if the deletion does not fit on the disk."""
+        if self._is_duplicate_or_expired(write.body):
+            return False
+        if step := self._deletion_space.admit(write.command):
+            self._propose_smaller_step(write.body, step, write.accessor, write.waiter, write.now)
+        return step is not None
+
+    def _propose_requested(self, write: _Checked, requested: Command, authorizer: Authorizer) -> None:
+        """Propose the client's command, after the commands that must precede it."""
+        body, command, raw, waiter, now = write[:5]
+        special = _SPECIAL.get(type(command), _DEFAULT)
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         if before := self._preceding(command, body):
@@ -288,10 +333,9 @@ class Writes:
             raw, before = encode(command), [msgspec.structs.replace(command, in_parts=True)] * len(before)
         is_coordinated = self.coordinator.spans(requested) and self.coordinator.needs_group(command)
         propose = Writes._propose_across_groups if is_coordinated else special.propose
-        propose(self, _Checked(body, command, raw, waiter, now, before, accessor))
+        propose(self, _Checked(body, command, raw, waiter, now, before, write.accessor))
         if before and body.client:
             self._begun.add((body.client, body.number))
-        return None
 
     def _end_attempt(self, write: wire.Write, waiter: Waiter, reply: wire.ReplyBody) -> None:
         """Reply to a write with preceding commands, and let a retry continue it."""
