@@ -1,6 +1,6 @@
 """Internal state lookups for the leader and its background tasks."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -23,7 +23,7 @@ from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.indexes import NODE_IS_ALIVE
-from coordd.state.keys import deletion_cost, mvcc, retention
+from coordd.state.keys import deletion_cost, mvcc, retention, tree_size
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
@@ -179,6 +179,13 @@ class LeaderQueries:
             case AclRemoveMethod():
                 return _logouts(rows, command, term)
         return []
+
+    def count_small_tree(self, prefix: str, is_late: Callable[[], bool], *, one_step: bool = False) -> int | None:
+        return tree_size.count_if_small(self._rows, prefix, is_late, one_step=one_step)
+
+    @property
+    def keys_per_step(self) -> int:
+        return self._rows.chunk
 
     def lives_for(self, node: str, node_id: str, run: str) -> bool | None:
         return ownership.lives_for(self._rows, node, node_id, run)

@@ -1,6 +1,7 @@
 """A recursive deletion whose prefix moves between two of its steps, or whose root cluster has no leader."""
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -18,6 +19,8 @@ from tests.support.deletions import fill
 from tests.support.group_cluster import GroupCluster
 
 _KEYS = 600
+_UNTIL = 1 << 40
+"""This bound spares no key, but makes a small deletion take steps."""
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +52,7 @@ def fill_and_delete(client: Client, prefix: str, write_number: int, before_write
             before_write()
         return client.ask(request)
 
-    follow(delete_tree(prefix), ask)
+    follow(delete_tree(prefix, _UNTIL), ask)
 
 
 @pytest.mark.parametrize(
@@ -94,8 +97,38 @@ def test_deletion_in_a_group_needs_no_root_leader(cluster: GroupCluster, count: 
                 raise NoLeaderError("the root cluster has no leader")
             return client.ask(request)
 
-        follow(delete_tree(prefix), ask)
+        follow(delete_tree(prefix, _UNTIL), ask)
         assert client.kv_keys(prefix) == ()
+
+
+@pytest.mark.parametrize(
+    ("owners", "lost_lookup", "moves"),
+    [(["g"], 1, False), (["g"], 3, False), ([], 1, False), (["g"], 1, True)],
+    ids=["first", "last", "root", "moved"],
+)
+def test_slow_root_causes_a_conflict_only_after_a_move(
+    cluster: GroupCluster, owners: list[str], lost_lookup: int, moves: bool
+) -> None:
+    move(cluster, prefix := f"slow{len(owners)}{lost_lookup}{moves}/", *owners)
+    lookups = writes = 0
+    with cluster.client() as client:
+        for transaction in fill(prefix, _KEYS):
+            client.transact(transaction.steps)
+
+        def ask(request: ClientRequest[Any]) -> Any:
+            nonlocal lookups, writes
+            is_lookup = isinstance(request.body, Read) and isinstance(request.body.query, ListGroups)
+            if is_lookup and (lookups := lookups + 1) == lost_lookup:
+                raise NoLeaderError("the root cluster has no leader")
+            if isinstance(request.body, Write) and (writes := writes + 1) == 2:
+                client.kv_put(f"{prefix}new", "")
+                if moves:
+                    move(cluster, prefix, "test")
+            return client.ask(request)
+
+        with pytest.raises(ConflictError) if moves else nullcontext():
+            follow(delete_tree(prefix, _UNTIL), ask)
+        assert moves or client.kv_keys(prefix) == (f"{prefix}new",)
 
 
 def test_rising_topic_floor_is_not_taken_for_a_move(cluster: GroupCluster) -> None:
@@ -112,5 +145,5 @@ def test_rising_topic_floor_is_not_taken_for_a_move(cluster: GroupCluster) -> No
                 return result
             return replace(result, index=next(floors))
 
-        follow(delete_tree("floor/"), ask)
+        follow(delete_tree("floor/", _UNTIL), ask)
         assert client.kv_keys("floor/") == ("floor/new",)

@@ -198,7 +198,7 @@ def test_key_that_one_deletion_met_twice_gets_its_last_value(t: Setup) -> None:
     for part in "ab":
         t.write(**{f"{part}{number}": b"1" for number in range(150)})
     expected = t.values() | {"a0": b"2"}
-    index = t.root.write(c.KvDeleteTree(t.prefix, in_parts=True)).index
+    index = t.root.write(c.KvDeleteTree(t.prefix, in_parts=True, until=1 << 40)).index
     t.write(a0=b"2")
     t.root.kv_delete_prefix(t.prefix)
     t.user("kv", "undo", "--index", str(index), "--non-atomic")

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from coordd.errors import NoAnswerError
 from coordd.messages.client import ReplyBody, Written
 from coordd.messages.command import Done, KvPut
-from tests.support.deletions import fill
+from coordd_cli.connect import Link
+from tests.support.deletions import fill, forced_steps
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -24,8 +26,24 @@ def test_recursive_deletion_spares_a_later_write(
         send(connection, request, body)
 
     monkeypatch.setattr(server, "send", write_between_steps)
-    cli("kv", "delete", "--recurse", "d/")
+    with forced_steps():
+        cli("kv", "delete", "--recurse", "d/")
     assert json.loads(cli.stdout("-o", "json", "kv", "list", "--keys", "d/")) == [{"key": "d/00000"}]
+
+
+@pytest.mark.parametrize("options", [(), ("--recurse",)])
+def test_deletion_succeeds_if_the_read_for_its_message_times_out(
+    cli: Cli, server: SmallCluster, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
+    def time_out(*arguments: object) -> None:
+        raise NoAnswerError("no response before the deadline")
+
+    server.seed(KvPut("d/a", b""))
+    with monkeypatch.context() as patch:
+        patch.setattr(Link, "_value_of", time_out)
+        assert "d/a: deleted, index" in cli("kv", "delete", *options, "d/a")
+        assert json.loads(cli.stdout("-o", "json", "kv", "delete", *options, "d/a"))["deleted"] is None
+    cli("kv", "get", "d/a", status=3)
 
 
 def test_raft_log_shows_all_requested_entries_despite_large_values(cli: Cli, server: SmallCluster) -> None:

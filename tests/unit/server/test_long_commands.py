@@ -194,5 +194,5 @@ def test_repeated_long_command_is_not_attempted_on_the_loop_again(
 
     monkeypatch.setattr(Machine, "_roll_back", counted)
     for _ in range(5):  # two chunks have keys, and the third shows that the command has become short
-        server.write(KvDeleteTree("k", in_parts=True))
+        server.write(KvDeleteTree("k", in_parts=True, until=1 << 40))
     assert (len(aborted), server.metrics.long_entries, server.node.machine.row_counts["kv"]) == (1, 3, 0)

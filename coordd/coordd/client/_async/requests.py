@@ -210,8 +210,9 @@ class AsyncRequests(ABC):
         return await self.ask(request_types.kv_delete(key, cas=cas, fence=fence))
 
     async def kv_delete_prefix(self, prefix: str) -> None:
-        """Delete all keys with this prefix. "" deletes every key. More than 256 keys are deleted in
-        several steps, which other clients can observe. A key that changes after the first step is kept.
+        """Delete all keys with this prefix. "" deletes every key. Up to 10,000 keys are deleted
+        atomically, within the limits in docs/reference/keys.md. Otherwise the deletion takes several
+        steps, which other clients can observe, and keeps a key that changes after the first step.
         Raises: ConflictError if the keys span Raft groups, or move between them meanwhile."""
         await follow_async(delete_tree(as_str("prefix", prefix)), partial(retry_rate_limited, self.ask))
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 import msgspec
 
@@ -63,6 +63,7 @@ from coordd.server.deps import Deps
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
+from coordd.server.requests.atomic_deletions import AtomicDeletions
 from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.deletion_space import DeletionSpace
 from coordd.server.requests.logins.bindings import Bindings
@@ -122,6 +123,7 @@ class Writes:
         self._authority = barrier.authority
         self._proposals = proposals
         self._deletion_space = DeletionSpace(node, proposals)
+        self._atomic_deletions = AtomicDeletions(node, deps, proposals, self._deletion_space)
         self._barrier = barrier
         self._duties = duties
         self._levels = levels
@@ -264,6 +266,8 @@ class Writes:
                 self._barrier.intents.hold(footprint(command), waiter, retry)
                 return None
         self._admit(write, authorizer)
+        if _is_first_step(command):
+            write = write._replace(waiter=waiter._replace(then=partial(self._atomic_deletions.reply, waiter)))
         if not self._propose_substitute(write):
             self._propose_requested(write, requested, authorizer)
         return None
@@ -316,6 +320,9 @@ class Writes:
         Raises: RequestError if the deletion does not fit on the disk."""
         if self._is_duplicate_or_expired(write.body):
             return False
+        if _is_first_step(write.command) and (whole := self._atomic_deletions.admit(write.command)):
+            self._add_checked(write._replace(command=whole, raw=encode(whole)))
+            return True
         if step := self._deletion_space.admit(write.command):
             self._propose_smaller_step(write.body, step, write.accessor, write.waiter, write.now)
         return step is not None
@@ -618,6 +625,11 @@ def _max_headers(level: int) -> dict[type, int]:
         for kind in _ORDINARY
         if features.INTRODUCED[kind] <= level
     }
+
+
+def _is_first_step(command: Command) -> TypeGuard[KvDeleteTree]:
+    """Return whether the command begins a client's recursive deletion. Later steps have `until`."""
+    return isinstance(command, KvDeleteTree) and command.in_parts and not command.until
 
 
 def _entry_without_client(state_time: int, command: bytes) -> bytes:

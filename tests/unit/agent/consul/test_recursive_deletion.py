@@ -1,6 +1,7 @@
-"""A recursive deletion takes several steps, and spares the keys that are written after the first."""
+"""A large recursive deletion takes several steps, and spares the keys that are written after the first."""
 
 import math
+from collections.abc import Iterator
 
 import pytest
 
@@ -10,12 +11,18 @@ from coordd.messages.client import ReadResult, ReplyBody, Request, Written
 from coordd.messages.command import CreateSession, Done, KvDeleteTree, KvPut, Step, Transaction
 from coordd.messages.groups import Groups
 from coordd.messages.query import Keys, KvList
-from tests.support.deletions import ATOMIC_KEYS, fill
+from tests.support.deletions import ATOMIC_KEYS, fill, forced_steps
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import command_of
 
 APIS = pytest.mark.parametrize("api", ["Consul", "library"])
+
+
+@pytest.fixture(autouse=True)
+def in_steps() -> Iterator[None]:
+    with forced_steps():
+        yield
 
 
 async def delete(consul: ConsulApi, api: str) -> None:

@@ -1,10 +1,12 @@
 """Key versions equal the model's, in runs that reach every kind of version and retention."""
 
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
 from tests.correctness.sim.agents.versions.simulation import run
+from tests.support.deletions import forced_steps
 
 SEEDS = range(1, 5)
 REQUIRED = (
@@ -32,7 +34,8 @@ def test_history_equals_the_model() -> None:
 def test_runs_reach_every_kind_of_version() -> None:
     counts = Counter[str]()
     for seed in SEEDS:
-        outcome = run(seed)
+        with nullcontext() if seed % 2 else forced_steps():
+            outcome = run(seed)
         assert not outcome.violations, f"seed {seed}: {outcome.failure}"
         counts += outcome.counts
     assert [name for name in REQUIRED if not counts[name]] == []
