@@ -11,7 +11,7 @@ import typer
 
 from coordd import limits
 from coordd.client.procedures.deletion import delete_tree
-from coordd.errors import ConflictError, InvalidError, NotFoundError
+from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, TimedOutError
 from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvPut
@@ -125,21 +125,31 @@ def delete(
         raise UsageError("--recurse can't be combined with --cas or --fence")
     if recurse and not key and grace_period.applies(yes=yes):
         _announce_deleting_all(call)
-    shows_count = recurse and (call.render.json or sys.stderr.isatty())
-    count = _count(call, key) if shows_count else int(leading_slash.is_present(call.link, key, recurse=recurse))
-    existed = count > 0
+    count = _count_for_message(call, key, recurse=recurse)
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
     nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
-    if not existed:
+    if count == 0:
         nothing += leading_slash.deletion_hint(call.link, key, recurse=recurse)
-    outcome = f"deleted, index {done.index}" if existed else nothing
+    outcome = nothing if count == 0 else f"deleted, index {done.index}"
+    existed = None if count is None else count > 0
     counts = {"keys": count} if recurse else {}
     call.render.done(f"{key}: {outcome}", key=key, index=done.index, deleted=existed, **counts)
     if recurse and existed and sys.stderr.isatty():  # scripts parse stdout, and cron mails stderr
         call.render.note(f"keys deleted: {count}")
-    if recurse and not existed:
+    if recurse and count == 0:
         explain(call, literal_star(key))
+
+
+def _count_for_message(call: Call, key: str, *, recurse: bool) -> int | None:
+    """Count the keys to delete, but only up to 1 if the output has no count. Return None if the cluster
+    is too busy for the read, because the deletion may still succeed."""
+    try:
+        if recurse and (call.render.json or sys.stderr.isatty()):
+            return _count(call, key)
+        return int(leading_slash.is_present(call.link, key, recurse=recurse))
+    except (BusyError, TimedOutError):
+        return None
 
 
 def _announce_deleting_all(call: Call) -> None:
