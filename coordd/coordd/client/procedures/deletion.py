@@ -1,6 +1,7 @@
 """Recursive deletion in steps, for the library, coordctl and Consul's API. No I/O.
 
-Small steps let other writes interleave. The leader makes a step smaller if its disk is too full for it
+The leader lets the first step delete all keys if it can (`server/requests/atomic_deletions.py`). Otherwise
+small steps let other writes interleave. The leader makes a step smaller if its disk is too full for it
 (`server/requests/deletion_space.py`). Each later step passes the index of the first as `until`, so
 the deletion spares newer keys, and ends while others keep writing:
 
@@ -10,18 +11,19 @@ the deletion spares newer keys, and ends while others keep writing:
 Each Raft group has its own log, so `until` means nothing once the keys have moved. The result of a
 write does not name its cluster, so the deletion reads the shard map before and between its steps.
 A group also works while the root has no leader, so the deletion continues if it can't read the map.
+It then compares the clusters that serve the prefix after its first and last steps.
 """
 
 from typing import NamedTuple
 
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
-from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT
+from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT, cluster_of
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError
 from coordd.messages import reasons
 from coordd.messages.command import Done, KvDeleteTree
 from coordd.messages.groups import Groups, ListGroups
-from coordd.messages.query import Keys, KvList
+from coordd.messages.query import Keys, KvGet, KvList
 from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
 
@@ -38,6 +40,8 @@ class _Placement(NamedTuple):
     map_index: Index = 0
     """The index of the shard map, or 0 without groups. It also shows that keys have moved away and
     back, but it can rise without any move."""
+    number: int = 0
+    """The number of the owner, or 0 for the root cluster."""
 
 
 def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
@@ -53,6 +57,9 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
     first = latest = yield from _placement(prefix, _LOOKUP_S)
     done = yield from _step(prefix, until)
+    if done.ok:
+        return done
+    first_owner = yield from _owner_number(prefix, first)
     bound, may_have_moved = min(until or done.index, done.index), False
     while not done.ok and (first is None or latest is None or latest.owner == first.owner):
         previous, previous_step = latest, done.index
@@ -64,7 +71,10 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
             bound = 0
         if done.ok or latest is not None:  # in an outage, only the last step waits for the map again
             latest = yield from _placement(prefix, _LOOKUP_S if latest is None else None)
-            may_have_moved |= _may_have_moved(previous or _Placement(), latest or _Placement(), previous_step)
+        if previous is not None and latest is not None:
+            may_have_moved |= _may_have_moved(previous, latest, previous_step)
+        elif done.ok:
+            may_have_moved |= first_owner != (yield from _owner_number(prefix, latest))
     if not done.ok or (may_have_moved and (yield from _may_have_keys(prefix))):
         raise ConflictError(
             f"keys remain under {prefix[:64]!r}, and may have moved to another Raft group during the deletion:"
@@ -85,7 +95,19 @@ def _placement(prefix: str, timeout: float | None) -> Steps[_Placement | None]:
     if not shards.groups:
         return _Placement()
     (owner, _), *_ = ShardMap((home.prefix, home.cluster) for home in shards.homes).owners(prefix)
-    return _Placement(owner, result.index)
+    return _Placement(owner, result.index, next((group.number for group in shards.groups if group.name == owner), 0))
+
+
+def _owner_number(prefix: str, placement: _Placement | None) -> Steps[int]:
+    """Return the number of the Raft group that has the prefix, or 0 for the root cluster and after an
+    error. Without a shard map, the index of a read shows which cluster has answered."""
+    if placement is not None:
+        return placement.number
+    try:
+        result = yield request_types.read(KvGet(prefix))
+    except CoorddError:
+        return 0
+    return cluster_of(result.index)
 
 
 def _may_have_moved(before: _Placement, after: _Placement, step_index: Index) -> bool:
