@@ -57,9 +57,7 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
     first = latest = yield from _placement(prefix, _LOOKUP_S)
     done = yield from _step(prefix, until)
-    if done.ok:
-        return done
-    first_owner = yield from _owner_number(prefix, first)
+    first_owner = 0 if done.ok else (yield from _owner_number(prefix, first))
     bound, may_have_moved = min(until or done.index, done.index), False
     while not done.ok and (first is None or latest is None or latest.owner == first.owner):
         previous, previous_step = latest, done.index
