@@ -4,6 +4,7 @@ Each server runs as an ordinary user on its own small ext4 disk, which root fill
 """
 
 import os
+import threading
 import urllib.error
 import urllib.request
 from base64 import b64encode
@@ -17,16 +18,16 @@ import pytest
 
 from coordd.client import Client
 from coordd.errors import BusyError, CoorddError
-from coordd.messages.client import Consistency
+from coordd.messages.client import Consistency, RenewSession
 from coordd.messages.command import CreateSession, Deregister, KvDeleteTree, KvPut, Register, ServiceDefinition
 from coordd.messages.key_versions import EnableVersions
-from coordd.messages.keyspace import SetHistory
+from coordd.messages.keyspace import SetHistory, lease_session
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.agents import coordctl_output, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
-from tests.support.small_disk import small_disk
+from tests.support.small_disk import BALLAST, free, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.support.writers import Writers, violations
 
@@ -254,7 +255,7 @@ def test_deletion_that_does_not_fit_blocks_nothing(tmp_path: Path) -> None:
 
 
 def test_session_that_fits_the_reserve_ends_on_full_disks(tmp_path: Path) -> None:
-    """By docs/production.md, these keys need a reserve of 7.3 MiB. Like an expiry, a node's removal is never refused."""
+    """By docs/production.md, these keys need a reserve of 7.3 MiB. A node's removal is never refused."""
     with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
         session = CreateSession("s", "n", behavior="delete", node_checks=())
         for command in (SetHistory(), Register("n", "10.0.0.1"), session):
@@ -267,6 +268,88 @@ def test_session_that_fits_the_reserve_ends_on_full_disks(tmp_path: Path) -> Non
         run_coordctl(cluster, "operator", "history", "off")
         run_coordctl(cluster, "kv", "delete", "--recurse", "many/")
         wait_for(lambda: accepts_write(client), "a write")
+
+
+@contextmanager
+def renewed(cluster: ServerCluster, sessions: list[str]) -> Iterator[None]:
+    """Keep those sessions alive that exist."""
+    stopped = threading.Event()
+
+    def renew() -> None:
+        with cluster.client(timeout=2.0) as client:
+            while not stopped.wait(0.5):
+                with suppress(CoorddError):
+                    client.request(RenewSession(sessions[0], tuple(sessions[1:])))
+
+    thread = threading.Thread(target=renew)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join()
+
+
+def abandon_leases_on_full_disks(cluster: ServerCluster, key_counts: list[int], value_bytes: int) -> None:
+    """Create leases with the keys held/LEASE/N, change the leader, and fill the disks. All leases get one deadline."""
+    leases = [lease_session(str(number + 1)) for number in range(len(key_counts))]
+    with cluster.client() as client, renewed(cluster, leases):
+        retry(lambda: client.write(SetHistory()))
+        for number, (lease, count) in enumerate(zip(leases, key_counts, strict=True)):
+            session = CreateSession(lease, "", ttl_ms=10_000, lock_delay_ms=0, behavior="delete", node_checks=())
+            retry(partial(client.write, session))
+            for key in range(count):
+                assert retry(partial(client.write, KvPut(f"held/{number}/{key}", bytes(value_bytes), acquire=lease))).ok
+        cluster.make_leader(cluster.followers()[0])
+        cluster.converged()
+        wait_for(
+            lambda: sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3,
+            "full disks",
+            timeout_s=2 * TIMEOUT_S,
+        )
+
+
+def fill_to_reserve(cluster: ServerCluster, server: ServerProcess) -> bool:
+    """Leave 10 MiB, including the reserve of 8 MiB. Return whether the server has compacted its logs and is still full."""
+    server.pause()
+    sizes = {path.name: path.stat().st_blocks * 512 for path in server.data.iterdir()}
+    logs = sum(size for name, size in sizes.items() if name == "raft.db" or name.endswith("-wal"))
+    if (excess := free(server.data) + sizes.get("reserve", 0) - (10 << 20)) > 0:
+        with (server.data / BALLAST).open("ab") as file:
+            os.posix_fallocate(file.fileno(), file.tell(), excess)
+    server.resume()
+    return excess < 200_000 and logs < 4 << 20 and bool(cluster.metrics(server)["disk_full"])
+
+
+def held_keys(client: Client, lease: str = "") -> tuple[str, ...]:
+    return retry(lambda: client.kv_keys(f"held/{lease}", consistency="consistent"))
+
+
+def test_expiry_that_does_not_fit_blocks_nothing(tmp_path: Path) -> None:
+    with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
+        abandon_leases_on_full_disks(cluster, [120, 1], 128_000)
+        (former := cluster.leader()).kill()
+        wait_for(lambda: not held_keys(client, "1/"), "the small lease to expire")
+        wait_for(lambda: cluster.metrics(cluster.leader())["expiries_postponed"] == 1, "a postponed expiry")
+        assert len(held_keys(client)) == 120
+        assert retry(lambda: client.kv_delete("held/0/0")).ok
+        run_coordctl(cluster, "operator", "history", "off")
+        wait_for(lambda: not held_keys(client), "the large lease to expire")
+        for server in cluster.servers:
+            (server.data / BALLAST).unlink()
+        former.start(AS_NOBODY)
+        cluster.assert_equal_states()
+
+
+@pytest.mark.parametrize(("key_counts", "value_bytes"), [([1] * 50, 300_000), ([300], 16_000)], ids=["many", "largest"])
+def test_leases_that_fit_the_reserve_expire_on_full_disks(
+    tmp_path: Path, key_counts: list[int], value_bytes: int
+) -> None:
+    """By docs/reference/disks.md, the lease with 300 keys needs a reserve of 7.3 MiB."""
+    with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
+        abandon_leases_on_full_disks(cluster, key_counts, value_bytes)
+        wait_for(lambda: not held_keys(client), "the leases to expire", timeout_s=2 * TIMEOUT_S)
+        cluster.assert_equal_states()
 
 
 def fill_with_keys(cluster: ServerCluster) -> None:

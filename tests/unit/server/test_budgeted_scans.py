@@ -34,6 +34,12 @@ def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: 
     details = (c.CheckDetails("c", '{"DeregisterCriticalServiceAfter":"65s"}'),)
     checks, services = (c.CheckDefinition("c", "c", "critical", "web"),), (c.ServiceDefinition("web", "web"),)
     run(server, c.Register("n1", "10.1.1.1", services=services, checks=checks, check_details=details))
+    server.advance(25.0)
+    for status in ("passing", "critical"):
+        check = c.CheckDefinition("c", "c", status, "web")
+        run(server, c.Register("n1", "10.1.1.1", checks=(check,), check_details=details))
+    server.advance(64.0)
+    assert server.node.machine.row_counts["services"] == 1, "a recovery between two scans restarts the timer"
     run_until(server, lambda: server.node.machine.row_counts["services"] == 0, 80.0)
     assert server.metrics.long_queries > 6
 

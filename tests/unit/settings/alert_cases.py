@@ -38,6 +38,7 @@ _SERVER: dict[str, Value] = {
     "coordd_requests_refused_total": 0,
     "coordd_clock_ahead_seconds": 0,
     "coordd_disk_full": 0,
+    "coordd_expiries_postponed": 0,
     "coordd_disk_slow_seconds": 0,
     "coordd_states_lost_total": 0,
     "coordd_state_damaged_at_start": 0,
@@ -179,6 +180,7 @@ CASES = {
         on("cd", _FULL) | on("d", {"coordd_up": 1, "coordd_voter": 0}),
         ("CoorddDiskFull name=c", "CoorddDiskFull name=d"),
     ),
+    "expiry-postponed": Case(on("a", {"coordd_expiries_postponed": 2}), ("CoorddExpiryPostponed",)),
     "disk-slow": Case(on("b", {"coordd_disk_slow_seconds": 0.7}), ("CoorddDiskSlow name=b",)),
     "state-lost": Case(on("b", {"coordd_states_lost_total": _once(1)}), ("CoorddStateLost name=b",)),
     "state-lost-before-first-scrape": Case(

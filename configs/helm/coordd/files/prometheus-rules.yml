@@ -269,8 +269,18 @@ groups:
         keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "The disks of {{ $value }} servers are full: writes are refused"
-          description: "`coordctl members` says how much must become free: delete keys or services, or make the volumes larger."
+          summary: "The disks of {{ $value }} servers are full: writes are refused, and health is frozen"
+          description: "Instances that fail now stay in DNS. `coordctl members` says how much must become free: delete keys or services, or make the volumes larger."
+          runbook_url: docs/troubleshooting.md#a-full-disk
+
+      - alert: CoorddExpiryPostponed
+        expr: max without (instance, name) (coordd_expiries_postponed) > 0
+        for: 1m
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} leases or sessions can't expire: the leader's disk has no space for that"
+          description: "Their keys and locks remain. While writes are refused, health is frozen too. Delete keys, or make the volumes larger."
           runbook_url: docs/troubleshooting.md#a-full-disk
 
       - alert: CoorddDiskLow

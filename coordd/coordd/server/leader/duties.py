@@ -7,7 +7,7 @@ timeout. Those timeouts pause while the server is behind on its requests (`detec
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from itertools import islice
 from typing import TypeVar
 
@@ -37,6 +37,7 @@ from coordd.server.leader.detection import DetectorClock, HeartbeatTimeout, hear
 from coordd.server.leader.expiry import (
     ClientTimers,
     CriticalServiceTimers,
+    ExpiryAdmission,
     HeartbeatTimers,
     RestoreLeftovers,
     SessionTimers,
@@ -167,6 +168,7 @@ class LeaderDuties:
                 self._node_clock.caught_up(now, waiting_since)
         own_time, node_time = self._clock.read(now), self._node_clock.read(now)
         self._adapt_to_fleet(now, node_time)
+        self._node.observed.expiries_postponed = len(self._sessions.postponed) if self._term else 0
         if not self._term or not self._node.ready:
             return
         self._ticked_at = now
@@ -302,7 +304,7 @@ class LeaderDuties:
             self._scan(StateView.session_ids, self._session_shares.sync)  # the state may have refused some
         if now - self._critical_read_at >= _CRITICAL_S or self._critical.is_due(now):
             self._critical_read_at = now
-            self._scan(StateView.critical_services, self._sync_critical)
+            self._scan(StateView.critical_services_since, self._sync_critical)
 
     def _scan(self, read: Callable[[StateView], T], then: Callable[[T], None]) -> None:
         """Call `then` with the result of a scan, which may take several loop iterations. A failed
@@ -322,10 +324,20 @@ class LeaderDuties:
         self._clients.sync(clients, self._clock.read(self._ticked_at))
         self._client_shares.sync(clients)
 
-    def _sync_critical(self, critical: list[CriticalService]) -> None:
-        self._critical.sync(critical, self._ticked_at)
+    def _sync_critical(self, changed_at: dict[CriticalService, int]) -> None:
+        self._critical.sync(changed_at, self._ticked_at, changed_at)
         for command in self._critical.due(self._ticked_at):
             self._propose(command, self._ticked_at)
+
+    def narrow_expiry(
+        self, command: ExpireSessions, admit: Callable[[ExpireSessions, Container[str]], ExpiryAdmission], now: float
+    ) -> ExpireSessions:
+        """Return the part of a due expiry that `admit` accepts. The other sessions become due again."""
+        admission = admit(command, self._sessions.postponed)
+        for session in admission.retry_after_s:
+            if session not in self._sessions.postponed:
+                self._node.on_event(LogEvent("expiry postponed", {"session": session, "reason": "no space left"}))
+        return self._sessions.narrow(command, admission, self._clock.read(now))
 
     def refused(self, command: Command) -> None:
         """Record that the Raft core rejected one of the leader's commands, so that it is

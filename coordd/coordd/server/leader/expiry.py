@@ -8,12 +8,16 @@ never early (rule 94). The timers of sessions, clients and nodes run on a `Detec
 `due` returns each session, client or node once. It is then *expiring*: the command that removes it
 is being proposed, and a session can no longer be renewed. If the Raft core rejects the command,
 `refused` makes them due again.
+
+If the leader's disk has no space for a session's expiry, that expiry is *postponed*: the session
+keeps its keys and locks, can't be renewed, and is due again after a delay.
 """
 
 import heapq
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Set
 from itertools import islice, takewhile
+from typing import NamedTuple
 
 from coordd.messages.archive import ClearRestore
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
@@ -32,6 +36,14 @@ blocks the loop."""
 _LONG_AGO = float("-inf")
 
 
+class ExpiryAdmission(NamedTuple):
+    """Which due sessions fit on the disk. A session that is in neither field waits for the next tick."""
+
+    admitted: set[str]
+    retry_after_s: dict[str, float]
+    """The sessions to postpone."""
+
+
 class SessionTimers:
     """Deadlines of the sessions with a TTL. Times are monotonic seconds."""
 
@@ -41,6 +53,8 @@ class SessionTimers:
         self._deadline: dict[str, float] = {}
         self._queue: list[tuple[float, str]] = []
         self._expiring: set[str] = set()
+        self.postponed: dict[str, float] = {}
+        """The time of each postponed expiry's next attempt, in the order of the last attempts."""
 
     def sync(self, sessions: list[SessionAlive], now: float, among: Set[str] | None = None) -> None:
         """Sync with the state: give new sessions a full TTL, and drop destroyed ones. `among`
@@ -50,11 +64,13 @@ class SessionTimers:
             del self._alive[gone]
             self._deadline.pop(gone, None)
             self._expiring.discard(gone)
+            self.postponed.pop(gone, None)
         for session in sessions:
             known = self._alive.get(session.id)
             if known is None or known.create_index != session.create_index:
                 self._alive[session.id] = session
                 self._expiring.discard(session.id)
+                self.postponed.pop(session.id, None)
                 self._deadline.pop(session.id, None)
                 self._set(session.id, now)
         if len(self._queue) > 2 * len(self._alive) + _MAX_AT_ONCE:
@@ -89,7 +105,24 @@ class SessionTimers:
                 continue
             self._expiring.add(session)
             ended.append((session, known.create_index))
+        retries = islice((session for session, at in self.postponed.items() if at <= now), _MAX_AT_ONCE - len(ended))
+        ended += [(session, self._alive[session].create_index) for session in retries]
         return ExpireSessions(self._term, tuple(ended)) if ended else None
+
+    def narrow(self, command: ExpireSessions, admission: ExpiryAdmission, now: float) -> ExpireSessions:
+        """Return the admitted part of the command that `due` has just returned, and reschedule the rest."""
+        admitted, waiting = [], []
+        for session, create_index in command.sessions:
+            if session in admission.admitted:
+                self.postponed.pop(session, None)
+                admitted.append((session, create_index))
+            elif session in admission.retry_after_s:
+                self.postponed.pop(session, None)
+                self.postponed[session] = now + admission.retry_after_s[session]
+            elif session not in self.postponed:
+                waiting.append((session, create_index))
+        self.refused(ExpireSessions(self._term, tuple(waiting)))
+        return ExpireSessions(self._term, tuple(admitted))
 
     def refused(self, command: ExpireSessions) -> None:
         """Make the sessions of a refused command due again at once."""
@@ -208,6 +241,8 @@ class HeartbeatTimers:
                 self._revived[node] = None
             elif passing is False:
                 self._silent.setdefault(node, now)
+            else:
+                self._silent.pop(node, None)
 
     def overdue(self, now: float) -> list[str]:
         """Return the lower-case names of the nodes whose proposed change is overdue. `sync` then
@@ -286,10 +321,18 @@ class CriticalServiceTimers:
 
     def __init__(self) -> None:
         self._since: dict[CriticalService, float] = {}
+        self._changed_at: Mapping[CriticalService, int] = {}
 
-    def sync(self, critical: Iterable[CriticalService], now: float) -> None:
-        """Sync with the services that are currently critical."""
-        self._since = {service: self._since.get(service, now) for service in critical}
+    def sync(
+        self, critical: Iterable[CriticalService], now: float, changed_at: Mapping[CriticalService, int] | None = None
+    ) -> None:
+        """Sync with the services that are currently critical. A new value in `changed_at` restarts a
+        service's timer, because the service has recovered and failed again since the last sync."""
+        before, self._changed_at = self._changed_at, changed_at or {}
+        self._since = {
+            service: self._since.get(service, now) if before.get(service) == self._changed_at.get(service) else now
+            for service in critical
+        }
 
     def is_due(self, now: float) -> bool:
         """Return whether a service was critical for too long. Call `sync` before `due` then, since

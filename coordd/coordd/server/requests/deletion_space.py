@@ -7,23 +7,37 @@ the commands that would free space. So the leader compares a deletion's estimate
 A chunk of a recursive deletion is not refused, because no command can ask for a smaller one. The
 leader proposes a transaction that deletes the chunk's first keys, and replies that keys remain.
 Clients of all versions then send their next chunk. `kv undo` sees each such step as its own change.
+
+An expiry has no client that could get a refusal. The leader proposes the sessions that fit, and
+postpones the others (`leader/expiry.py`).
 """
+
+import math
+from collections.abc import Container
 
 from coordd.errors import BusyError, InvalidError
 from coordd.messages import reasons
-from coordd.messages.command import Command, KvDelete, KvDeleteTree, Transaction
+from coordd.messages.command import Command, DestroySession, ExpireSessions, KvDelete, KvDeleteTree, Transaction
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.server.consensus.disk_space import Room, pending_bytes, room_to_apply
 from coordd.server.consensus.node import Node
+from coordd.server.leader.expiry import ExpiryAdmission
 from coordd.server.requests.proposals import Proposals
 from coordd.server.settings import MIB
+from coordd.state.keys.deletion_cost import Cost
 from coordd.types import Index
 
 _ALWAYS_ADMITTED_BYTES = 32 * 1024
 """Deleting a small key may release a lock, so it is never refused."""
 _MAX_COST_FACTOR = 16
 """No deletion needs more than this multiple of the state's size, so a disk with more space needs no estimate."""
+_KEYS_PER_TICK = 10_000
+"""Once the estimates of expiries have scanned this many keys, the other sessions wait for the next tick."""
+_KEYS_PER_ESTIMATE = 25
+"""The fixed cost of one estimate, as a number of keys."""
+_RETRY_S, _RETRY_S_PER_KEY = 2.0, 2e-4
+"""The delay of a postponed expiry. Each retry scans the session's keys, so a large session waits longer."""
 
 
 class DeletionSpace:
@@ -53,8 +67,7 @@ class DeletionSpace:
         if growth > _ALWAYS_ADMITTED_BYTES and not self._may_grow(growth):
             text = "no space left for this deletion: the watch history and key versions would each keep a copy"
             raise InvalidError(f"{text}; turn the watch history off first", reason=reasons.NO_SPACE_TO_DELETE)
-        if not self._proposals or machine.applied >= self._last_admitted:
-            self._in_flight = 0
+        self._release_applied()
         room = room_to_apply(node.reserve, machine)
         available = room.now - self._in_flight
         if needed > available and isinstance(command, KvDeleteTree) and command.in_parts:
@@ -67,8 +80,46 @@ class DeletionSpace:
         if needed > available:
             raise BusyError("no space left on the leader's disk until earlier writes are stored: try again")
         self._in_flight += needed
-        self._last_admitted = node.raft.replica.log.last + len(self._proposals.batch) + 1
+        self._last_admitted = self._last_proposed() + 1
         return step
+
+    def admit_expiry(self, command: ExpireSessions, postponed: Container[str]) -> ExpiryAdmission:
+        """Decide which sessions expire now. Small sessions are examined first, and those that are
+        already `postponed` last, so that sessions that don't fit delay no others."""
+        node, machine = self._node, self._node.machine
+        if node.reserve.has_free(_MAX_COST_FACTOR * machine.database_bytes):
+            return ExpiryAdmission({session for session, _ in command.sessions}, {})
+        counts = {
+            session: machine.held_key_count(session)
+            for session, _ in command.sessions
+            if machine.may_need_space(DestroySession(session))
+        }
+        admission = ExpiryAdmission({session for session, _ in command.sessions if session not in counts}, {})
+        self._release_applied()
+        room, reserve, keys_left = room_to_apply(node.reserve, machine).now, node.reserve.size, _KEYS_PER_TICK
+        for session in sorted(counts, key=lambda session: math.inf if session in postponed else counts[session]):
+            if keys_left <= 0:
+                break
+            keys_left -= _KEYS_PER_ESTIMATE + counts[session]
+            cost = machine.space_for(DestroySession(session))
+            headroom = _headroom_after_expiry(cost, room, reserve)
+            if headroom < 0:
+                admission.retry_after_s[session] = _RETRY_S + counts[session] * _RETRY_S_PER_KEY
+            elif headroom >= self._in_flight:
+                admission.admitted.add(session)
+                self._in_flight += cost.total
+                self._last_admitted = self._last_proposed() + 1
+        return admission
+
+    def _last_proposed(self) -> Index:
+        return self._node.raft.replica.log.last + len(self._proposals.batch)
+
+    def _release_applied(self) -> None:
+        """Stop counting the admitted deletions once all are applied or dropped. The state may defer
+        some sessions of an expiry to later entries."""
+        machine = self._node.machine
+        if machine.applied >= min(self._last_admitted, self._last_proposed()) and not machine.has_ending_sessions:
+            self._in_flight = 0
 
     def _may_grow(self, growth: int) -> bool:
         """Return whether the state may grow by this many bytes, as by a put. Growth must not use the
@@ -76,6 +127,17 @@ class DeletionSpace:
         node = self._node
         pending = pending_bytes(node.raft.replica, node.machine)
         return not node.lacks_space() and node.reserve.has_free(node.reserve.size // 2 + pending + growth)
+
+
+def _headroom_after_expiry(cost: Cost, room: int, reserve: int) -> int:
+    """Return the bytes that one session's expiry leaves for other deletions, or less than 0 if it does not fit."""
+    if cost.total <= _ALWAYS_ADMITTED_BYTES:
+        return max(room, _ALWAYS_ADMITTED_BYTES) - cost.total
+    quarter = reserve // 4
+    # `room` spares a quarter of the reserve, but operators size the whole reserve for their largest lease.
+    headroom = room - cost.total + (quarter if reserve // 2 < cost.total <= reserve else 0)
+    # Growth is permanent, so it must leave half of the reserve for the deletions that free space.
+    return min(headroom, room - quarter - cost.growth) if cost.growth else headroom
 
 
 def _too_large(command: Command, needed: int, room: Room) -> InvalidError:

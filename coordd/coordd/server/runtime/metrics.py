@@ -77,6 +77,8 @@ class ServerMetrics:
     """The sources of the histograms, by metric. Each component adds its own."""
     archiver_polls: int = 0
     """Requests of `coordctl backup follow` that this server has accepted as the leader."""
+    expiries_postponed: int = 0
+    """Overdue sessions whose expiry does not fit on this leader's disk."""
 
     def values(self) -> dict[str, int | float]:
         return {name: getattr(self, name) for name in self.__slots__ if name != "durations"}
@@ -150,6 +152,7 @@ _LEVELS = {
     "checkpoint failed": "warning",
     "clock is wrong": "error",
     "damaged state deleted": "warning",
+    "expiry postponed": "warning",
     "disk is slow": "warning",
     "voters removed": "warning",
     "lost contact with the quorum": "warning",

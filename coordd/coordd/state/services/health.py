@@ -164,6 +164,12 @@ def critical_services(rows: Rows) -> list[CriticalService]:
     return critical
 
 
+def critical_since(rows: Rows, service: CriticalService) -> int:
+    """Return the replicated time at which the service's check or its node last changed status, or 0 if unknown."""
+    times = [rows.check_times.get(service.node, check) for check in (service.check, SERF_HEALTH)]
+    return max((row.since for row in times if row is not None), default=0)
+
+
 def _limit(definition: str) -> float:
     try:
         return parse_duration(msgspec.json.decode(definition, type=_Definition).after) / 10**9

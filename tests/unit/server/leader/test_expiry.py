@@ -263,3 +263,9 @@ def test_many_status_changes_are_proposed_in_batches() -> None:
     assert [len(first.nodes), len(second.nodes)] == [50, 25]
     assert {status.node for command in (first, second) for status in command.nodes} == set(nodes)
     assert isinstance(first.nodes[0], NodeStatus)
+
+
+def test_failed_node_is_not_reaped_after_its_check_is_deregistered() -> None:
+    timers = HeartbeatTimers(TERM, {"a": False}, 5.0, 100.0, 50.0)
+    timers.sync({"a": None}, 60.0)
+    assert timers.reap(1000.0) == []

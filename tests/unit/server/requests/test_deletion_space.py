@@ -5,13 +5,13 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages import key_versions as m
 from coordd.messages import reasons
-from coordd.messages.client import Error, Written
+from coordd.messages.client import Error, RenewSession, Written
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, SetHistory
 from coordd.messages.query import Keys, KvList
 from coordd.server.consensus.disk_space import Room
 from coordd.server.requests import deletion_space
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RequestHarness, code
+from tests.support.server.harness import MakeServer, RequestHarness, code, run_until
 from tests.support.state.harness import result_of
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 
@@ -146,3 +146,49 @@ def test_smaller_step_records_its_author(leader: RequestHarness) -> None:
     step = send_chunk(leader, 1)
     versions = result_of(leader.node.machine, m.KeyVersions, m.ListVersions(recurse=True, index=step.index)).versions
     assert (step.ok, {version.accessor for version in versions}) == (False, {"user"})
+
+
+def add_sessions(server: RequestHarness, sizes: dict[str, int]) -> None:
+    """Create sessions with a TTL of 10 s. Each holds a key of its own name, and needs twice its size to expire."""
+    for name, size in sizes.items():
+        session = c.CreateSession(name, "", ttl_ms=10_000, behavior="delete", node_checks=())
+        server.write_all(session, c.KvPut(name, bytes(size), acquire=name), token=ROOT)
+
+
+def test_expiry_that_does_not_fit_waits_and_delays_no_other(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_room(monkeypatch, 1.5, 1.5)
+    machine, metrics = leader.node.machine, leader.node.observed
+    add_sessions(leader, {f"large{number}": VALUE for number in range(100)} | {"together": VALUE // 2})
+    leader.advance(2.0)
+    add_sessions(leader, {"later": VALUE // 2})
+    for session, seconds in (("together", 8.3), ("later", 2.0)):
+        leader.advance(seconds)
+        assert machine.has_session("large0")
+        assert (machine.has_session(session), metrics.expiries_postponed) == (False, 100)
+    assert code(leader.request(RenewSession("large0"), token=ROOT)) == "not-found"
+    leader.write_all(c.KvDelete("large0"), c.KvDelete("large1"), c.DestroySession("large1"), token=ROOT)
+    run_until(leader, lambda: metrics.expiries_postponed == 98)
+    leader.depose()
+    leader.advance(0.1)
+    assert (machine.has_session("large0"), metrics.expiries_postponed) == (False, 0)
+
+
+def test_expiries_in_flight_share_the_space(leader: RequestHarness) -> None:
+    add_sessions(leader, dict.fromkeys("abc", 2 * VALUE))
+    leader.advance(9.99)
+    before, leader.peers_respond = leader.last_index, False
+    leader.advance(0.1)
+    assert leader.last_index == before + 1
+    leader.peers_respond = True
+    leader.advance(0.3)
+    assert not any(map(leader.node.machine.has_session, "abc"))
+    assert leader.last_index >= before + 3
+
+
+def test_small_session_expires_without_any_space(leader: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    add_sessions(leader, {"lock": 100})
+    set_room(monkeypatch, -1, -1)
+    leader.advance(10.3)
+    assert not leader.node.machine.has_session("lock")

@@ -3,6 +3,7 @@
 import pytest
 
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.server.leader.expiry import CriticalServiceTimers
 from coordd.state.services import health
 from coordd.state.services.health import CriticalService
@@ -77,3 +78,17 @@ def test_critical_service_lookup_uses_an_index(state: StateHarness) -> None:
     sql = f"EXPLAIN QUERY PLAN SELECT * FROM check_details {health._CRITICAL_WITHOUT_AGENT}"
     plan = [str(row[3]) for row in state.machine._connection.execute(sql)]
     assert any(step.startswith("SEARCH check_details") for step in plan), plan
+
+
+@pytest.mark.parametrize("has_agent", [False, True])
+def test_recovery_between_two_scans_restarts_the_timer(state: StateHarness, has_agent: bool) -> None:
+    state.raise_level(levels.SUPPORTED)
+    state.done(register("n1", "critical"))
+    timers = CriticalServiceTimers()
+    for now, statuses in ((0.0, ["critical"]), (80.0, ["passing", "critical"]), (160.0, ["critical"])):
+        state.time += 80 * 10**9
+        for status in statuses:
+            set_agent_status(state, "n1", status) if has_agent else state.done(register("n1", status))
+        changed_at = state.machine.critical_services_since()
+        timers.sync(changed_at, now, changed_at)
+    assert (timers.due(169.0), timers.due(170.0)) == ([], [c.Deregister("n1", "web")])
