@@ -301,24 +301,25 @@ def abandon_leases_on_full_disks(cluster: ServerCluster, key_counts: list[int], 
             for key in range(count):
                 assert retry(partial(client.write, KvPut(f"held/{number}/{key}", bytes(value_bytes), acquire=lease))).ok
         cluster.make_leader(cluster.followers()[0])
-        cluster.converged()
-        wait_for(
-            lambda: sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3,
-            "full disks",
-            timeout_s=2 * TIMEOUT_S,
-        )
+        size = sum(key_counts) * value_bytes
+        wait_for(lambda: all(metrics["state_bytes"] > size for metrics in cluster.converged()), "checkpoints")
+
+        def are_full() -> bool:
+            retry(lambda: client.kv_delete("missing"))  # makes full servers checkpoint, and free what they can
+            return sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3
+
+        wait_for(lambda: all(are_full() for _ in range(50)), "disks that stay full")
 
 
 def fill_to_reserve(cluster: ServerCluster, server: ServerProcess) -> bool:
-    """Leave 10 MiB, including the reserve of 8 MiB. Return whether the server has compacted its logs and is still full."""
+    """Leave 10 MiB, including the reserve of 8 MiB. Return whether the server is full and had freed nothing."""
     server.pause()
     sizes = {path.name: path.stat().st_blocks * 512 for path in server.data.iterdir()}
-    logs = sum(size for name, size in sizes.items() if name == "raft.db" or name.endswith("-wal"))
     if (excess := free(server.data) + sizes.get("reserve", 0) - (10 << 20)) > 0:
         with (server.data / BALLAST).open("ab") as file:
             os.posix_fallocate(file.fileno(), file.tell(), excess)
     server.resume()
-    return excess < 200_000 and logs < 4 << 20 and bool(cluster.metrics(server)["disk_full"])
+    return excess < 200_000 and bool(cluster.metrics(server)["disk_full"])
 
 
 def held_keys(client: Client, lease: str = "") -> tuple[str, ...]:
