@@ -350,6 +350,8 @@ def test_leases_that_fit_the_reserve_expire_on_full_disks(
     with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
         abandon_leases_on_full_disks(cluster, key_counts, value_bytes)
         wait_for(lambda: not held_keys(client), "the leases to expire", timeout_s=2 * TIMEOUT_S)
+        for server in cluster.servers:
+            (server.data / BALLAST).unlink()
         cluster.assert_equal_states()
 
 
