@@ -23,7 +23,7 @@ from coordd.state.backups import last_backup, restore
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.read_only import has_mirrors
 from coordd.state.file.indexes import NODE_IS_ALIVE
-from coordd.state.keys import deletion_cost, mvcc, retention
+from coordd.state.keys import deletion_cost, held_keys, mvcc, retention
 from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.keys.versions import retention as version_retention
 from coordd.state.locks import locks, sessions
@@ -80,6 +80,9 @@ class LeaderQueries:
     def has_session(self, session: str) -> bool:
         return self._rows.sessions.get(session) is not None
 
+    def held_key_count(self, session: str) -> int:
+        return held_keys.count(self._rows, session)
+
     def session_ids(self) -> list[str]:
         return [str(session) for session in self._rows.sessions.column("id", "")]
 
@@ -135,6 +138,9 @@ class LeaderQueries:
 
     def critical_services(self) -> list[health.CriticalService]:
         return health.critical_services(self._rows)
+
+    def critical_services_since(self) -> dict[health.CriticalService, int]:
+        return {service: health.critical_since(self._rows, service) for service in self.critical_services()}
 
     def restore_leftovers(self) -> restore.Leftovers | None:
         return restore.leftovers(self._rows)

@@ -33,6 +33,7 @@ from coordd.messages.command import (
     DestroySession,
     Done,
     ExpireClients,
+    ExpireSessions,
     Failure,
     ForceLockRelease,
     KvDelete,
@@ -540,6 +541,10 @@ class Writes:
         if self._node.lacks_space() and not frees_space(command):
             self._duties.refused(command)
             return
+        if isinstance(command, ExpireSessions):
+            command = self._duties.narrow_expiry(command, self._deletion_space.admit_expiry, now)
+            if not command.sessions:
+                return
         entry = _entry_without_client(self._duties.state_time(now, self._wall()), encode(command))
         self._proposals.add_own(entry, lambda: self._duties.refused(command))
 
