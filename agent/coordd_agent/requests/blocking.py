@@ -20,7 +20,7 @@ from coordd.client import request_types, settings
 from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.client import Read, ReadResult, SeenView, Servers, ServersRequest, View, ViewStatus
 from coordd.messages.query import KvPairs, ListNodes, ResolveToken, ServiceHealth
-from coordd.types import Index
+from coordd.types import Gaps, Index, is_skipped
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
@@ -112,6 +112,8 @@ class BlockingQueries:
         self._index_poll: asyncio.Task[None] | None = None
         self._server_index: Index | None = None
         """A server's applied index at the last poll, or None if the poll failed."""
+        self._remote_gaps: Gaps = ()
+        """A remote datacenter's gaps at the last poll. Its views don't carry them."""
 
     async def run(self, body: Read, token: str, budget_s: float) -> ReadResult:
         """Return the result after a change, or at the end of the wait. Raises: CoorddError."""
@@ -209,8 +211,8 @@ class BlockingQueries:
         return replace(current, index=view.changed, value=view.value)
 
     async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
-        """Return whether the servers have not reached this index. It then comes from a lost
-        cluster, and the caller could wait a very long time for a change."""
+        """Return whether the servers have not reached this index, or have skipped it. It then comes
+        from a lost cluster, and the caller could wait a very long time for a change."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 for _ in range(LAG_ATTEMPTS):
@@ -218,7 +220,7 @@ class BlockingQueries:
                         self._index_poll = self._start_task(self._poll_index())
                     await asyncio.wait((self._index_poll,))
                     if self._server_index is None or self._server_index >= index:
-                        return False
+                        return is_skipped(index, self._remote_gaps)
                     await asyncio.sleep(LAG_S)
         return True
 
@@ -232,6 +234,7 @@ class BlockingQueries:
         """Return a server's applied index, or None if it does not report one. This needs no permission."""
         if isinstance(self._cluster, Remote):  # remote views carry only the index of their own result
             state = request_types.expect(await self._cluster.request(ServersRequest(state=True)), Servers).state
+            self._remote_gaps = state.gaps if state is not None else ()
             return state.applied if state is not None else None
         async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:
             return (await anext(views)).index

@@ -465,6 +465,8 @@ class ServerState(Row, frozen=True):
     disk_full: bool
     bytes_in_use: int = 0
     """The part of `bytes` that is not free pages; 0 from older servers."""
+    gaps: Gaps = ()
+    """The indexes that quorum recoveries have skipped."""
 
 
 class Servers(Wire, frozen=True, tag="sl"):

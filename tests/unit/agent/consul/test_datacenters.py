@@ -326,6 +326,14 @@ async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: 
     assert response.body == b"1"
 
 
+async def test_remote_blocking_read_returns_for_an_index_in_a_gap(dc2: UnitCluster, consul: ConsulApi) -> None:
+    await dc2.apply(KvPut("a", b"1"))
+    lost = dc2.state.done(KvPut("b", b"1")).index
+    dc2.state.machine._rows.gaps = ((lost, lost),)
+    response = await asyncio.wait_for(consul.get(f"/v1/kv/a?dc=dc2&raw&index={lost}&wait=5m"), 30)
+    assert response.body == b"1"
+
+
 @pytest.mark.parametrize("datacenter", ["dc1", "dc2"])
 @pytest.mark.parametrize("mode", ["", "stale", "cached", "index=1", "cached&index=1", "filter=Node.Node+matches+far"])
 async def test_callers_that_differ_only_in_their_token_share_no_plan_or_result(
