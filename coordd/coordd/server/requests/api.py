@@ -543,8 +543,8 @@ class Api:
             return servers
         metrics = self._overview.info(now).figures
         size, is_full = int(metrics.get("state_bytes", 0)), bool(metrics["disk_full"])
-        in_use = int(metrics.get("state_used_bytes", 0))
-        state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full, in_use)
+        in_use, gaps = int(metrics.get("state_used_bytes", 0)), self._node.machine.gaps
+        state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full, in_use, gaps)
         return msgspec.structs.replace(servers, state=state)
 
     def _info(self, request: wire.Request, body: wire.InfoRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
