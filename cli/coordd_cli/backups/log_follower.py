@@ -280,8 +280,7 @@ class Followers:
             wanted = {group.cluster_id: shard_map.groups[group.name] for group in shard_map.with_keys}
             for ended in self._groups.keys() - wanted.keys():
                 self._groups.pop(ended).link.close()
-            for cluster_id in wanted.keys() - self._groups.keys():
-                self._begin(wanted[cluster_id])
+            self._begin_all([group for cluster_id, group in wanted.items() if cluster_id not in self._groups])
         except (DeniedError, InvalidError):
             raise
         except CoorddError as error:
@@ -291,6 +290,19 @@ class Followers:
             return _RETRY_S
         self._trouble = ""
         return _POLL_S
+
+    def _begin_all(self, groups: list[GroupInfo]) -> None:
+        """Start following each group that is reachable, and then raise the first error."""
+        errors = []
+        for group in groups:
+            try:
+                self._begin(group)
+            except (DeniedError, InvalidError):
+                raise
+            except CoorddError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     def _begin(self, group: GroupInfo) -> None:
         link = self._link.to_group(group)

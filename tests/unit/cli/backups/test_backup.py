@@ -228,6 +228,9 @@ def test_ephemeral_keys_are_not_restored(cli: Cli, server: SmallCluster, tmp_pat
         return [row["key"] for row in json.loads(cli("kv", "list", "a/", "-o", "json"))]
 
     server.seed(DestroySession("s"))
+    done = cli.run("backup", "restore", file, "--prefix", "a/", "-o", "json")
+    assert json.loads(done.stdout)["keys"] == 0
+    assert done.stderr.endswith("were skipped: a/worker\n")
     assert keys_after("backup", "restore", file, "--prefix", "a/") == ["a/lasting"]
     assert keys_after("kv", "import", "-", stdin=exported) == ["a/lasting"]
     assert keys_after("kv", "import", "-", stdin=json.dumps(answered)) == ["a/lasting"]

@@ -30,6 +30,22 @@ def test_upgrade_after_downtime_keeps_the_dates_of_existing_tokens() -> None:
     assert state.get(Tokens, ListTokens("root")).tokens[0].details.created == before == 100 * DAY
 
 
+@pytest.mark.parametrize("ahead", [-5, 0, 5])
+def test_logged_offset_predicts_the_lag_until_it_is_gone(state: StateHarness, ahead: int) -> None:
+    state.raise_level()
+    assert wall_clock.latest(state.machine._rows) is None
+    for offset in (HOUR, ahead * SECOND):
+        state.time += DAY
+        state.done(NoteLeader(state.term, "a", offset))
+    clock = wall_clock.latest(state.machine._rows)
+    assert clock is not None
+    wall = state.time // SECOND + ahead
+    leader = StateTime(state.time, since=0.0, wall=wall)
+    for elapsed in (0, 300, 1000):
+        time = leader.at(elapsed, wall + elapsed)
+        assert time + wall_clock.lag_at(clock, time) == pytest.approx((wall + elapsed) * SECOND, abs=1000)
+
+
 def test_downtime_does_not_shift_the_last_write_before_it(state: StateHarness) -> None:
     state.raise_level()
     state.done(NoteLeader(state.term, "a", 0))
