@@ -142,7 +142,7 @@ _STORAGE = (
     _gauge("disk_free_bytes", "bytes", "Free space on the data directory's file system."),
     _gauge("disk_full", "boolean", "Whether the disk is too full to accept all writes."),
     _gauge("disk_lacks_bytes", "bytes", "Space that must become free before all writes are accepted again."),
-    _gauge("expiries_postponed", "", "Overdue sessions and leases whose expiry does not fit on this leader's disk."),
+    _gauge("expiries_postponed", "", "Overdue sessions and leases whose expiry does not fit on the servers' disks."),
     _gauge("state_bytes", "bytes", "Size of the state file."),
     _gauge("state_used_bytes", "bytes", "Size of the state file without its free pages."),
     _gauge("keys", "", "Keys, without those of Raft groups."),

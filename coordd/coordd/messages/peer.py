@@ -142,6 +142,8 @@ class HeartbeatResponse(Message, frozen=True, tag="hr"):
     """The follower's wall clock in Unix seconds; 0 if not reported."""
     backing_off: bool = False
     """Whether the follower's link has recently cost it the leadership (rule 114)."""
+    room: int | None = None
+    """The disk space in bytes that the follower has for applying one entry; None if not reported."""
 
 
 class InstallSnapshot(Message, frozen=True, tag="is"):

@@ -308,28 +308,34 @@ def abandon_leases_on_full_disks(cluster: ServerCluster, key_counts: list[int], 
             retry(lambda: client.kv_delete("missing"))  # makes full servers checkpoint, and free what they can
             return sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3
 
-        wait_for(lambda: all(are_full() for _ in range(50)), "disks that stay full")
+        wait_for(are_full, "full disks with compacted logs")
 
 
 def fill_to_reserve(cluster: ServerCluster, server: ServerProcess) -> bool:
-    """Leave 10 MiB, including the reserve of 8 MiB. Return whether the server is full and had freed nothing."""
+    """Leave 10 MiB, including the reserve of 8 MiB. Return whether the server is full and can free little more."""
     server.pause()
     sizes = {path.name: path.stat().st_blocks * 512 for path in server.data.iterdir()}
     if (excess := free(server.data) + sizes.get("reserve", 0) - (10 << 20)) > 0:
         with (server.data / BALLAST).open("ab") as file:
             os.posix_fallocate(file.fileno(), file.tell(), excess)
     server.resume()
-    return excess < 200_000 and bool(cluster.metrics(server)["disk_full"])
+    reclaimable = sum(size for name, size in sizes.items() if name == "raft.db" or name.endswith("-wal"))
+    return reclaimable < 3 << 20 and bool(cluster.metrics(server)["disk_full"])
 
 
 def held_keys(client: Client, lease: str = "") -> tuple[str, ...]:
     return retry(lambda: client.kv_keys(f"held/{lease}", consistency="consistent"))
 
 
-def test_expiry_that_does_not_fit_blocks_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("leader_has_space", [False, True])
+def test_expiry_that_does_not_fit_blocks_nothing(tmp_path: Path, leader_has_space: bool) -> None:
     with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
         abandon_leases_on_full_disks(cluster, [120, 1], 128_000)
-        (former := cluster.leader()).kill()
+        former, successor = cluster.leader(), cluster.followers()[0]
+        if leader_has_space:
+            os.truncate(successor.data / BALLAST, 0)
+            wait_for(lambda: cluster.leader() is successor, "the server with space to lead")
+        former.kill()
         wait_for(lambda: not held_keys(client, "1/"), "the small lease to expire")
         wait_for(lambda: cluster.metrics(cluster.leader())["expiries_postponed"] == 1, "a postponed expiry")
         assert len(held_keys(client)) == 120

@@ -279,7 +279,7 @@ groups:
         keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} leases or sessions can't expire: the leader's disk has no space for that"
+          summary: "{{ $value }} leases or sessions can't expire: the servers' disks have no space for that"
           description: "Their keys and locks remain. While writes are refused, health is frozen too. Delete keys, or make the volumes larger."
           runbook_url: docs/troubleshooting.md#a-full-disk
 

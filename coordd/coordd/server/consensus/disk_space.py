@@ -5,16 +5,16 @@ other servers are preferred as leader (`raft.priority`).
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import NamedTuple
 
 import msgspec
 
 from coordd.errors import DiskFullError
-from coordd.messages.peer import HeartbeatResponse
+from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.processes.free_space import free_bytes
 from coordd.raft.progress import FULL
-from coordd.raft.quorum import has_quorum
+from coordd.raft.quorum import agreed, has_quorum
 from coordd.raft.replica import Replica
 from coordd.state.file.checkpoint import log_bytes, pending_growth
 from coordd.state.machine import Applier, StateView
@@ -93,6 +93,40 @@ def room_to_apply(reserve: Reserve, machine: StateView) -> Room:
     growth, wal = pending_growth(machine), log_bytes(machine)
     usable = free + reserve.held - reserve.size // _SPARED_SHARE - growth
     return Room(usable if growth else usable + wal, usable + wal)
+
+
+class RoomReports:
+    """Exchanges each server's `Room.now` in heartbeat responses.
+
+    Even equal volumes differ in free space, because each server compacts its log at its own time.
+    A full leader transfers leadership, so the leader tends to be the server with the most space.
+    """
+
+    def __init__(self, replica: Replica, clock: Callable[[], float]) -> None:
+        self._replica = replica
+        self._clock = clock
+        self._reported: dict[ServerId, int] = {}
+        self.own: int | None = None
+
+    def stamped(self, message: HeartbeatResponse) -> HeartbeatResponse:
+        return msgspec.structs.replace(message, room=self.own)
+
+    def record(self, message: RaftMessage) -> None:
+        if isinstance(message, HeartbeatResponse):
+            self._reported[message.sender] = sys.maxsize if message.room is None else message.room
+
+    def keep_only(self, members: Container[ServerId]) -> None:
+        self._reported = {server: room for server, room in self._reported.items() if server in members}
+
+    def of_quorum(self) -> int:
+        """Return the room of the followers that this leader needs for a quorum. A follower without a
+        report, such as an older server, sets no limit. An unhealthy follower can't raise the result."""
+        replica, leading = self._replica, self._replica.leading
+        rooms = {replica.me: sys.maxsize}
+        for progress in replica.healthy_voters(leading, self._clock()) if leading else ():
+            rooms[progress.peer] = self._reported.get(progress.peer, sys.maxsize)
+        lowest = min(rooms.values())
+        return agreed(replica.voter_sets, lambda server: rooms.get(server, lowest))
 
 
 _RETRY_S = 0.2

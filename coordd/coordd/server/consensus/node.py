@@ -37,7 +37,15 @@ from coordd.processes.internal_errors import InternalErrors
 from coordd.raft import events
 from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
 from coordd.server.consensus.clock_skew import Clocks
-from coordd.server.consensus.disk_space import StateSpace, pending_bytes, quorum_has_space, successor, without_space
+from coordd.server.consensus.disk_space import (
+    RoomReports,
+    StateSpace,
+    pending_bytes,
+    quorum_has_space,
+    room_to_apply,
+    successor,
+    without_space,
+)
 from coordd.server.consensus.long_entry import LongEntry
 from coordd.server.consensus.replay import Replay
 from coordd.server.consensus.role import Role, Staleness
@@ -94,6 +102,7 @@ class Node(Role):
         self.reserve = deps.reserve
         self._clock = deps.clock
         self.clocks = Clocks(deps.server_metrics, lambda event: self.on_event(event), deps.wall)
+        self.rooms = RoomReports(raft.replica, deps.clock)
         self._staleness = Staleness()
         self._writer = deps.writer
         self._links = deps.links
@@ -185,6 +194,7 @@ class Node(Role):
     def receive(self, message: RaftMessage, now: float) -> None:
         """Handle a message. The caller must have authenticated its sender."""
         self.clocks.heard(message)
+        self.rooms.record(message)
         self._step(events.Received(message), now)
         if isinstance(message, InstallSnapshot) and self.resync.can_adopt(message.snapshot):
             self._snapshots.expect(message.sender, message.session, message.term, message.snapshot, now)
@@ -428,6 +438,8 @@ class Node(Role):
             is_needed = self.reserve.is_enabled and self.has_state
             self.reserve.renew(now, pending_bytes(self.raft.replica, self.machine) if is_needed else 0)
         self.observed.disk_lacks_bytes = self.reserve.lacks if self.disk_full else 0
+        if self.has_state:
+            self.rooms.own = room_to_apply(self.reserve, self.machine).now
 
     # --- compaction ---------------------------------------------------------------------------------------------------
 
@@ -537,6 +549,7 @@ class Node(Role):
             self.observed.count(event)
             self.on_event(event)
         if out.configuration_changed:
+            self.rooms.keep_only([member.id for member in self.members])
             self.clocks.keep_only([member.id for member in self.members])
             self.on_configuration()
         if out.leadership_changed:
@@ -569,8 +582,8 @@ class Node(Role):
         for message in messages:
             if message.term < min_term:
                 continue
-            if isinstance(message, HeartbeatResponse) and self.disk_full:
-                message = without_space(message)
+            if isinstance(message, HeartbeatResponse):
+                message = self.rooms.stamped(without_space(message) if self.disk_full else message)
             if not self._links.send(self.clocks.stamped(message)):
                 self.observed.dropped += 1
                 self._lost.add(message.receiver)

@@ -9,7 +9,7 @@ never early (rule 94). The timers of sessions, clients and nodes run on a `Detec
 is being proposed, and a session can no longer be renewed. If the Raft core rejects the command,
 `refused` makes them due again.
 
-If the leader's disk has no space for a session's expiry, that expiry is *postponed*: the session
+If the disks have no space for a session's expiry, that expiry is *postponed*: the session
 keeps its keys and locks, can't be renewed, and is due again after a delay.
 """
 

@@ -2,7 +2,8 @@
 
 A committed entry that can't be applied blocks all later entries and linearizable reads, including
 the commands that would free space. So the leader compares a deletion's estimated cost
-(`state/keys/deletion_cost.py`) with its own disk, which stands for the followers' disks too.
+(`state/keys/deletion_cost.py`) with its own disk. Only that disk can cause a refusal, but expiries
+and the sizes of steps are also limited by the space that a quorum reports.
 
 A chunk of a recursive deletion is not refused, because no command can ask for a smaller one. The
 leader proposes a transaction that deletes the chunk's first keys, and replies that keys remain.
@@ -50,16 +51,17 @@ class DeletionSpace:
         """The bytes that the admitted deletions need, until `_last_admitted` is applied."""
         self._last_admitted: Index = 0
 
-    def admit(self, command: Command) -> Transaction | None:
+    def admit(self, command: Command, *, is_optional: bool = False) -> Transaction | None:
         """Return None if the command fits. If a chunk of a recursive deletion does not fit, return a
-        smaller step to propose in its place.
+        smaller step to propose in its place. An optional command, for which the caller has a cheaper
+        alternative, must fit on a quorum too.
 
         Raises: BusyError if the command may fit shortly; InvalidError if it is too large.
         """
         node, machine = self._node, self._node.machine
         if not machine.may_need_space(command) or (type(command) is KvDelete and not node.lacks_space()):
             return None
-        if node.reserve.has_free(_MAX_COST_FACTOR * machine.database_bytes):
+        if self._has_ample_space():
             return None
         (needed, growth), step = machine.space_for(command), None
         if needed <= _ALWAYS_ADMITTED_BYTES:
@@ -70,14 +72,15 @@ class DeletionSpace:
         self._release_applied()
         room = room_to_apply(node.reserve, machine)
         available = room.now - self._in_flight
-        if needed > available and isinstance(command, KvDeleteTree) and command.in_parts:
-            step = machine.smaller_step(command, available // 2)
+        on_quorum = min(room.now, node.rooms.of_quorum()) - self._in_flight
+        if needed > on_quorum and isinstance(command, KvDeleteTree) and command.in_parts:
+            step = machine.smaller_step(command, on_quorum // 2)
             needed = machine.space_for(step or command).total
         if needed > room.after_checkpoint:
             raise _too_large(command, needed, room)
         if isinstance(command, SetHistory | EnableVersions):
             return None
-        if needed > available:
+        if needed > (on_quorum if is_optional else available):
             raise BusyError("no space left on the leader's disk until earlier writes are stored: try again")
         self._in_flight += needed
         self._last_admitted = self._last_proposed() + 1
@@ -87,7 +90,7 @@ class DeletionSpace:
         """Decide which sessions expire now. Small sessions are examined first, and those that are
         already `postponed` last, so that sessions that don't fit delay no others."""
         node, machine = self._node, self._node.machine
-        if node.reserve.has_free(_MAX_COST_FACTOR * machine.database_bytes):
+        if self._has_ample_space():
             return ExpiryAdmission({session for session, _ in command.sessions}, {})
         counts = {
             session: machine.held_key_count(session)
@@ -96,7 +99,8 @@ class DeletionSpace:
         }
         admission = ExpiryAdmission({session for session, _ in command.sessions if session not in counts}, {})
         self._release_applied()
-        room, reserve, keys_left = room_to_apply(node.reserve, machine).now, node.reserve.size, _KEYS_PER_TICK
+        room = min(room_to_apply(node.reserve, machine).now, node.rooms.of_quorum())
+        reserve, keys_left = node.reserve.size, _KEYS_PER_TICK
         for session in sorted(counts, key=lambda session: math.inf if session in postponed else counts[session]):
             if keys_left <= 0:
                 break
@@ -110,6 +114,10 @@ class DeletionSpace:
                 self._in_flight += cost.total
                 self._last_admitted = self._last_proposed() + 1
         return admission
+
+    def _has_ample_space(self) -> bool:
+        ample = _MAX_COST_FACTOR * self._node.machine.database_bytes
+        return self._node.reserve.has_free(ample) and self._node.rooms.of_quorum() >= ample
 
     def _last_proposed(self) -> Index:
         return self._node.raft.replica.log.last + len(self._proposals.batch)

@@ -78,7 +78,7 @@ class ServerMetrics:
     archiver_polls: int = 0
     """Requests of `coordctl backup follow` that this server has accepted as the leader."""
     expiries_postponed: int = 0
-    """Overdue sessions whose expiry does not fit on this leader's disk."""
+    """Overdue sessions whose expiry this leader has postponed for lack of disk space."""
 
     def values(self) -> dict[str, int | float]:
         return {name: getattr(self, name) for name in self.__slots__ if name != "durations"}

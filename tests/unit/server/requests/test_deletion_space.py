@@ -1,5 +1,6 @@
 """The leader keeps deletions that don't fit on its disk out of the log."""
 
+import msgspec
 import pytest
 
 from coordd.messages import command as c
@@ -7,6 +8,7 @@ from coordd.messages import key_versions as m
 from coordd.messages import reasons
 from coordd.messages.client import Error, RenewSession, Written
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, SetHistory
+from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.query import Keys, KvList
 from coordd.server.consensus.disk_space import Room
 from coordd.server.requests import deletion_space
@@ -192,3 +194,42 @@ def test_small_session_expires_without_any_space(leader: RequestHarness, monkeyp
     set_room(monkeypatch, -1, -1)
     leader.advance(10.3)
     assert not leader.node.machine.has_session("lock")
+
+
+def report_rooms(server: RequestHarness, monkeypatch: pytest.MonkeyPatch, rooms: list[int | None]) -> None:
+    """Give the leader ample space, and let its followers report `rooms`. Any further follower is down."""
+    receive, by_peer = server.node.receive, dict(zip(server.peers, rooms, strict=False))
+
+    def receive_with_room(message: RaftMessage, now: float) -> None:
+        if message.sender in by_peer:
+            if isinstance(message, HeartbeatResponse):
+                message = msgspec.structs.replace(message, room=by_peer[message.sender])
+            receive(message, now)
+
+    monkeypatch.setattr(server.node, "receive", receive_with_room)
+    monkeypatch.setattr(server.node.reserve, "has_free", lambda size: True)
+    set_room(monkeypatch, 1000, 1000)
+    server.advance(1.0)
+
+
+@pytest.mark.parametrize(
+    ("rooms", "expires"),
+    [([0, 0], False), ([0], False), ([0, 3 * VALUE], True), ([3 * VALUE], True), ([0, None], True)],
+)
+def test_expiry_must_fit_on_a_quorum(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch, rooms: list[int | None], expires: bool
+) -> None:
+    add_sessions(leader, {"large": VALUE})
+    report_rooms(leader, monkeypatch, rooms)
+    leader.advance(10.0)
+    assert leader.node.machine.has_session("large") != expires
+
+
+def test_followers_with_little_space_shorten_steps_and_refuse_nothing(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report_rooms(leader, monkeypatch, [3 * VALUE] * 2)
+    assert not send_chunk(leader, 1).ok
+    assert keys(leader) == KEYS[1:]
+    leader.write_all(delete_range(0, 8), token=ROOT)
+    assert not keys(leader)
