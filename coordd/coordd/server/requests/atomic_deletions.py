@@ -50,7 +50,8 @@ class AtomicDeletions:
             return None
         whole = KvDeleteTree(step.prefix)
         try:
-            self._space.admit(Transaction((Step(change=whole),)))  # a bare command is estimated in chunks
+            # A bare command would be estimated in chunks.
+            self._space.admit(Transaction((Step(change=whole),)), is_optional=True)
         except (BusyError, InvalidError):
             return None
         if is_large:

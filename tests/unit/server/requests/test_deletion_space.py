@@ -233,3 +233,11 @@ def test_followers_with_little_space_shorten_steps_and_refuse_nothing(
     assert keys(leader) == KEYS[1:]
     leader.write_all(delete_range(0, 8), token=ROOT)
     assert not keys(leader)
+
+
+def test_tree_that_fits_only_on_the_leader_is_deleted_in_steps(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader.write_all(*(c.KvPut(f"mine/k/{number}", b"") for number in range(600)), token=ROOT)
+    report_rooms(leader, monkeypatch, [3 * VALUE] * 2)
+    assert not send_chunk(leader, 1).ok
