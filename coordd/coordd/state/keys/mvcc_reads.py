@@ -299,8 +299,9 @@ def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: st
     room, shown = ResponseBudget(), list[KvEvent]()
     for revision, place, key, deleted in matches:
         event = _event(rows, revision, place, key, deleted, query.previous)
-        before = event.previous
-        if not room.has(len(event.pair.value) + (len(before.value) if before is not None else 0)):
+        # A watch sends this page together with a revision that ends in it, so long keys must count too.
+        before, key_bytes = event.previous, len(key.encode())
+        if not room.has(key_bytes + len(event.pair.value) + (0 if before is None else key_bytes + len(before.value))):
             break
         shown.append(event)
     if len(shown) < len(matches):

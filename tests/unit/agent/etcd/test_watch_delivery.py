@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 from h2.events import DataReceived
 
+from coordd.messages.command import KvPut, Step
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put
 from coordd_agent.etcd import event_buffers, watch, watch_delivery
 from coordd_agent.etcd.connection import wire
@@ -16,7 +17,7 @@ from coordd_agent.etcd.connection.stream import HIGH_WATER_BYTES
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.keys import pacer
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
-from tests.unit.agent.etcd.watch_client import WATCH
+from tests.unit.agent.etcd.watch_client import WATCH, WatchStream, put
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
 
@@ -217,3 +218,23 @@ def missing_changes(
             assert response.fragment or not left or left[0][0] > revision
             newest = max([newest, *(change[0] for change in changes)])
     return missing
+
+
+async def test_atomic_deletion_and_later_events_fit_into_a_default_grpc_message(
+    cluster: UnitCluster, etcd: EtcdWithFeeds
+) -> None:
+    for prefix, count, value in (("b/", 700, bytes(2400)), ("c/", 600, b"")):  # b/ has almost 3 MiB
+        steps = [Step(change=KvPut(f"{prefix}{number:0998}", value)) for number in range(count)]
+        for first in range(0, count, 100):
+            await cluster.agent_client.transact(tuple(steps[first : first + 100]))
+    revision = await put(etcd, b"a")
+    for prefix in ("b/", "c/"):
+        await cluster.agent_client.kv_delete_prefix(prefix)
+    async with WatchStream(etcd) as stream:
+        await stream.create(**RANGE, start_revision=revision + 1, prev_kv=True)
+        received = 0
+        while received < 1300:
+            response = await stream.next()
+            size = response.ByteSize()
+            assert size <= 4 << 20
+            received += len(response.events)
