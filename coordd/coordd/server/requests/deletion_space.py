@@ -2,8 +2,8 @@
 
 A committed entry that can't be applied blocks all later entries and linearizable reads, including
 the commands that would free space. So the leader compares a deletion's estimated cost
-(`state/keys/deletion_cost.py`) with its own disk. Only that disk can cause a refusal, but expiries
-and the sizes of steps are also limited by the space that a quorum reports.
+(`state/keys/deletion_cost.py`) with its own disk. Expiries and the sizes of steps are also limited by
+the space that a quorum reports. Full followers cause a refusal only if a deletion enlarges the state.
 
 A chunk of a recursive deletion is not refused, because no command can ask for a smaller one. The
 leader proposes a transaction that deletes the chunk's first keys, and replies that keys remain.

@@ -396,6 +396,10 @@ def _changed_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index
         tail = f"WHERE {where} AND modify_index < ? AND version > 0"
         written = max(written, table.scalar("max(modify_index)", tail, (*bounds, at.begins)))
     if written and query.end is None:  # the key existed, so it was not deleted after that write
+        # A lost leader may have used the indexes before a gap for other writes. A watch right after the key's
+        # own revision is spared, because a program that reads the key again would retry it forever.
+        if any(written < query.revision < gap_start for gap_start, _ in rows.gaps):
+            return at.begins - 1
         return max(written, rows.restored_at)
     return max(written, _deleted_before(rows, query, at))
 

@@ -30,10 +30,10 @@ def test_gaps_cancel_watches_and_keep_the_indexes_of_keys(tmp_path: Path) -> Non
         assert [state.ask(query).index for query in queries] == [kept, last, 2000, 2000, 2000]
         written = state.done(KvPut("a", b"new")).index
         for key, end in (("a", None), ("deleted", None), ("a", "b")):
-            for revision in (last, last + 1, 1500):
+            for revision in (last - 1, last, last + 1, 1500):  # a lost leader may have overwritten the tail
                 with pytest.raises(CompactedError):
                     state.ask(ListKvEvents(key, end, revision, rebuild=True))
-        for watch in (ListKvEvents("a", None, kept), ListKvEvents("a", "b", 2000)):
+        for watch in (ListKvEvents("a", None, kept), ListKvEvents("a", None, 1999), ListKvEvents("a", "b", 2000)):
             assert [event.revision for event in state.get(KvEvents, watch).events] == [written]
     with closing(Machine.open(path)) as machine:
         assert machine.gaps == ((1001, 1999), (last + 1, 999))
