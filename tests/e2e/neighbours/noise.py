@@ -345,6 +345,15 @@ def destroy_largest_session(neighbour: Neighbour) -> None:
     assert neighbour.etcd.count(KEYS) == 0
 
 
+def delete_prefixes_in_parallel(neighbour: Neighbour) -> None:
+    prefixes = [f"noisy/{number}/" for number in range(8)]
+    for each in prefixes:
+        neighbour.etcd.fill(each.encode(), 10_000, 200)
+    with ThreadPoolExecutor(len(prefixes)) as executor:
+        list(executor.map(neighbour.library.kv_delete_prefix, prefixes))
+    assert neighbour.etcd.count(KEYS) == 0
+
+
 def delete_large_prefix(neighbour: Neighbour) -> None:
     neighbour.etcd.fill(KEYS, 10 * 10_000, 100)
     neighbour.library.kv_delete_prefix("noisy/")
@@ -464,7 +473,16 @@ LIMITS = {
         "Value": _limit((512,), put_largest_keys_and_values),
         "Steps of a transaction": _limit((256,), run_longest_transactions),
         "Keys that one session holds": _limit((1024,), destroy_largest_session),
-        "Keys of a prefix that are deleted atomically": _limit((256, 10_000), delete_large_prefix),
+        "Keys of a prefix that are deleted atomically": _limit(
+            (10_000,), delete_large_prefix, delete_prefixes_in_parallel
+        ),
+    },
+    "reference/keys.md": {
+        "Number of keys": _limit((10_000,), delete_prefixes_in_parallel),
+        # The watch history is on, so the limit is 3 MiB. `delete_max_bytes` deletes more than 32 MiB at once.
+        "Total size, counting each key's value, twice its name, and 64 bytes": _limit(
+            (32,), delete_prefixes_in_parallel, delete_max_bytes
+        ),
     },
 }
 ETCD_DEFAULTS = put_largest_requests, read_largest_range
