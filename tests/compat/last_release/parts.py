@@ -53,6 +53,10 @@ PARTS = {
             "watching/test_handler.py",
             # It opens a new server's state file with the release's code, which can't read a higher feature level.
             "host/test_sql.py::test_copy_in_a_read_only_directory",
+            # These load a new agent.toml with the release's code, without the rollback step for `http.literal_deletions`.
+            "consul/test_import_consul.py::test_ca_directory_becomes_a_file",
+            "consul/test_import_consul.py::test_consul_config_directory_becomes_valid_server_and_agent_files",
+            "consul/test_import_consul.py::test_host_without_a_detectable_address_gets_advice",
             # These patch the library in the test's process, while the command runs in another.
             "backups/test_backup.py::test_save_keeps_a_backup_that_took_its_name_meanwhile",
             "test_explanations.py::test_errors_of_an_outage_point_to_members",
