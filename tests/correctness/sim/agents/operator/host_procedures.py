@@ -51,6 +51,7 @@ def clone_host(admin: Admin) -> None:
         if rng.happens(0.5):
             clone.rename(site.new_hostname())
         site.start_agent(clone)
+        site.sleep(3.0)  # an original that stops before its next heartbeat looks like a host that has moved
 
 
 def replace_host(admin: Admin) -> None:
