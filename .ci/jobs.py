@@ -358,7 +358,7 @@ JOBS = (
     ),
     extended(
         "lowest",
-        "the README's tests and those of coordctl with the lowest versions of the dependencies",
+        "the README's tests, and those of coordctl and the APIs, with the lowest versions of the dependencies",
         ".ci/lowest",
         minutes=8,
         paths=("pyproject.toml", "requirements.lock", ".ci/lowest"),

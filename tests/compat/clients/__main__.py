@@ -1,6 +1,6 @@
 """Run third-party clients unchanged against coordd: `make clients`, or `python -m tests.compat.clients [NAME …]`.
 
-This also tests coordd with the lowest versions of its dependencies, and in containers. Several suites
+This also tests coordd in containers. Several suites
 run in parallel processes, since they wait most of the time.
 """
 
@@ -22,7 +22,6 @@ from tests.compat.clients import (
     kubernetes_cluster,
     kubernetes_day,
     kubernetes_large,
-    lowest_versions,
     move,
     nomad,
     npm,
@@ -66,7 +65,6 @@ CLIENTS: dict[str, Callable[[], bool]] = {
     "rabbitmq-etcd": partial(rabbitmq.run, "etcd"),
     "seaweedfs": seaweedfs.run,
     "containers": containers.run,
-    "lowest-versions": lowest_versions.run,
 }
 LONG = {"patroni", "containers", "helm", "kubernetes-cluster", "kubernetes-day", "kubernetes-large"}
 """These run only if they are named."""
