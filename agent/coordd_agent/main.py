@@ -70,10 +70,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--check", action="store_true", help="validate the configuration and the files it refers to, and exit"
     )
     parser.add_argument("--no-files", action="store_true", help="with --check: skip the files, e.g. for another host")
+    parser.add_argument("--import-consul-records", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--log-format", choices=("text", "json"), default="text", help="log format (default: text)")
     options = parser.parse_args(arguments)
     if options.config is None and options.check_definitions is None and not has_variables(AGENT):
         parser.error(f"--config FILE is required, unless variables such as {AGENT}ADDRESS provide the settings")
+    if options.import_consul_records:
+        return _import_consul_records(options.config, dry_run=options.check)
     if options.check or options.check_definitions:
         return _check(options.config, options.check_definitions, with_files=not options.no_files)
     try:
@@ -117,6 +120,26 @@ def _check(config: Path | None, definitions: Path | None, *, with_files: bool) -
     for error in errors:
         sys.stderr.write(f"coordd-agent: {error}\n")
     return 2 if errors else 0
+
+
+def _import_consul_records(config: Path | None, *, dry_run: bool) -> int:
+    """Convert the records that `coordctl setup` sends to standard input, and write their summary to standard output."""
+    import msgspec
+
+    from coordd import limits
+    from coordd.limits.reader import read_stream
+    from coordd_agent.services.consul_records import import_records
+    from coordd_agent.settings_file import read_settings
+
+    try:
+        settings = read_settings(config)
+        content = read_stream(sys.stdin.buffer, limits.AGENT_STATE_FILE, "standard input")
+        summary = import_records(content, settings.data_dir, settings.services_dir, dry_run=dry_run)
+    except (CoorddError, OSError) as error:
+        sys.stderr.write(f"coordd-agent: {error}\n")
+        return 1
+    sys.stdout.buffer.write(msgspec.json.encode(summary))
+    return 0
 
 
 def _fail(error: BaseException) -> int:

@@ -225,6 +225,11 @@ class Persistence:
         async with self._writing:
             await asyncio.to_thread(self._write, _REGISTRATIONS_FILE, content, use_reserve=use_reserve)
 
+    def seed(self, registrations: bytes, results: bytes) -> None:
+        """Write the state for an agent's first start. This blocks. Raises: StorageError."""
+        self._write(_REGISTRATIONS_FILE, registrations)
+        self._write(RESULTS_FILE, results)
+
     def save_results_soon(self, urgent: bool) -> None:
         """Schedule a write of the check results. `urgent` skips the usual delay."""
         self._results_wanted.set()

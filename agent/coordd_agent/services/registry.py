@@ -277,6 +277,11 @@ class Registry:
         }
 
 
+def encode_reports(reports: Mapping[str, Result]) -> bytes:
+    """Return saved results with only these TTL reports. The agent recovers all other results from the catalog."""
+    return msgspec.json.encode(_SavedResults(VERSION, dict(reports)))
+
+
 def _expired(report: Result) -> Result:
     return Result("critical", expired_output(report.output))
 
