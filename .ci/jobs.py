@@ -77,7 +77,7 @@ def subject(
 ) -> Job:
     """Return the job for the extended tests in one directory of tests/e2e, by default that with the job's name."""
     own = tests(f"e2e/{directory or name}")
-    elsewhere = (path for path in PACKAGE_TESTS + RECOVERY_TESTS if path.startswith(own))
+    elsewhere = (path for path in PACKAGE_TESTS + RECOVERY_TESTS + MIGRATION_TESTS if path.startswith(own))
     command = pytest(3, "extended", own, ignore=elsewhere)
     return extended(name, purpose, command, minutes=minutes, paths=own + paths, **fields)
 
@@ -148,10 +148,11 @@ STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_s
 # Extended tests that are not in the job of their directory.
 PACKAGE_TESTS = tests("e2e/systemd/test_package.py e2e/systemd/test_package_files.py")
 RECOVERY_TESTS = tests("e2e/systemd/test_recovery.py")
+MIGRATION_TESTS = tests("e2e/systemd/test_migration.py e2e/systemd/test_migration_of_one.py e2e/systemd/test_move.py")
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
 CHART_TESTS = tests("unit/settings/test_helm_chart.py reference/test_kubernetes_manifest.py")
 COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py")
-OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS + COREDNS_TESTS
+OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS + MIGRATION_TESTS + COREDNS_TESTS
 
 SUBJECTS = (
     subject("backups", "saving, archiving and restoring", 4, BACKUPS + cli("setup/backups.py")),
@@ -198,7 +199,7 @@ SUBJECTS = (
         (
             "systemd",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
-            *below("docs", "from-consul.md static-keys.md upgrade.md python.md agents.md dns.md cron.md"),
+            *below("docs", "static-keys.md upgrade.md python.md agents.md dns.md cron.md"),
             *cli("commands/host setup"),
             *STARTUP,
         ),
@@ -488,6 +489,18 @@ JOBS = (
             *tests("e2e/systemd"),
         ),
         conda_forge="rclone",
+    ),
+    extended(
+        "migration",
+        "both procedures for leaving a real Consul, on hosts with systemd",
+        f"pytest -q -s -m extended {' '.join(MIGRATION_TESTS)}",
+        minutes=20,
+        paths=(
+            *below("docs", "from-consul.md reference/consul-migration.md"),
+            *cli("commands/imports.py consul setup"),
+            *agent("services/consul_records.py"),
+            *tests("e2e/systemd"),
+        ),
     ),
     extended(
         "rolling-upgrade",

@@ -8,6 +8,7 @@ import pytest
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.systemd import installed
 from tests.support.cluster import ServerCluster
+from tests.support.packages import LeftOutError, debian_program
 
 
 @pytest.fixture(scope="session")
@@ -15,6 +16,14 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Install coordd once, as a file system layer for `installed_hosts`."""
     with installed.programs(tmp_path_factory.mktemp("programs") / "installed") as layer:
         yield layer
+
+
+@pytest.fixture(scope="session")
+def consul_package() -> Path:
+    try:
+        return next(debian_program("consul", "bullseye").parents[2].glob("*.deb"))
+    except LeftOutError as gone:
+        pytest.skip(str(gone))
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ from coordd.messages.query import ListTokens, Tokens
 from coordd.types import Index
 from coordd_cli import progress
 from coordd_cli.backups.groups import connected
+from coordd_cli.backups.policy import POLICY, RENAMED_POLICY
 from coordd_cli.connect import Link
 from coordd_cli.versions.cluster import read_for_advice
 
@@ -61,7 +62,6 @@ def lost_backup_tokens(link: Link, backup: with_groups.Backup) -> list[str]:
         return []
     with suppress(CoorddError):
         tokens = read_for_advice(link, ListTokens(), Tokens).tokens
-        return sorted(
-            {token.accessor for token in tokens if "backup" in token.policies} - backup.first.token_accessors()
-        )
+        for_backups = {token.accessor for token in tokens if {POLICY, RENAMED_POLICY} & set(token.policies)}
+        return sorted(for_backups - backup.first.token_accessors())
     return []

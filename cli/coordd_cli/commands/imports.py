@@ -6,6 +6,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Iterator
+from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -13,7 +14,7 @@ import typer
 
 from coordd import limits
 from coordd.access.token_file import secret_in
-from coordd.errors import ConfigError, DeniedError
+from coordd.errors import ConfigError, ConflictError, DeniedError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import decode_text, is_ip, read_toml
@@ -66,6 +67,9 @@ def consul(
     ] = "",
     encoding: Annotated[str, typer.Option(help="Encoding of files that are not UTF-8, such as cp1252.")] = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would happen, and change nothing.")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Exit with 1 if an object is refused or a service would leave DNS.")
+    ] = False,
 ) -> None:
     """Import Consul's configuration and service definitions, and with --from its state: coordctl import consul
     /etc/consul.d.
@@ -87,11 +91,13 @@ def consul(
     if places:
         report |= _import_files(call, places, out, address, _known_encoding(encoding), old, dry_run)
     if old is not None:
-        report |= _import_state(call, old, _secret(source_token), out, dry_run)
+        report |= _import_state(call, old, consul_secret(source_token), out, dry_run)
         warnings = _state_warnings(old, None if places else _existing(out / "agent.toml"))
         report["warnings"] = [*report.get("warnings", ()), *({"warning": warning} for warning in warnings)]
     _show(call, report)
     if summary := _summary(report):
+        if strict:
+            raise ConflictError(summary)
         call.render.note(f"warning: {summary}")
 
 
@@ -151,7 +157,7 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
             return from_file(Path(source))
     if "://" not in source and ("/" in source or source.endswith(".snap")):
         raise UsageError(f"--from {source}: there is no such file")
-    secret = _secret(token_file)
+    secret = consul_secret(token_file)
     with progress.phase("reading Consul's state"):
         tls = tls_of(call.settings)
         old = with_acl_of_servers(from_http(source, secret, tls), lambda token: probe_servers(source, token, tls))
@@ -160,7 +166,7 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     return old
 
 
-def _secret(file: Path | None) -> str:
+def consul_secret(file: Path | None) -> str:
     """Return the secret in the file, or the one in CONSUL_HTTP_TOKEN. Raises: UsageError."""
     if file is None:
         return os.environ.get("CONSUL_HTTP_TOKEN", "")
@@ -213,7 +219,7 @@ def _import_files(
     from coordd_cli.commands.host.validate import validate_file
     from coordd_cli.consul.config_files import read_directories
     from coordd_cli.consul.output_files import enables_acl, make_directory, new_files, next_steps, write_file
-    from coordd_cli.consul.risks import risks, validated
+    from coordd_cli.consul.risks import overridden_tags, risks, script_warnings, validated
 
     config = read_directories(places, encoding)
     is_server = str(config.settings.get("server")).lower() == "true"
@@ -231,14 +237,15 @@ def _import_files(
     wanted = new_files(out, converted, config.definitions)
     node = str(config.settings.get("node_name") or socket.gethostname())
     registered = (old.registered or old.agent_services.get(node, {})) if old is not None else {}
-    leaving, warnings = validated(wanted, out, validate_file)
+    leaving, warnings = validated(new_files(out, _with_a_server(converted), config.definitions), out, validate_file)
     leaving += risks(converted.agent, config.definitions, _permissions(converted, old), registered)
-    warnings += converted.warnings
+    warnings += [*converted.warnings, *script_warnings(config.definitions)]
     if not config.settings:
         warnings.append(f"no setting of Consul was found, so the new files have defaults; {_ALL_SOURCES}")
     if old is not None:
         warnings += _datacenter_warning(old, _existing(out / "agent.toml") or converted.agent)
-        warnings += _undefined_checks(old, node, config)
+        warnings += _lost_checks(old, node, config)
+        leaving += overridden_tags(config.definitions, old.agent_tags.get("") or old.agent_tags.get(node, {}))
     remarks = _written_remarks(converted, out)
     files = [{"file": str(file.path), "state": write_file(file, dry_run=dry_run)} for file in wanted]
     for sentence in config.left_out:
@@ -254,19 +261,34 @@ def _import_files(
     }
 
 
+def _with_a_server(converted: "Converted") -> "Converted":
+    """Add a placeholder for a client's dry run, because the validation stops at an empty list of servers."""
+    from coordd.transport.security import generate
+
+    placeholder = [{"address": "127.0.0.1:8311", "public_key": generate().public}]
+    return converted._replace(agent={"servers": placeholder} | converted.agent)
+
+
 def _gets_literal_deletions(agent_file: Path) -> bool:
     """Return False for an existing file without that setting, so that a repeated import reports it as unchanged."""
     http = (_existing(agent_file) or {}).get("http")
     return not isinstance(http, dict) or "literal_deletions" in http
 
 
-def _undefined_checks(old: "OldState", node: str, config: "ConsulConfig") -> Iterator[str]:
+def _lost_checks(old: "OldState", node: str, config: "ConsulConfig") -> Iterator[str]:
     from coordd_cli.consul.losses import is_maintenance
 
     defined = {check for definitions in config.definitions for check in definitions.check_ids()}
-    for check in old.agent_checks:
-        if check["Node"] == node and check["CheckID"] not in defined and not is_maintenance(check):
+    checks = [check for check in old.agent_checks if check["Node"] == node]
+    absent = {check["ServiceID"] for check in checks if check["Status"] == "critical"}  # from DNS; "" is the host
+    for check in filterfalse(is_maintenance, checks):
+        if check["CheckID"] not in defined:
             yield f"no file defines the check {check['CheckID']}: it must be registered over HTTP again"
+        elif check.get("Type") == "ttl" and not absent & {"", check["ServiceID"]}:
+            yield (
+                f"the TTL check {check['CheckID']} loses its result, so {check['ServiceID'] or 'this host'} is out of"
+                " DNS until the next report, unless its file sets `status`"
+            )
 
 
 def _written_remarks(converted: "Converted", out: Path) -> list["Remark"]:
@@ -295,6 +317,7 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
 def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
     from coordd.resolver.host_address import is_assigned
     from coordd_cli.consul.addresses import find_address, interfaces
+    from coordd_cli.consul.config_files import read_certificates
     from coordd_cli.consul.conversion import Host, convert
 
     known = list(interfaces())
@@ -304,24 +327,13 @@ def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) 
         lambda text: find_address(text or address, known),
         public_key,
         servers,
-        _read_directory,
+        read_certificates,
         lambda own: not is_ip(own) or is_assigned(own),
     )
     try:
         return convert(config.settings, host)
     except ValueError as error:
         raise UsageError(f"this host's own address is not known: {error}") from error
-
-
-def _read_directory(directory: str) -> str:
-    """Return the concatenated contents of all files in a directory. Raises: UsageError."""
-    try:
-        files = sorted(file for file in Path(directory).iterdir() if is_file(file)) if directory else []
-        return "".join(
-            f"{read_file(file, limits.CERTIFICATE_FILE).decode('ascii').strip()}\n" for file in files
-        ).rstrip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"the certificates in {directory} can't be read: {error}") from error
 
 
 def _own_key(path: Path, dry_run: bool) -> str:
@@ -346,7 +358,7 @@ _TITLES = {
     "files": "Files",
     "warnings": "Warnings",
     "leaves_dns": "This would leave DNS",
-    "next": "What to do next (docs/from-consul.md has all steps, and other commands for a host with any maintenance)",
+    "next": "What to do next (docs/reference/consul-migration.md has all steps, and those for a host with any maintenance)",
     "state": "State",
     "refused": "Not taken over",
     "held_keys": "Keys that a session holds",

@@ -9,6 +9,9 @@ Three things are taken over from Consul:
 - The state of the servers: `source_state.py` and `snapshot_file.py` read it, `state_changes.py` makes
   commands from it, and `transfer.py` writes them.
 
+For `coordctl setup`, `flags.py` reads Consul's command line, and `exact_copy.py` also copies the catalog, deletes what
+Consul lacks, and compares both sides.
+
 Before the move, `risks.py` says which services would no longer be found by DNS afterwards.
 
 For templates, `go_template.py` parses the language, `go_evaluation.py` renders, and

@@ -34,6 +34,7 @@ class Instance(NamedTuple):
     token: str
     programs: tuple[str, ...]
     """The programs that its checks run."""
+    tags: tuple[str, ...] = ()
 
 
 class Definitions(NamedTuple):
@@ -55,7 +56,8 @@ class Definitions(NamedTuple):
                 programs = tuple(filter(None, map(_program, checks)))
                 name = "" if own else str(service.get("name", ""))
                 token = str(service.get("token") or "")
-                yield Instance(str(service.get("id") or name), name, token, programs)
+                tags = tuple(map(str, _several(service.get("tags"))))
+                yield Instance(str(service.get("id") or name), name, token, programs, tags)
 
     def check_ids(self) -> Iterator[str]:
         """Yield the ids that Consul gives to the checks of this file."""
@@ -89,9 +91,9 @@ class ConsulConfig(NamedTuple):
     """Warnings about what was not read."""
 
 
-def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
-    """Read these files and directories, using this encoding for files that are not UTF-8. Raises:
-    ConfigError."""
+def read_directories(paths: Iterable[Path], encoding: str = "", overrides: Iterable[str] = ()) -> ConsulConfig:
+    """Read these files and directories, using this encoding for files that are not UTF-8, and then the
+    texts in `overrides`, which stand for Consul's flags. Raises: ConfigError."""
     config, paths = ConsulConfig(settings={}, definitions=[], left_out=[]), list(paths)
     for place in paths:
         files, inner = _files(place)
@@ -101,18 +103,23 @@ def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
             if directory not in paths
         )
         for file in files:
-            text = _read(file, encoding)
-            try:
-                document = {name.lower(): value for name, value in read_hcl(text, join_lists=True).items()}
-            except ValueError as error:
-                raise ConfigError(f"{file}: can't be read: {error}") from error
-            definitions = {name: value for name, value in document.items() if name in _PARTS}
-            settings = {name: value for name, value in document.items() if name not in _PARTS}
-            if definitions:
-                config.definitions.append(Definitions(file, definitions, "" if settings else text))
-            _merge(config.settings, settings)
+            _add_file(config, file, _read(file, encoding))
+    for number, text in enumerate(overrides):
+        _add_file(config, Path(f"command-line-{number}.hcl"), text)
     _add_kept_tokens(config)
     return config
+
+
+def _add_file(config: ConsulConfig, file: Path, text: str) -> None:
+    try:
+        document = {name.lower(): value for name, value in read_hcl(text, join_lists=True).items()}
+    except ValueError as error:
+        raise ConfigError(f"{file}: can't be read: {error}") from error
+    definitions = {name: value for name, value in document.items() if name in _PARTS}
+    settings = {name: value for name, value in document.items() if name not in _PARTS}
+    if definitions:
+        config.definitions.append(Definitions(file, definitions, "" if settings else text))
+    _merge(config.settings, settings)
 
 
 def _add_kept_tokens(config: ConsulConfig) -> None:
@@ -120,7 +127,13 @@ def _add_kept_tokens(config: ConsulConfig) -> None:
     acl = config.settings.get("acl")
     if not isinstance(acl, dict) or str(acl.get("enable_token_persistence")).lower() != "true":
         return
-    file = Path(str(config.settings.get("data_dir"))) / "acl-tokens.json"
+    if not config.settings.get("data_dir"):
+        config.left_out.append(
+            "no file sets `data_dir`, so the tokens that Consul has saved there are not imported: write the value of"
+            " its flag -data-dir into a file, and pass that file too"
+        )
+        return
+    file = Path(str(config.settings["data_dir"])) / "acl-tokens.json"
     try:
         check_json(text := read_file(file, limits.CREDENTIAL_FILE).decode(), limits.CREDENTIAL_FILE)
         kept = json.loads(text)
@@ -129,6 +142,17 @@ def _add_kept_tokens(config: ConsulConfig) -> None:
         pass  # the agent has not been given any
     except (OSError, ValueError, AttributeError) as error:
         config.left_out.append(f"{file} can't be read, so the agent may lack its token: {error}")
+
+
+def read_certificates(directory: str) -> str:
+    """Return the concatenated contents of all files in a directory. Raises: ConfigError."""
+    try:
+        files = sorted(file for file in Path(directory).iterdir() if is_file(file)) if directory else []
+        return "".join(
+            f"{read_file(file, limits.CERTIFICATE_FILE).decode('ascii').strip()}\n" for file in files
+        ).rstrip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"the certificates in {directory} can't be read: {error}") from error
 
 
 def _read(file: Path, encoding: str) -> str:

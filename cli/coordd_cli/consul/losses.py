@@ -53,6 +53,10 @@ def possible_losses(old: OldState) -> Iterator[str]:
             )
     if old.autopilot is None:
         yield "Consul's autopilot settings can't be read: compare them with `consul operator autopilot get-config`"
+    yield from nomad_warnings(old)
+
+
+def nomad_warnings(old: OldState) -> Iterator[str]:
     owners = [f"role {role['Name']}" for role in old.roles if _is_nomad_client(role)]
     owners += [f"token {token['AccessorID']}" for token in old.tokens if _is_nomad_client(token)]
     if owners:
@@ -78,7 +82,7 @@ def _maintenance(check: Document) -> Loss:
         else shell_command("coordctl maint --reason {} --enable", notes)
     )
     name = f"{service} on {node}" if service else node
-    advice = f"start the agent without its services first, as in docs/from-consul.md, and run on {node}: {command}"
+    advice = f"start the agent without its services first, as in docs/reference/consul-migration.md, and run on {node}: {command}"
     return Loss("maintenance", name, f"it returns to DNS when the agent starts; {advice}")
 
 
@@ -121,7 +125,9 @@ def held_keys(old: OldState) -> Iterator[Loss]:
 def only_here(old: OldState, present: Present, external_nodes: Collection[str]) -> Iterator[Loss]:
     """Yield the objects that this cluster has and Consul lacks. `external_nodes` has the names of
     this cluster's nodes without an agent."""
-    for accessor in _absent(present.tokens, [ANONYMOUS, *(token["AccessorID"] for token in old.tokens)]):
+    for accessor in _absent(
+        present.tokens, [ANONYMOUS, present.own_token, *(token["AccessorID"] for token in old.tokens)]
+    ):
         name = f"{accessor} {present.tokens[accessor].description}".strip()
         delete = shell_command("coordctl acl token delete {}", accessor)
         yield Loss("tokens", name, f"it is valid here; if it was revoked in Consul, run: {delete}")

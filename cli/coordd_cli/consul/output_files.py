@@ -90,12 +90,35 @@ class Step(NamedTuple):
     where: str
     command: str
     step: int = 0
-    """The number of the step in docs/from-consul.md that has this command."""
+    """The number of the step in docs/reference/consul-migration.md that has this command."""
     when: str = ""
     """What must have happened on the other hosts first."""
 
 
-_SWITCH = "systemctl disable --now consul && systemctl enable --now coordd-agent"
+def drop_in_path(unit: str) -> Path:
+    return Path("/etc/systemd/system", f"{unit}.d", "coordd.conf")
+
+
+def drop_in_lines(unit: str) -> list[str]:
+    """Return the drop-in that keeps Consul's unit off, and gives its dependent units coordd's agent.
+
+    A disabled unit still starts for a unit that wants it, and a masked one fails the units that require it. The
+    condition names the drop-in itself, so that it outlives /etc/coordd.
+    """
+    condition = f"ConditionPathExists=!{drop_in_path(unit)}"
+    return ["[Unit]", condition, "Wants=coordd-agent.service", "After=coordd-agent.service", "[Service]", "Restart=no"]
+
+
+CONSUL_UNIT = "consul.service"
+_SWITCH = " && ".join(
+    (
+        "systemctl disable --now consul",
+        shell_command("mkdir -p {}", drop_in_path(CONSUL_UNIT).parent),
+        shell_command(r"printf '%s\n' {} > {}", drop_in_lines(CONSUL_UNIT), drop_in_path(CONSUL_UNIT)),
+        "systemctl daemon-reload",
+        "systemctl enable --now coordd-agent",
+    )
+)
 _ENABLE_ACL = (
     "(umask 077; set -o noclobber; cat /proc/sys/kernel/random/uuid > ~/root.token)",
     "install -m 600 -o coordd ~/root.token /etc/coordd/management.token",

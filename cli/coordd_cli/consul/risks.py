@@ -58,8 +58,37 @@ def risks(
     for name in sorted({name for id_, name in registered.items() if id_ not in defined}):
         yield Risk(name, "", "no file defines it: it must be registered over HTTP again")
     for key, path in agent.get("http", {}).get("tls", {}).items():
-        if key.endswith("_file") and (problem := _unreadable(Path(path))):
+        if key.endswith("_file") and (problem := _unreadable_file(path)):
             yield Risk("the HTTPS API", "agent.toml", f"{path}: {problem}")
+    for key, path in agent.get("checks", {}).items():
+        if key.endswith("_file") and (problem := _unreadable_file(path)):
+            yield Risk("all of this host", "agent.toml", f"`checks.{key}` is {path}: {problem}")
+
+
+def _unreadable_file(path: str) -> str:
+    """Like `_unreadable`, for a setting. A relative path names a file beside agent.toml, which `validated` checks."""
+    return _unreadable(Path(path)) if os.path.isabs(path) else ""
+
+
+def overridden_tags(definitions: Iterable[Definitions], current: Mapping[str, Sequence[str]]) -> Iterator[Risk]:
+    """Yield the services whose tags in Consul differ from their file's. `current` has the tags by service id."""
+    for definition in definitions:
+        for instance in definition.instances():
+            if instance.name and set(tags := current.get(instance.id, instance.tags)) != set(instance.tags):
+                reason = (
+                    f"{instance.id} has the tags [{', '.join(tags)}] in Consul, but would get those of its file,"
+                    f" [{', '.join(instance.tags)}]: edit the file, or override the tags again"
+                )
+                yield Risk(instance.name, definition.file.name, reason)
+
+
+def script_warnings(definitions: Iterable[Definitions]) -> Iterator[str]:
+    programs = {program for each in definitions for instance in each.instances() for program in instance.programs}
+    if scripts := sorted(programs - {"docker"}):
+        yield (
+            f"script checks will run as the user {SERVICE_USER}, in the sandbox of coordd-agent.service, so they can't"
+            f" use files that only Consul's user may read: check {', '.join(scripts)}"
+        )
 
 
 def validated(

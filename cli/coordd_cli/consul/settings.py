@@ -201,6 +201,10 @@ SETTINGS: tuple[Setting, ...] = (
         note="let only this host reach the API, or use access control; a proxy in front of it can add headers and refuse paths",
     ),
     Setting(
+        "limits.kv_max_value_size limits.txn_max_req_len",
+        note="a value has at most 512 KiB, and the import refuses larger ones: split or move them",
+    ),
+    Setting(
         "limits performance default_query_time session_ttl_min",
         note="`[limits]` of a server, and `http.requests_per_s` of an agent, limit client requests",
     ),
@@ -313,6 +317,12 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting("cache rpc experiments reporting cloud", note="coordd has no such settings"),
 )
+
+
+def node_name(name: str) -> str:
+    """Return the name that a node of Consul has here."""
+    converted = _node(name)
+    return str(converted.value if isinstance(converted, Adapted) else converted)
 
 
 def _node(value: Any) -> Any:

@@ -106,6 +106,7 @@ def _add_node(node: Document, state: OldState) -> None:
         state.nodes.append(node)
         return
     state.agent_checks += checks
+    state.agent_tags[node["Node"]] = {service["ID"]: service.get("Tags") or [] for service in node["Services"]}
     state.agent_services[node["Node"]] = {
         service["ID"]: service["Service"]
         for service in node["Services"]

@@ -7,8 +7,8 @@ snapshots use too.
 import base64
 import http.client
 import json
-from collections.abc import Iterable, Mapping
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
@@ -66,6 +66,8 @@ class OldState:
     """Whether a Consul client was read. Its ACL settings may differ from those of the servers."""
     has_hidden_acl: bool = False
     """Whether the servers enforce ACLs, which that client has disabled and therefore does not list."""
+    agent_tags: dict[str, dict[str, list[str]]] = field(default_factory=dict, compare=False)
+    """The tags of agents' services, by node and id. Over HTTP, only the contacted agent's are read, with an empty name."""
 
     def add_key(self, key: Key, record: Document) -> None:
         self.keys.append(key)
@@ -73,9 +75,12 @@ class OldState:
             self.held_keys[key.name] = session
 
 
-class _Consul:
-    def __init__(self, address: str, token: str, tls: Tls) -> None:
-        """Prepare a connection for the first request. Raises: ConfigError for a faulty address."""
+class ConsulApi:
+    """One connection to Consul's HTTP API."""
+
+    def __init__(self, address: str, token: str, tls: Tls, *, stale: bool = False) -> None:
+        """Prepare a connection for the first request. With `stale`, reads need no leader.
+        Raises: ConfigError for a faulty address."""
         split = urlsplit(address if "://" in address else f"http://{address}")
         if split.scheme not in ("http", "https") or not split.hostname:
             raise ConfigError(
@@ -83,6 +88,7 @@ class _Consul:
             )
         self._address = f"{split.scheme}://{split.netloc}"
         self._path = split.path.rstrip("/")
+        self._stale = stale
         self._headers = {"X-Consul-Token": token} if token else {}
         self._connection = (
             http.client.HTTPSConnection(split.netloc, timeout=_HTTP_TIMEOUT_S, context=tls.context())
@@ -93,11 +99,11 @@ class _Consul:
     def close(self) -> None:
         self._connection.close()
 
-    def get(self, path: str, absent: Iterable[int] = (_NOT_FOUND,), *, is_listed: bool = False) -> Any:
-        """Return the JSON at this path, or None for a status in `absent`. `is_listed` marks a token or
-        policy that may have been deleted since it was listed. Raises: CoorddError."""
+    def send(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+        """Return the status and the body of the response. Raises: TransportError."""
+        stale = f"{'&' if '?' in path else '?'}stale" if self._stale else ""
         try:
-            self._connection.request("GET", f"{self._path}/v1/{path}", headers=self._headers)
+            self._connection.request(method, f"{self._path}/v1/{path}{stale}", body, self._headers)
             with self._connection.getresponse() as reply:
                 content = read_stream(reply, limits.CONSUL_RESPONSE, path)
             if reply.length:
@@ -107,27 +113,40 @@ class _Consul:
             raise TransportError(f"{self._address}/v1/{path} can't be read: {error}") from error
         except (OSError, http.client.HTTPException) as error:
             raise TransportError(f"Consul can't be reached at {self._address}: {error}") from error
-        if reply.status in absent:
+        return reply.status, content
+
+    def get(self, path: str, absent: Iterable[int] = (_NOT_FOUND,), *, is_listed: bool = False) -> Any:
+        """Return the JSON at this path, or None for a status in `absent`. `is_listed` marks a token or
+        policy that may have been deleted since it was listed. Raises: CoorddError."""
+        status, content = self.send("GET", path)
+        if status in absent:
             return None
         text = content[:200].decode(errors="replace").strip()
-        if reply.status == _FORBIDDEN:
+        if status == _FORBIDDEN:
             if is_listed and text.endswith("ACL not found"):  # if the caller's token is gone, a later request fails
                 return None
             raise DeniedError(f"Consul at {self._address} refuses /v1/{path}: {text}; use a management token")
         try:
-            if reply.status == http.client.OK:
+            if status == http.client.OK:
                 return json.loads(content)
         except (ValueError, RecursionError):
             text = "no JSON"
-        hint = "" if reply.status == http.client.INTERNAL_SERVER_ERROR else ": is it Consul?"  # 500 in an outage
-        raise TransportError(f"{self._address}/v1/{path} answered {reply.status} {text}{hint}")
+        hint = "" if status == http.client.INTERNAL_SERVER_ERROR else ": is it Consul?"  # 500 in an outage
+        raise TransportError(f"{self._address}/v1/{path} answered {status} {text}{hint}")
 
 
 def from_http(address: str, token: str, tls: Tls) -> OldState:
     """Read the state from a running Consul. Raises: CoorddError."""
-    with closing(_Consul(address, token, tls)) as consul:
+    with connected(address, token, tls) as consul:
+        return read_state(consul)
+
+
+@contextmanager
+def connected(address: str, token: str, tls: Tls, *, stale: bool = False) -> Iterator[ConsulApi]:
+    """Yield a connection. A response of an unexpected shape makes the block raise TransportError."""
+    with closing(ConsulApi(address, token, tls, stale=stale)) as consul:
         try:
-            return _read(consul)
+            yield consul
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise TransportError(f"unexpected response from {address} ({error!r:.200}): is it Consul?") from error
 
@@ -135,7 +154,7 @@ def from_http(address: str, token: str, tls: Tls) -> OldState:
 def probe_servers(address: str, token: str, tls: Tls) -> str:
     """Send a request that only the servers authorize, and that needs `operator:read`. Return its
     error message, or "" if it succeeds."""
-    with closing(_Consul(address, token, tls)) as consul:
+    with closing(ConsulApi(address, token, tls)) as consul:
         try:
             consul.get("operator/raft/configuration", absent=())
         except CoorddError as error:
@@ -143,7 +162,8 @@ def probe_servers(address: str, token: str, tls: Tls) -> str:
     return ""
 
 
-def _read(consul: _Consul) -> OldState:
+def read_state(consul: ConsulApi, *, with_autopilot: bool = True) -> OldState:
+    """Read the state. Autopilot's settings need a leader. Raises: CoorddError."""
     about = consul.get("agent/self")
     state = OldState(str(about["Config"]["Datacenter"]), is_from_client=about["Config"].get("Server") is False)
     for pair in consul.get("kv/?recurse") or []:
@@ -161,15 +181,13 @@ def _read(consul: _Consul) -> OldState:
     state.registered = {
         name: service["Service"] for name, service in services if not service.get("Kind")
     }  # without proxies of the service mesh
+    state.agent_tags[""] = {name: service.get("Tags") or [] for name, service in services}
     checks = consul.get("health/state/any")
     with_agent = {check["Node"] for check in checks if check["CheckID"] == NODE_CHECK}
     state.agent_checks = [check for check in checks if check["Node"] in with_agent and check["CheckID"] != NODE_CHECK]
-    for node in consul.get("catalog/nodes"):
-        if node["Node"] not in with_agent:
-            name = quote(node["Node"], safe="")
-            services = list(((consul.get(f"catalog/node/{name}") or {}).get("Services") or {}).values())
-            checks = consul.get(f"health/node/{name}") or []
-            state.nodes.append({**node, "NodeMeta": node.get("Meta"), "Services": services, "Checks": checks})
+    state.nodes = [read_node(consul, node) for node in consul.get("catalog/nodes") if node["Node"] not in with_agent]
+    if not with_autopilot:
+        return state
     try:
         state.autopilot = dict(consul.get("operator/autopilot/configuration") or {})
     except CoorddError:  # only the report needs the settings, so they must not fail the import
@@ -177,7 +195,15 @@ def _read(consul: _Consul) -> OldState:
     return state
 
 
-def _key_name(consul: _Consul, pair: Document) -> str:
+def read_node(consul: ConsulApi, node: Document) -> Document:
+    """Return a listed node with its services and checks."""
+    name = quote(node["Node"], safe="")
+    services = list(((consul.get(f"catalog/node/{name}") or {}).get("Services") or {}).values())
+    checks = consul.get(f"health/node/{name}") or []
+    return {**node, "NodeMeta": node.get("Meta"), "Services": services, "Checks": checks}
+
+
+def _key_name(consul: ConsulApi, pair: Document) -> str:
     """Return a key's name. Consul's JSON has U+FFFD for each byte that is not UTF-8, so a name with
     that character is real only if it finds the same key."""
     name: str = pair["Key"]
@@ -188,14 +214,14 @@ def _key_name(consul: _Consul, pair: Document) -> str:
     return name if is_real else name.replace(_REPLACEMENT, _INVALID_BYTE)
 
 
-def _read_token(consul: _Consul, listed: Document) -> Any:
+def _read_token(consul: ConsulApi, listed: Document) -> Any:
     """Return a listed token with its secret, or None if it has expired or been deleted since."""
     if not listed["AccessorID"]:  # a new legacy token, which can't be requested yet
         return {"AccessorID": "", "SecretID": HIDDEN, "Description": listed["Description"]}
     return consul.get(f"acl/token/{listed['AccessorID']}", is_listed=True)
 
 
-def _read_acl(consul: _Consul, policies: Iterable[Mapping[str, Any]], state: OldState) -> None:
+def _read_acl(consul: ConsulApi, policies: Iterable[Mapping[str, Any]], state: OldState) -> None:
     """Read policies, roles and tokens, one by one: Consul's lists lack rules and secrets."""
     state.has_acl = True
     state.policies = [

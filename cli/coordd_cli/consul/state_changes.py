@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from coordd import limits
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, builtin
 from coordd.access.consul_rules import rules_of
 from coordd.access.policy_text import fitted
@@ -37,6 +38,8 @@ class Present(NamedTuple):
     nodes: Mapping[str, CatalogEntry]
     sealing_key: bytes = b""
     """Seals secrets (`coordd.access.sealing`). b"" if the token used here can't open it."""
+    own_token: str = ""
+    """The accessor of the token that is used here."""
 
 
 class Change(NamedTuple):
@@ -76,7 +79,17 @@ def _keys(old: OldState, present: Present) -> _Rows:
             yield shown, "its name is not valid UTF-8", None
             continue
         known = present.keys.get(key.name)
-        yield key.name, KvPut(key.name, key.value, key.flags), _SAME if known == key else known
+        yield key.name, _size_refusal(key) or KvPut(key.name, key.value, key.flags), _SAME if known == key else known
+
+
+def _size_refusal(key: Key) -> str:
+    for what, size, limit in (
+        ("name", len(key.name.encode()), limits.KV_KEY),
+        ("value", len(key.value), limits.KV_VALUE),
+    ):
+        if size > limit.size:
+            return f"its {what} is too large: it has {size:,} bytes, and the limit is {limit.amount}"
+    return ""
 
 
 def _tenant_refusal(document: Document) -> str:

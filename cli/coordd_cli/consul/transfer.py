@@ -23,7 +23,7 @@ from coordd.errors import (
     TimedOutError,
     TransportError,
 )
-from coordd.messages.acl import AclConfigure, AclSetRole, AclSetToken
+from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetRole, AclSetToken
 from coordd.messages.acl_query import ListRoles, OwnToken, Roles
 from coordd.messages.command import Done
 from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries, PutPreparedQuery
@@ -46,6 +46,7 @@ from coordd.processes.file_access import exists
 from coordd.services.check_kinds import NODE_CHECK
 from coordd.settings.config import read_toml
 from coordd_cli import progress
+from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, backup_policy
 from coordd_cli.connect import Link
 from coordd_cli.consul.losses import Loss, only_here
 from coordd_cli.consul.source_permissions import OldPermissions
@@ -69,7 +70,8 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
     if named or exists(default_agent_socket(os.environ)) or not exists(file):
         return resolved
     values = read_toml(file)
-    own = next((server for server in values.get("servers", [values.get("join", {})]) if server.get("public_key")), None)
+    listed = values.get("servers", [values.get("join")])  # with a shared secret, `join` is a list of names
+    own = next((server for server in listed if isinstance(server, dict) and server.get("public_key")), None)
     if own is None:
         raise ConfigError(f"{file} names no server; name one with --server ADDRESS@KEY")
     server = f"{own.get('client_address') or own['address']}@{own['public_key']}"
@@ -84,6 +86,12 @@ def transfer(
     Raises: CoorddError."""
     outcomes = _transfer(old, resolved, secret, dry_run, extra)
     return _with_predicted_refusals(outcomes, old.roles) if dry_run else outcomes
+
+
+def predicted(old: OldState) -> Iterator[Change]:
+    """Yield the outcome that each object would have in an empty cluster."""
+    present = Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={})
+    return _with_predicted_refusals((change for kind in KINDS for change in changes(kind, old, present)), old.roles)
 
 
 def _with_predicted_refusals(planned: Iterator[Change], roles: Iterable[Document] = ()) -> Iterator[Change]:
@@ -125,7 +133,7 @@ def _transfer(
         is_anonymous_refused = False
         for kind in KINDS:
             progress.update(f"comparing {kind}")
-            present = _present(link, old, own)
+            present = _without_backup_conflict(link, old, read_present(link, old, own), dry_run)
             planned = list(changes(kind, old, present))
             if not dry_run:
                 progress.update(f"importing {kind}")
@@ -146,6 +154,16 @@ def _transfer(
             extra += _only_here(link, old, present)
     finally:
         link.close()
+
+
+def _without_backup_conflict(link: Link, old: OldState, present: Present, dry_run: bool) -> Present:
+    """Rename the backup policy of `coordctl setup` if Consul has a policy of that name."""
+    own = backup_policy(present.policies.values(), present.tokens.values())
+    if own is None or own.name != POLICY or all(policy["Name"] != POLICY for policy in old.policies):
+        return present
+    if not dry_run:
+        link.write(AclSetPolicy(own.id, RENAMED_POLICY, own.rules, own.text, own.description), Done)
+    return present._replace(policies={**present.policies, own.id: msgspec.structs.replace(own, name=RENAMED_POLICY)})
 
 
 def _allows_by_default(link: Link) -> bool:
@@ -204,7 +222,7 @@ def _retry_until_ready(ask: Callable[[], T]) -> T:
             time.sleep(_PAUSE_S)
 
 
-def _present(link: Link, old: OldState, secret: str) -> Present:
+def read_present(link: Link, old: OldState, secret: str) -> Present:
     token = link.read(OwnToken(), Tokens).tokens
     entries = [link.read(NodeCatalog(node["Node"]), Catalog).entries for node in old.nodes]
     return Present(
@@ -215,6 +233,7 @@ def _present(link: Link, old: OldState, secret: str) -> Present:
         {query.id: query.query for query in link.read(ListPreparedQueries(), PreparedQueries).queries},
         {entry.node.node: entry for node_entries in entries for entry in node_entries},
         unseal_key(token[0].details.key, secret) if token and token[0].details.key and secret else b"",
+        token[0].accessor if token else "",
     )
 
 

@@ -11,6 +11,7 @@
 - **Tokens are created once**, while `backup.token.pending` exists. A later run revives none that was deleted.
 - **A restore** adopts the stored secrets. It writes `restored-from`, builds the data, and adds the new cluster's
   id to that file and to the ticket. Each host updates `cluster-id` when its part is done.
+- **A migration from Consul** builds an empty cluster as a restore does. `migration.py` has its rules.
 
 `tickets.py` has the format of tickets, `host.py`, `cluster.py` and `restore.py` do the I/O, and
 `steps.py` puts them in order.

@@ -24,6 +24,7 @@ from coordd_cli.setup.tickets import ServerTicket
 RCLONE_CONFIG, COPY_ENV = plan.ETC / "rclone.conf", plan.ETC / "backup-copy.env"
 _SAVE, _SAVE_TIMER, _FOLLOW = "coordd-backup.service", "coordd-backup.timer", "coordd-backup-log.service"
 _COPY, _COPY_TIMER = "coordd-backup-copy.service", "coordd-backup-copy.timer"
+ENABLED_UNITS = (_SAVE_TIMER, _FOLLOW, _COPY_TIMER)
 _REQUEST_S, _LOG_S = 60.0, 180.0
 _ANY_INDEX = 2**64
 

@@ -30,22 +30,27 @@ from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
+from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION
 from coordd_cli.connect import Link
 from coordd_cli.settings import CliSettings, Resolved
-from coordd_cli.setup import plan
+from coordd_cli.setup import migration, plan
 from coordd_cli.setup.plan import ETC, SERVER, Facts
 from coordd_cli.setup.tickets import AgentTicket, LocalTicket, ServerTicket, join_ports
 
 TICKET_HOURS = 24.0
 _PROBE_S = 3.0
-_BACKUP_POLICY, _BACKUP_RULES = "backup", 'acl = "write"'
+_DENIED = "denied"
 _NANOSECONDS = 10**9
 
 
 def connect(
     ticket: ServerTicket | AgentTicket, token: str = "", timeout: float = _PROBE_S
 ) -> AbstractContextManager[Link]:
-    return _link(CliSettings(servers=tuple(join_ports(ticket)), token=token, timeout_s=timeout))
+    return _link(settings_for(ticket, token, timeout).settings)
+
+
+def settings_for(ticket: ServerTicket | AgentTicket, token: str, timeout: float) -> Resolved:
+    return Resolved(CliSettings(servers=tuple(join_ports(ticket)), token=token, timeout_s=timeout), {}, {})
 
 
 def _link(settings: CliSettings) -> AbstractContextManager[Link]:
@@ -208,10 +213,11 @@ def _accessor(secret: str) -> str:
 
 
 def create_backup_token(link: Link, secret: str) -> None:
-    if not link.read(ListPolicies(_BACKUP_POLICY, brief=True), Policies).policies:
-        link.write(AclSetPolicy(str(uuid.uuid4()), _BACKUP_POLICY, read_rules(_BACKUP_RULES)[0], _BACKUP_RULES), Done)
+    names = (name for name in (RENAMED_POLICY, POLICY) if link.read(ListPolicies(name, brief=True), Policies).policies)
+    if (policy := next(names, None)) is None:
+        link.write(AclSetPolicy(str(uuid.uuid4()), policy := POLICY, read_rules(RULES)[0], RULES), Done)
     if find_token(link, secret) is None:
-        link.write(AclSetToken(_accessor(secret), hash_of(secret), "Backups", grants=Grants((_BACKUP_POLICY,))), Done)
+        link.write(AclSetToken(_accessor(secret), hash_of(secret), TOKEN_DESCRIPTION, grants=Grants((policy,))), Done)
 
 
 def create_join_token(link: Link, secret: str, hours: float) -> None:
@@ -225,7 +231,10 @@ def agent_ticket(link: Link, servers: ServerTicket, secret: str) -> AgentTicket 
     token = find_token(link, secret)
     if token is None or token.details.expires <= time.time_ns():
         return None
-    return AgentTicket(servers.cluster, servers.join, servers.key, secret, token.details.expires // _NANOSECONDS)
+    expires = token.details.expires // _NANOSECONDS
+    return AgentTicket(
+        servers.cluster, servers.join, servers.key, secret, expires, origin=migration.origin(link, servers)
+    )
 
 
 def has_access_control(link: Link) -> bool:
@@ -261,6 +270,15 @@ def agent_metrics(facts: Facts) -> Mapping[str, Any]:
     path = ETC / facts.settings.get("local_socket", "/run/coordd/agent.sock")
     with _link(CliSettings(agent=path, timeout_s=_PROBE_S)) as link:
         return link.request(InfoRequest(), Info).figures
+
+
+def joined_agent(facts: Facts) -> Mapping[str, Any]:
+    """Return the metrics of this host's agent. Raises: NoLeaderError until it has registered its node."""
+    metrics = agent_metrics(facts)
+    if metrics["servers_connected"] and metrics["last_sync_ms"] >= 0 and metrics["token"] != _DENIED:
+        return metrics
+    missing = "" if metrics["servers_connected"] else unreachable(facts.settings.get("join", ()))
+    raise NoLeaderError(missing or metrics["problem"] or "the agent has not registered its node yet")
 
 
 def utc(seconds: int) -> str:

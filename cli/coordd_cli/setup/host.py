@@ -162,13 +162,18 @@ def create(file: File) -> bool:
             if not has_content(file.path, file.text.encode()):
                 raise ConfigError(f"another program has just written {file.path}: run only one setup at a time")
             return False
-        temporary = file.path.with_name(f".{file.path.name}.new")
-        try:
-            write_atomically(file.path, file.text.encode(), temporary=temporary, sync=partial(_finish_file, file))
-            os.fsync(directory)
-        except OSError as error:
-            raise CoorddError(f"{file.path} can't be written: {error.strerror}") from error
+        write(file)
     return True
+
+
+def write(file: File) -> None:
+    """Create or replace a file atomically and durably. Raises: CoorddError."""
+    temporary = file.path.with_name(f".{file.path.name}.new")
+    try:
+        write_atomically(file.path, file.text.encode(), temporary=temporary, sync=partial(_finish_file, file))
+        sync_directory(file.path.parent)
+    except OSError as error:
+        raise CoorddError(f"{file.path} can't be written: {error.strerror}") from error
 
 
 def _finish_file(file: File, descriptor: int) -> None:
@@ -241,6 +246,24 @@ def is_installed(unit: str) -> bool:
 
 def has_failed(unit: str) -> bool:
     return "ActiveState=failed" in _properties(unit)
+
+
+def unit_property(unit: str, name: str) -> list[str]:
+    """Return the words of a unit's property."""
+    return _run(unit, ["systemctl", "show", "--value", f"--property={name}", "--", unit]).split()
+
+
+def systemctl(*arguments: str) -> None:
+    """Raises: CoorddError."""
+    command = ["systemctl", *arguments]
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_SYSTEMCTL_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise TimedOutError(f"`{command_line(command)}` did not finish within {_SYSTEMCTL_S:g} s") from error
+    if done.returncode:
+        raise CoorddError(f"`{command_line(command)}` failed: {' '.join(done.stderr.split())}")
 
 
 def restart(unit: str) -> None:

@@ -24,10 +24,13 @@ RESTORE_TICKET = ETC / "restore.ticket"
 JOIN_TOKEN, SERVICES = ETC / "join.token", ETC / "services.d"
 DNS_PORT = 8600
 RESET_ADVICE = "if the token is lost, see `Without the management token` in reference/recovery.md"
+FROM_CONSUL = "--from-consul"
+"""The options in `restored-from` on the first server of a migration, whose data is built like that of a restore."""
 _CACHE_IDLE_S = 26 * 3600
 """An agent keeps the names that a daily job resolves, so that the job works during an outage."""
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
 _RESTORING = "a restore has begun on this host: repeat `coordctl setup cluster` with --restore"
+_MIGRATING = "a migration has begun on this host: repeat `coordctl setup cluster` with --from-consul"
 _HEADER = "# Written by `coordctl setup`, which never changes this file again."
 
 
@@ -113,6 +116,10 @@ class Facts:
         return _HEADER in self.files.get(self.daemon.config, "")
 
     @property
+    def began_migration(self) -> bool:
+        return self.files.get(RESTORED, "").partition("\n")[0] == FROM_CONSUL
+
+    @property
     def is_unfinished(self) -> bool:
         return self.daemon is SERVER and self.is_from_setup and CLUSTER_ID not in self.files
 
@@ -163,6 +170,35 @@ def other_servers(ticket: ServerTicket, name: str) -> list[str]:
 
 def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> None:
     """Refuse `setup cluster`, unless the host is new or that command has begun there with these arguments."""
+    _require_own_setup(cluster, servers, facts)
+    if not facts.settings:
+        return
+    # A later quorum recovery changes the cluster's id again.
+    has_restored_data = RESTORED in facts.files and facts.files[RESTORED].splitlines()[1:] in ([], [facts.joined])
+    is_restoring = has_restored_data and facts.joined not in ("", facts.recorded_id)
+    awaits_data = not facts.joined and (RESTORED in facts.files or facts.settings.get("expect") == 0)
+    if is_restoring or (facts.is_unfinished and awaits_data):
+        raise ConfigError(_MIGRATING if facts.began_migration else _RESTORING)
+    if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
+        raise lost_data(facts)
+
+
+def require_migration_host(cluster: str, servers: Sequence[str], facts: Facts) -> None:
+    """Refuse `setup cluster --from-consul`, unless the host is new or that command has begun there."""
+    _require_own_setup(cluster, servers, facts)
+    _require_listed_by_name(servers, facts)
+    if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
+        raise lost_data(facts)
+    has_only_files = not (
+        facts.has_data or facts.settings.get("expect") or facts.files.keys() & {RESTORED, RESTORE_TICKET}
+    )
+    if facts.settings and not (facts.began_migration or has_only_files):
+        raise ConfigError(
+            f"this server was set up without --from-consul, and a migration needs a new cluster{abandon_advice(facts)}"
+        )
+
+
+def _require_own_setup(cluster: str, servers: Sequence[str], facts: Facts) -> None:
     if not facts.settings:
         if facts.files.keys() >= {SECRET, facts.root_token} and not facts.has_data:
             raise ConfigError(
@@ -179,14 +215,6 @@ def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> No
             f"this server is set up already, and has no {facts.root_token}: `coordctl setup cluster` is only for the"
             " first host of a new cluster; run `coordctl setup server` here"
         )
-    # A later quorum recovery changes the cluster's id again.
-    has_restored_data = RESTORED in facts.files and facts.files[RESTORED].splitlines()[1:] in ([], [facts.joined])
-    is_restoring = has_restored_data and facts.joined not in ("", facts.recorded_id)
-    awaits_data = not facts.joined and (RESTORED in facts.files or facts.settings.get("expect") == 0)
-    if is_restoring or (facts.is_unfinished and awaits_data):
-        raise ConfigError(_RESTORING)
-    if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
-        raise lost_data(facts)
 
 
 def require_restorable(cluster: str, servers: Sequence[str], options: str, facts: Facts) -> None:
@@ -200,16 +228,20 @@ def require_restorable(cluster: str, servers: Sequence[str], options: str, facts
         raise ConfigError(
             f"a restore needs the lost cluster's secrets: put back {' and '.join(map(str, missing))}{advice}"
         )
-    if len(names := {split_seed(seed)[0] for seed in servers}) < len(servers) or "" in names:
-        raise ConfigError("list each server once, by its host name or as NAME=ADDRESS")
-    if facts.name not in names:
-        raise _not_listed(servers, facts)
+    _require_listed_by_name(servers, facts)
     if facts.settings and not facts.is_from_setup:
         raise ConfigError(
             f"{SERVER.config} was written by hand: move it away, or use `coordctl operator recover --from`"
         )
     if facts.settings and not _describes(facts.settings, cluster, servers):
         raise ConfigError(f"{SERVER.config} has another cluster_name or join than this command: correct one of them")
+
+
+def _require_listed_by_name(servers: Sequence[str], facts: Facts) -> None:
+    if len(names := {split_seed(seed)[0] for seed in servers}) < len(servers) or "" in names:
+        raise ConfigError("list each server once, by its host name or as NAME=ADDRESS")
+    if facts.name not in names:
+        raise _not_listed(servers, facts)
 
 
 def _describes(settings: Mapping[str, Any], cluster: str, servers: Sequence[str]) -> bool:
@@ -255,7 +287,8 @@ def plan_restore(ticket: ServerTicket, facts: Facts, *, backup_token: str = "") 
     if not backup_token:
         files.append(ticket_file(ticket))
     elif not facts.joined:
-        files.append(secret_file(PENDING_TOKEN, backup_token))
+        new_token = [File(facts.root_token, f"{ticket.token}\n", 0o600)] if ticket.origin else []
+        files += [*new_token, secret_file(PENDING_TOKEN, backup_token)]
     if not facts.settings and facts.files.get(SECRET, "").strip() == ticket.secret:  # it is no leftover
         facts = replace(facts, files={path: text for path, text in facts.files.items() if path != SECRET})
     elif not facts.secret:
@@ -277,7 +310,8 @@ def plan_server(
     """Plan a server. Only the first host has a `backup_token`. If the ticket's cluster runs, `cluster_id`
     is set, and `source` is this host's address towards it."""
     if facts.files.get(RESTORED, "").splitlines()[1:] == [facts.joined] and facts.recorded_id != facts.joined:
-        raise ConfigError(_RESTORING)  # once the id is recorded, the restore no longer waits for its voters
+        # Once the id is recorded, the restore no longer waits for its voters.
+        raise ConfigError(_MIGRATING if facts.began_migration else _RESTORING)
     if facts.settings:
         _require_same_cluster(ticket, facts)
         if not facts.is_from_setup:
@@ -374,11 +408,18 @@ def plan_agent(ticket: AgentTicket, facts: Facts) -> Plan:
     if facts.settings and (not facts.is_from_setup or "join_token_file" not in facts.settings):
         lacks_token = ticket.token and not facts.settings.keys() & {"join_token_file", "token_file"}
         return Plan([], warning=f"{AGENT.config} names no join_token_file: see install.md" if lacks_token else "")
-    settings: dict[str, Any] = {"join": ticket.join, "cluster_key": ticket.key, "services_dir": SERVICES.name}
-    settings |= {"join_token_file": JOIN_TOKEN.name} if ticket.token else {}
-    settings |= {"cache": {"idle_s": _CACHE_IDLE_S}, "http": {"address": "127.0.0.1:8500", "literal_deletions": True}}
-    files = [File(AGENT.config, _toml(settings))]
+    settings: dict[str, Any] = {"join_token_file": JOIN_TOKEN.name} if ticket.token else {}
+    if origin := ticket.origin:
+        names = {"domain": origin.domain, "datacenter": origin.datacenter, "nxdomain_above_names": [origin.domain]}
+        settings["dns"] = names | {"alt_domain": "coord"}
+    files = [agent_file(ticket, settings)]
     return _missing([*files, secret_file(JOIN_TOKEN, ticket.token)] if ticket.token else files, AGENT.ports, facts)
+
+
+def agent_file(ticket: AgentTicket, more: Mapping[str, Any]) -> File:
+    settings: dict[str, Any] = {"join": ticket.join, "cluster_key": ticket.key, "services_dir": SERVICES.name, **more}
+    http = {"address": "127.0.0.1:8500", **settings.pop("http", {}), "literal_deletions": True}
+    return File(AGENT.config, _toml(settings | {"cache": {"idle_s": _CACHE_IDLE_S}, "http": http}))
 
 
 def secret_file(path: Path, secret: str) -> File:

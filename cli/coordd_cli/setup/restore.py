@@ -1,7 +1,9 @@
 """The parts of `setup cluster --restore` that a first setup lacks. `steps.py` puts them in order."""
 
+import io
 import os
 import pwd
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -11,6 +13,7 @@ from msgspec.structs import replace
 from coordd.access.token_file import secret_of
 from coordd.errors import ConfigError, NoLeaderError
 from coordd.limits.reader import has_content
+from coordd.messages import levels
 from coordd.messages.client import Ok, Servers
 from coordd.processes.advice import command_line
 from coordd.processes.file_access import exists
@@ -60,6 +63,16 @@ def require_no_old_servers(ticket: ServerTicket) -> None:
             raise ConfigError(f"{name} answers at {address}, so the cluster may still exist: if it is lost, {_DISABLE}")
         if (members := cluster.find(replace(ticket, join=(seed,)))) and members.cluster_id != ticket.restored:
             raise ConfigError(f"{name} at {address} serves the cluster {members.cluster_id}: {_DISABLE}")
+
+
+def build_empty(token: str) -> str:
+    """Build the data directory from an empty backup, so that indexes follow the clock. Return the cluster's id."""
+    from coordd.backups import offline_restore  # it loads the server, which no other setup needs
+    from coordd.backups.archive_file import FORMAT, Archive, Meta
+    from coordd.backups.with_groups import Backup
+
+    empty = Archive(Meta(format=FORMAT, time=time.time_ns(), feature_level=levels.SUPPORTED), io.BytesIO())
+    return offline_restore.restore(offline_restore.read_settings(plan.SERVER.config), Backup(empty), token).cluster_id
 
 
 def find(ticket: ServerTicket) -> Servers | None:

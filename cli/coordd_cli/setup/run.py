@@ -14,6 +14,8 @@ from coordd_cli.setup.plan import AGENT, Daemon, Facts, File, Plan
 
 T = TypeVar("T")
 
+FOR_PEOPLE_S, FOR_DAEMONS_S = 1800.0, 60.0
+"""How long a command waits for a step on another host, and for a daemon."""
 _POLL_S = 0.5
 
 
@@ -61,7 +63,7 @@ class Run:
         return True
 
     def _show(self, files: Sequence[File]) -> None:
-        self.result["changed"] = bool(files)
+        self.result["changed"] |= bool(files)
         for file in files:
             text = "(a secret)\n" if file.is_secret else file.text
             self.result["files"].append(
@@ -73,8 +75,11 @@ class Run:
 
     def create(self, file: File) -> None:
         if host.create(file):
-            self.result["files"].append({"path": file.path, "mode": f"{file.mode:o}", "owner": file.owner})
-            self.changed(f"wrote {file.path}")
+            self.wrote(file)
+
+    def wrote(self, file: File) -> None:
+        self.result["files"].append({"path": file.path, "mode": f"{file.mode:o}", "owner": file.owner})
+        self.changed(f"wrote {file.path}")
 
     def update(self, file: File) -> None:
         """Write a file in which a setup records its progress. Operators don't edit these."""

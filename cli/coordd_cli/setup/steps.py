@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,14 +25,13 @@ from coordd.settings.formats import split_seed
 from coordd.transport.security import ClusterSecret
 from coordd.types import server_name
 from coordd_cli import progress
-from coordd_cli.setup import backups, cluster, host, plan, restore, tickets
+from coordd_cli.setup import backups, cluster, host, migration, plan, restore, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Daemon, Facts, File, Plan
+from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S
 from coordd_cli.setup.run import Run as Run
 from coordd_cli.setup.run import T as T
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket
 
-_FOR_PEOPLE_S, _FOR_DAEMONS_S = 1800.0, 60.0
-_DENIED = "denied"
 _UNKNOWN_ID = File(plan.CLUSTER_ID, "(the cluster's id)\n")
 _BOOTSTRAP_S = 15.0
 """How long `setup server` waits once all servers run. `setup cluster --no-wait` may have exited by then."""
@@ -63,7 +61,7 @@ def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool, 
             return
     if not is_running:
         return
-    seconds = _FOR_PEOPLE_S if waits else _FOR_DAEMONS_S
+    seconds = FOR_PEOPLE_S if waits else FOR_DAEMONS_S
     members = run.wait(seconds, lambda: _bootstrapped(ticket, facts, bootstraps=True))
     if not _finish_server(run, ticket, facts, members):
         raise plan.lost_data(host.read_facts(SERVER))
@@ -85,10 +83,43 @@ def restore_cluster(
         run.write(SERVER, host_plan, _last_files(ticket, facts))
     else:
         _build(run, ticket, facts, host_plan, source)
+    if not run.dry_run:
+        _serve_built_data(run, ticket, source.options, waits=waits, copy_to=copy_to)
+
+
+def set_up_from_consul(
+    run: Run, name: str, servers: Sequence[str], *, waits: bool, copy_to: str = "", drops_watches: bool = False
+) -> None:
+    """Create an empty cluster whose indexes are above Consul's, and prepare this host's agent."""
+    from coordd_cli.setup import prepare  # it loads the import, which no other setup needs
+
+    facts = host.read_facts(SERVER)
+    plan.require_migration_host(name, servers, facts)
+    if copy_to:
+        backups.check_copies(copy_to)
+    token = secret_of(facts.files.get(facts.root_token) or str(uuid.uuid4()), str(facts.root_token))
+    ticket = ServerTicket(name, tuple(servers), facts.secret or ClusterSecret.generate(), token, facts.joined)
+    origin, preparation = prepare.check_first_server(run, ticket, drops_watches=drops_watches)
+    ticket = replace(ticket, origin=origin)
+    host_plan = _for_address(plan.plan_restore(ticket, facts, backup_token=cluster.new_secret()), ticket, facts)
+    if not facts.secret and not host.busy_ports(host_plan.ports):
+        _require_no_servers(servers)
+    run.write(SERVER, host_plan, _last_files(ticket, facts))
+    if preparation:
+        prepare.write(run, preparation)
     if run.dry_run:
         return
+    if not facts.joined:
+        run.update(File(plan.RESTORED, f"{plan.FROM_CONSUL}\n"))
+        run.create(plan.secret_file(plan.MANAGEMENT_TOKEN, ticket.token))
+        run.changed(f"created the cluster {restore.build_empty(ticket.token)}")
+    _serve_built_data(run, ticket, plan.FROM_CONSUL, waits=waits, copy_to=copy_to)
+
+
+def _serve_built_data(run: Run, ticket: ServerTicket, options: str, *, waits: bool, copy_to: str) -> None:
+    """Start the first server on the data that was built with these options, and finish the setup."""
     facts = host.read_facts(SERVER)
-    run.update(File(plan.RESTORED, f"{source.options}\n{facts.joined}\n"))
+    run.update(File(plan.RESTORED, f"{options}\n{facts.joined}\n"))
     ticket = replace(ticket, restored=facts.joined)
     if facts.recorded_id != facts.joined:
         if not _start_restored(run, ticket, facts, waits=waits):
@@ -96,7 +127,7 @@ def restore_cluster(
         run.update(File(plan.CLUSTER_ID, f"{facts.joined}\n"))
     elif not run.start(SERVER):
         return
-    members = run.wait(_FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
+    members = run.wait(FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
     _finish_server(run, ticket, facts, members)
     if "token" not in facts.files.get(facts.root_settings, "token"):  # another host was the lost cluster's first
         run.warn(f'{facts.root_settings} stays as it is; it needs: token_file = "{facts.root_token}"')
@@ -144,7 +175,7 @@ def _start_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool
     """Start the server once the others run, so that one disk is not the only copy of new writes for long.
     Return whether all listed servers vote."""
     others, local = plan.other_servers(ticket, facts.name), cluster.via_loopback(ticket, facts)
-    seconds = _FOR_PEOPLE_S if waits else _FOR_DAEMONS_S
+    seconds = FOR_PEOPLE_S if waits else FOR_DAEMONS_S
 
     def require_others() -> None:
         if missing := cluster.unreachable(others):
@@ -297,8 +328,10 @@ def _finish_first_host(
                 f"{plan.BACKUP_TOKEN} is missing, so the backups are left as they are: see `coordctl setup backups`"
             )
         return None
-    with cluster.connect(local, ticket.token, _FOR_DAEMONS_S) as link:
+    with cluster.connect(local, ticket.token, FOR_DAEMONS_S) as link:
         if plan.BACKUP_TOKEN not in facts.files:
+            if ticket.origin:
+                migration.begin(link, ticket.origin)
             cluster.create_backup_token(link, secret)
             cluster.create_join_token(link, cluster.first_join_secret(secret), cluster.TICKET_HOURS)
             host.rename(plan.PENDING_TOKEN, plan.BACKUP_TOKEN)
@@ -307,20 +340,20 @@ def _finish_first_host(
     backups.ensure_backups(run, local, members.cluster_id, copy_to)
     run.say(f"Store copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
     has_copies = exists(backups.COPY_ENV)
-    if ticket.restored and not has_copies:
+    if ticket.restored and not ticket.origin and not has_copies:
         run.warn("off-site copies are off: `coordctl setup backups --copy-to REMOTE` turns them on")
     copies = "" if has_copies else f"a copy of {plan.BACKUPS} on another site, "
     run.say(f"production.md still asks for {copies}a firewall, HTTPS and alerts.")
     return for_agents
 
 
-def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool) -> None:
+def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool, drops_watches: bool = False) -> None:
     facts, given = _read_input(SERVER, ticket_file, ServerTicket)
     if given is None and plan.RESTORE_TICKET in facts.files:
         given = tickets.decode(facts.files[plan.RESTORE_TICKET], ServerTicket)
     ticket = given or plan.stored_ticket(facts)
     if ticket.restored and _takes_part_in_restore(ticket, facts):
-        _join_restored(run, ticket, facts, waits=waits)
+        _join_restored(run, ticket, facts, waits=waits, drops_watches=drops_watches)
         return
     ticket = replace(ticket, token="") if ticket.restored else ticket  # it must never prepare a bootstrap
     members = None if facts.settings and facts.has_data else cluster.find(ticket)
@@ -337,7 +370,7 @@ def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool) -> None:
         if (members := _await_bootstrap(run, ticket, facts)) is None:
             return
     else:
-        members = run.wait(_FOR_PEOPLE_S if waits else _FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
+        members = run.wait(FOR_PEOPLE_S if waits else FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
     _finish_later_host(run, ticket, facts, members)
 
 
@@ -350,10 +383,20 @@ def _takes_part_in_restore(ticket: ServerTicket, facts: Facts) -> bool:
     return (members := restore.find(ticket)) is None or restore.is_awaited(ticket, facts, members)
 
 
-def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool) -> None:
-    """Start a listed server, and add it once the restored cluster runs."""
+def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool, drops_watches: bool) -> None:
+    """Start a listed server, and add it once the restored cluster runs. In a migration, also prepare the agent."""
     later = [] if facts.recorded_id else [File(plan.CLUSTER_ID, f"{ticket.restored}\n")]
-    if not run.write(SERVER, _for_address(plan.plan_restore(ticket, facts), ticket, facts), later):
+    host_plan = _for_address(plan.plan_restore(ticket, facts), ticket, facts)
+    if ticket.origin:
+        from coordd_cli.setup import prepare
+
+        preparation = prepare.check_server(run, ticket, drops_watches=drops_watches)
+        run.write(SERVER, host_plan, later)
+        if preparation:
+            prepare.write(run, preparation)
+    else:
+        run.write(SERVER, host_plan, later)
+    if run.dry_run:
         return
     run.adopt(facts)
     if plan.RESTORE_TICKET in facts.files:  # it may be that of an abandoned restore
@@ -364,7 +407,7 @@ def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool)
     others = replace(ticket, join=tuple(plan.other_servers(ticket, facts.name)) or ticket.join)
     is_last = sum(not cluster.answers(split_seed(seed)[1]) for seed in others.join) <= 1
     try:
-        seconds = _FOR_PEOPLE_S if waits else _RESTORED_START_S if is_last else 0
+        seconds = FOR_PEOPLE_S if waits else _RESTORED_START_S if is_last else 0
         members = run.wait(seconds, lambda: _added(run, others, ticket, facts))
     except TimedOutError:
         if waits:
@@ -393,7 +436,7 @@ def _added(run: Run, others: ServerTicket, ticket: ServerTicket, facts: Facts) -
     try:
         if restore.add_self(ticket, host.with_identity(facts), restore.running(others)):
             run.changed(f"added {facts.name} to the restored cluster")
-            return run.wait(_FOR_DAEMONS_S, with_self)
+            return run.wait(FOR_DAEMONS_S, with_self)
     except (ConflictError, OutcomeUnknownError) as error:  # the next attempt sees whether it is a member
         raise NoLeaderError(str(error)) from error
     return restore.running(others)
@@ -401,7 +444,8 @@ def _added(run: Run, others: ServerTicket, ticket: ServerTicket, facts: Facts) -
 
 def _finish_later_host(run: Run, ticket: ServerTicket, facts: Facts, members: Servers) -> None:
     if _finish_server(run, ticket, facts, members):
-        run.say("This server is a member. Next: `coordctl setup agent` on each host that runs services.")
+        hosts = "each of Consul's clients" if ticket.origin else "each host that runs services"
+        run.say(f"This server is a member. Next: `coordctl setup agent` on {hosts}.")
         return
     line, replaced = cluster.add_peer(host.with_identity(facts), members)
     condition = f" It replaces the member {replaced}, so run it only if that one is lost." if replaced else ""
@@ -427,25 +471,22 @@ def _await_bootstrap(run: Run, ticket: ServerTicket, facts: Facts) -> Servers | 
     return None
 
 
-def set_up_agent(run: Run, ticket_file: Path | None) -> None:
+def set_up_agent(run: Run, ticket_file: Path | None, *, drops_watches: bool = False) -> None:
     facts, ticket = _read_input(AGENT, ticket_file, AgentTicket)
+    if (ticket and ticket.origin) or migration.has_files():
+        from coordd_cli.setup import prepare
+
+        if prepare.set_up_agent(run, ticket, drops_watches=drops_watches):
+            return
     host_plan = plan.plan_agent(ticket, facts) if ticket else Plan([])
     if ticket and host_plan.files:
         cluster.require_usable(ticket, run.call.settings.timeout_s)
     if not run.prepare(AGENT, host_plan):
         return
     facts = host.read_facts(AGENT)
-
-    def joined() -> dict[str, Any]:
-        metrics = dict(cluster.agent_metrics(facts))
-        if metrics["servers_connected"] and metrics["last_sync_ms"] >= 0 and metrics["token"] != _DENIED:
-            return metrics
-        missing = "" if metrics["servers_connected"] else cluster.unreachable(facts.settings.get("join", ()))
-        raise NoLeaderError(missing or metrics["problem"] or "the agent has not registered its node yet")
-
     if ticket and ticket.token and facts.files.get(plan.JOIN_TOKEN, ticket.token).strip() != ticket.token:
         run.say(f"{plan.JOIN_TOKEN} has an earlier join token: delete that file first if the agent needs the ticket's.")
-    metrics = run.wait(_FOR_DAEMONS_S, joined)
+    metrics = run.wait(FOR_DAEMONS_S, lambda: cluster.joined_agent(facts))
     run.warn(metrics["problem"])
     if ticket and (members := cluster.find(ticket)):
         run.warn(cluster.unreachable(ticket.join, members, with_raft=False))
@@ -476,7 +517,10 @@ def print_ticket(run: Run, kind: str, hours: float) -> None:
 
 def _print_agent_ticket(run: Run, ticket: AgentTicket) -> None:
     validity = f" It admits any number of agents until {cluster.utc(ticket.expires)}." if ticket.token else ""
-    run.say(f"Next: run `coordctl setup agent` on each host that runs services, and paste this ticket.{validity}")
+    hosts = (
+        "each of Consul's clients" if ticket.origin and ticket.origin.state_token else "each host that runs services"
+    )
+    run.say(f"Next: run `coordctl setup agent` on {hosts}, and paste this ticket.{validity}")
     run.output("agent_ticket", tickets.encode(ticket))
 
 

@@ -2,6 +2,8 @@
 
 A ticket is one line: `coordd-KIND-v1-`, followed by the URL-safe Base64 of its fields (MessagePack) and
 of a CRC-32 over prefix and fields. It is not encrypted. No error quotes a ticket, or a secret in it.
+
+The tickets of a cluster that comes from Consul have `v8` instead, so that releases before 0.8 refuse them.
 """
 
 import base64
@@ -18,11 +20,26 @@ from coordd.settings.formats import NAME, SEED, split_seed, without_quotes
 from coordd.transport.security import ClusterSecret, check_key
 
 _PREFIX = re.compile(r"coordd-(server|agent)-v([0-9]{1,4})-")
-_VERSION = "1"
+_VERSIONS = ("1", "8")
 _Token: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"\A[!-~]*\Z", max_length=256)]
 
 
-class _Ticket(msgspec.Struct, frozen=True, array_like=True):
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """What a cluster that comes from Consul has taken over from it."""
+
+    domain: Annotated[str, msgspec.Meta(pattern=r"\A[!-~]+\Z", max_length=253)]
+    datacenter: Annotated[str, msgspec.Meta(pattern=r"\A[!-~]+\Z", max_length=63)]
+    has_acl: bool
+    state_token: _Token = ""
+    """The secret that reads the migration's state, or "" if that state is final."""
+
+
+class _WithOrigin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    origin: Origin | None = None
+    """It follows all other fields."""
+
+
+class _Ticket(_WithOrigin, frozen=True):
     kind: ClassVar[str]
     cluster: str
     join: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=64)]
@@ -76,9 +93,9 @@ def join_ports(ticket: ServerTicket | AgentTicket) -> list[str]:
 
 def encode(ticket: ServerTicket | AgentTicket) -> str:
     values = msgspec.structs.astuple(ticket)
-    if isinstance(ticket, ServerTicket) and not ticket.restored:
-        values = values[:4]  # a repeated setup prints the same line as in earlier versions
-    prefix, fields = f"coordd-{ticket.kind}-v{_VERSION}-", msgspec.msgpack.encode(values)
+    if ticket.origin is None:  # a repeated setup prints the same line as in earlier versions
+        values = values[:4] if isinstance(ticket, ServerTicket) and not ticket.restored else values[:-1]
+    prefix, fields = f"coordd-{ticket.kind}-v{_VERSIONS[ticket.origin is not None]}-", msgspec.msgpack.encode(values)
     return prefix + base64.urlsafe_b64encode(fields + _checksum(prefix, fields)).decode().rstrip("=")
 
 
@@ -90,7 +107,7 @@ def decode(text: str, expected: type[T]) -> T:
         raise ConfigError(f"invalid ticket: it must begin with coordd-{expected.kind}-; {remedy}")
     if prefix[1] != expected.kind:
         raise ConfigError(f"this ticket is for {prefix[1]}s, not for {expected.kind}s; {remedy}")
-    if prefix[2] != _VERSION:
+    if prefix[2] not in _VERSIONS:
         raise ConfigError("this ticket is from a later version of coordd: install that version here")
     content = b""
     with suppress(ValueError):

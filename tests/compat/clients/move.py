@@ -1,4 +1,4 @@
-"""Migration from a real Consul by docs/from-consul.md, with the same queries before and after.
+"""Migration from a real Consul by hand (docs/reference/consul-migration.md), with the same queries before and after.
 
 The settings are in `tests/compat/consul_fixtures`. tests/e2e/systemd/test_move.py does the same with systemd units.
 """

@@ -1,7 +1,7 @@
 """Programs that use Consul's ports during a migration: a writer, a lock contender and a DNS client.
 
 The first two are systemd units. `python -m tests.e2e.systemd.consul_workload` is the DNS client, which prints the
-addresses of each answer on one line.
+time and the addresses of each answer on one line.
 """
 
 import itertools
@@ -32,7 +32,7 @@ grant=$HOSTNAME-$EPOCHREALTIME
 for _ in {1..10}; do echo $grant $EPOCHREALTIME >> /srv/held; sleep 0.1; done
 """,
 }
-_QUERY_INTERVAL_S = 0.01
+_QUERY_INTERVAL_S = 0.05
 
 
 def start_programs(host: Container, token: str) -> None:
@@ -66,7 +66,13 @@ def overlapping_holders(hosts: Iterable[Container]) -> list[tuple[str, str]]:
 
 
 def dns_answers(host: Container) -> list[str]:
-    return _lines(host, "answers")
+    return [line.partition(" ")[2] for line in _lines(host, "answers")]
+
+
+def longest_dns_gap(host: Container, address: str, since: float) -> float:
+    """Return the longest time without an answer that has this address, in seconds."""
+    times = [float(line.split()[0]) for line in _lines(host, "answers") if address in line.split()]
+    return max(later - earlier for earlier, later in itertools.pairwise([since, *(at for at in times if at > since)]))
 
 
 @contextmanager
@@ -86,5 +92,5 @@ if __name__ == "__main__":
     while True:
         with suppress(OSError):  # no agent listens while the host is switched
             reply = DNSRecord.parse(DNSRecord.question("web.service.consul").send("127.0.0.1", 8600, timeout=0.1))
-            print(*sorted(str(record.rdata) for record in reply.rr), flush=True)
+            print(time.time(), *sorted(str(record.rdata) for record in reply.rr), flush=True)
         time.sleep(_QUERY_INTERVAL_S)

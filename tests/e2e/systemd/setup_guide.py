@@ -44,7 +44,7 @@ def result(host: Container, command: str, ticket: str = "") -> dict[str, Any]:
 
 
 def ticket_in(printed: str, kind: str) -> str:
-    return "".join(re.findall(rf"^coordd-{kind}-v1-\S+$", printed, re.MULTILINE)[-1:])
+    return "".join(re.findall(rf"^coordd-{kind}-v\d-\S+$", printed, re.MULTILINE)[-1:])
 
 
 def state_of(host: Container) -> str:

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/from-consul.md on systemd hosts with a real Consul 1.8.7: on one host with the example
+"""Runs the migration by hand on systemd hosts with a real Consul 1.8.7: on one host with the example
 site, and on three servers and a client that are in use."""
 
 import json
@@ -14,13 +14,22 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.compat.clients.example_site import MANAGEMENT, TEAM, copy_for_consul
+from tests.compat.clients.example_site import TEAM, copy_for_consul
 from tests.e2e.manual.pages import secret_in, snippet
 from tests.e2e.systemd import anonymous, consul_workload
+from tests.e2e.systemd.consul_site import (
+    BUSY,
+    DRAINED,
+    PROGRAM_TOKEN,
+    consul_has_quorum,
+    get,
+    start_consul,
+    start_consul_cluster,
+    wait_for_workload,
+)
 from tests.e2e.systemd.guide import NUMBERS, SERVERS
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
-from tests.support.packages import LeftOutError, debian_program
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -28,17 +37,6 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.xdist_group("hosts"),
 ]
-
-CONSUL = """
-dpkg-deb --fsys-tarfile /srv/consul.deb | tar --extract --directory / --keep-directory-symlink --exclude './etc/*'
-useradd --system --home-dir /var/lib/consul consul
-chown consul /var/lib/consul
-echo 'DAEMON_ARGS="-data-dir=/var/lib/consul -config-dir={directory}"' > /etc/default/consul
-systemctl daemon-reload
-systemctl enable --now consul
-"""
-"""Installs the package's programs and unit without its scripts, which depend on unrelated packages."""
-
 
 AGENTS = (ROOT / "docs/agents.md").read_text(encoding="utf-8")
 
@@ -51,7 +49,7 @@ class Command(NamedTuple):
 
 def commands() -> Iterator[Command]:
     """Yield each command of the page's numbered steps, once for each host that its block names."""
-    page = (ROOT / "docs/from-consul.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/consul-migration.md").read_text(encoding="utf-8")
     for step, section in re.findall(r"^### (\d)\. (.*?)(?=^##)", page, re.MULTILINE | re.DOTALL):
         for names, block in re.findall(r"^```sh (.+)\n((?:.*\n)*?)```$", section, re.MULTILINE):
             for name in names.split():
@@ -86,20 +84,6 @@ class Operator:
                 self.placeholders[f"KEY OF {command.host.upper()}"] = key[1]
 
 
-def start_consul(host: Container, package: Path, directory: str) -> None:
-    shutil.copyfile(package, host.root / "srv" / "consul.deb")
-    host.shell(CONSUL.format(directory=directory))
-    host.shell(f"export CONSUL_HTTP_TOKEN={MANAGEMENT[0][1]}")
-
-
-@pytest.fixture(scope="module")
-def package() -> Path:
-    try:
-        return next(debian_program("consul", "bullseye").parents[2].glob("*.deb"))
-    except LeftOutError as gone:
-        pytest.skip(str(gone))
-
-
 def query_as_team(host: Container, when: str, answers: Path) -> None:
     command = [*host.network(), sys.executable, "-m", "tests.compat.clients.example_site", when, str(answers)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
@@ -114,7 +98,7 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def moved(
-    programs: Path, package: Path, answers: Path, tmp_path_factory: pytest.TempPathFactory
+    programs: Path, consul_package: Path, answers: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Container]:
     """Yield the host after the migration."""
     with installed_hosts(tmp_path_factory.mktemp("move") / "hosts", programs, {"shop-1": 1}) as hosts:
@@ -123,7 +107,7 @@ def moved(
         for directory in directories:
             shutil.copytree(directory, host.root / "etc" / "consul.d", dirs_exist_ok=True)
         copy_for_consul(directories, host.root / "srv" / "utf-8")
-        start_consul(host, package, "/srv/utf-8")
+        start_consul(host, consul_package, "/srv/utf-8")
         query_as_team(host, "before", answers)
         own = [command for command in commands() if command.host == "alpha" and "operator raft" not in command.line]
         assert "--encoding" in host.shell(f"{own[0].line} || true"), "one file is in a code page of Windows"
@@ -193,76 +177,7 @@ def test_agent_joins_with_a_token_created_by_root(moved: Container) -> None:
 
 # --- a cluster that is in use -------------------------------------------------------------------------------------------
 
-AGENT_TOKEN, PROGRAM_TOKEN = "0b9c7a52-3f1e-4d68-9a40-5c2e8d7f6a01", "0b9c7a52-3f1e-4d68-9a40-5c2e8d7f6a02"
-RULES = {
-    AGENT_TOKEN: 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }',
-    PROGRAM_TOKEN: 'key_prefix "app" { policy = "write" } session_prefix "" { policy = "write" }'
-    ' agent_prefix "" { policy = "read" }',
-}
-BUSY, HEALTHY, DRAINED = ("gamma", "h1"), "beta", "h1"
-"""The hosts with the workload, and the hosts of the two instances of `web`."""
 LAST_STEP_OF_CONSUL = 6
-SYNC_S = 180.0
-"""Consul's agents may cache an unknown token, and then wait for their next anti-entropy."""
-
-
-def start_consul_cluster(hosts: Mapping[str, Container], package: Path) -> None:
-    for name, host in hosts.items():
-        tokens = {"default": AGENT_TOKEN} | ({"master": MANAGEMENT[0][1]} if name in SERVERS else {})
-        settings = {
-            "bind_addr": host.address,
-            "retry_join": [hosts[server].address for server in SERVERS],
-            "retry_interval": "1s",
-            "disable_update_check": True,
-            "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
-            **({"server": True, "bootstrap_expect": len(SERVERS)} if name in SERVERS else {}),
-            **({"service": {"name": "web", "port": 8080}} if name in (HEALTHY, DRAINED) else {}),
-        }
-        (host.root / "etc/consul.d").mkdir()
-        (host.root / "etc/consul.d/consul.json").write_text(json.dumps(settings))
-        start_consul(host, package, "/etc/consul.d")
-    for host in hosts.values():
-        wait_for(lambda host=host: "global-management" in host.shell("consul acl policy list || true"), "Consul's ACLs")
-    for number, (secret, rules) in enumerate(RULES.items()):
-        create = f"consul acl token create -policy-name p{number} -secret {secret}"
-        wait_for(
-            lambda number=number, rules=rules: (
-                "ID:" in hosts["alpha"].shell(f"consul acl policy create -name p{number} -rules '{rules}' || true")
-            ),
-            "Consul to leave its legacy ACL mode",
-        )
-        hosts["alpha"].shell(create)
-    hosts[DRAINED].shell("consul maint -enable -service web")
-    wait_for(
-        lambda: "_service_maintenance:web" in get(hosts["alpha"], "health/checks/web"),
-        "the maintenance",
-        timeout_s=SYNC_S,
-    )
-
-
-def get(host: Container, path: str) -> str:
-    """Return the body of a response from the host's agent, or a blank line after an error."""
-    return host.shell(f'curl -sf -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "127.0.0.1:8500/v1/{path}" || true')
-
-
-def consul_has_quorum(hosts: Mapping[str, Container]) -> bool:
-    return any(":8300" in get(hosts[name], "operator/raft/configuration?consistent") for name in reversed(SERVERS))
-
-
-def wait_for_workload(hosts: Mapping[str, Container]) -> None:
-    """Wait until both hosts have written a key, held the lock and resolved the healthy instance once more."""
-
-    def progress(host: Container) -> tuple[int, int, int]:
-        resolved = sum(hosts[HEALTHY].address in answer.split() for answer in consul_workload.dns_answers(host))
-        return len(consul_workload.acknowledged_keys(host)), len(consul_workload.grants(host)), resolved
-
-    for host in (hosts[name] for name in BUSY):
-        before = progress(host)
-        wait_for(
-            lambda host=host, before=before: all(new > old for new, old in zip(progress(host), before, strict=True)),
-            f"progress on {host.name} beyond {before}",
-            timeout_s=SYNC_S,
-        )
 
 
 class Migration(NamedTuple):
@@ -273,10 +188,10 @@ class Migration(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def migration(programs: Path, package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Migration]:
+def migration(programs: Path, consul_package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Migration]:
     """Yield the hosts after the migration, with the workload still running."""
     with installed_hosts(tmp_path_factory.mktemp("busy") / "hosts", programs, NUMBERS) as hosts, ExitStack() as stack:
-        start_consul_cluster(hosts, package)
+        start_consul_cluster(hosts, consul_package)
         for name in BUSY:
             consul_workload.start_programs(hosts[name], PROGRAM_TOKEN)
             stack.enter_context(consul_workload.querying_dns(hosts[name]))
@@ -346,6 +261,12 @@ def test_off_site_copies_work_with_static_keys(migration: Migration) -> None:
     alpha.shell("systemctl is-active coordd-backup-copy.timer; coordctl backup check /srv/offsite/prod/*/")
 
 
+def test_dependent_unit_does_not_start_consul(migration: Migration) -> None:
+    h1 = migration.hosts["h1"]
+    h1.shell("systemctl stop coordd-agent; systemd-run --wait --property={Requires,After}=consul.service true")
+    assert h1.shell("systemctl show -P ActiveState consul coordd-agent").split() == ["inactive", "active"]
+
+
 def test_going_back_after_the_last_step(migration: Migration) -> None:
     """This test ends coordd's cluster, so it must be the last."""
     hosts = migration.hosts
@@ -353,9 +274,9 @@ def test_going_back_after_the_last_step(migration: Migration) -> None:
         hosts[name].shell(f"systemctl stop {consul_workload.UNITS}")
     hosts["alpha"].shell("systemctl disable --now coordd-backup.timer coordd-backup-log coordd-backup-copy.timer")
     for host in hosts.values():
-        host.shell(snippet("from-consul.md", "Going back"))
+        host.shell(snippet("reference/consul-migration.md", "Going back by hand"))
     for name in SERVERS:
-        hosts[name].shell(snippet("from-consul.md", "Going back", "disable --now coordd"))
+        hosts[name].shell(snippet("reference/consul-migration.md", "Going back by hand", "disable --now coordd"))
     wait_for(lambda: consul_has_quorum(hosts), "Consul's quorum")
     for name in BUSY:
         hosts[name].shell(f"systemctl start {consul_workload.UNITS}")

@@ -344,6 +344,7 @@ READERS = {
     "tls cert create folder": "tls cert create a --dir DIR",
     "setup server ticket_file": "setup server --ticket-file ZERO",
     "setup agent ticket_file": "setup agent --ticket-file ZERO",
+    "setup import source_token": "setup import --from-token-file ZERO",
     "validate paths": "validate ZERO",
     "sql file": "sql --log --file ZERO",
     "import consul places": "import consul --out DIR ZERO",

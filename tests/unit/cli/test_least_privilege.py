@@ -94,7 +94,7 @@ WITHOUT_CASE = {
         backup restore, snapshot restore, group add, group move, group merge, group remove, datacenter invite,
         datacenter join, datacenter leave, acl bootstrap, acl join-token, acl token create, acl token update,
         acl token delete, acl policy put, acl policy write, acl policy delete, reload, leave, import consul,
-        setup cluster, setup server, setup agent, setup backups, setup ticket""",
+        setup cluster, setup server, setup agent, setup backups, setup ticket, setup import, setup switch""",
     "needs no cluster, or starts its own": """dev, demo, operator recover, backup check, backup show, backup copy,
         snapshot inspect, keygen generate, keygen cluster, tls ca create, tls cert create, validate, sql,
         install-units, completion, help, version""",

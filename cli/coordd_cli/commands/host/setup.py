@@ -19,6 +19,9 @@ CopyTo = Annotated[
 TicketFile = Annotated[
     Path | None, typer.Option(metavar="FILE", help="Read the ticket from this file instead of standard input.")
 ]
+DropWatches = Annotated[
+    bool, typer.Option("--drop-watches", help="In a migration: accept that the watches in Consul's files end.")
+]
 
 
 @app.command("cluster")
@@ -45,6 +48,10 @@ def cluster(
         str, typer.Option("--cluster", metavar="ID", help="With --restore: the cluster, if SOURCE has several.")
     ] = "",
     copy_to: CopyTo = "",
+    from_consul: Annotated[
+        bool, typer.Option("--from-consul", help="Prepare to replace Consul, whose servers are the listed hosts.")
+    ] = False,
+    drop_watches: DropWatches = False,
 ) -> None:
     """Set up the first server of a new cluster, with access control and hourly backups.
 
@@ -59,8 +66,14 @@ def cluster(
         raise UsageError("--at and --cluster require --restore")
     if at == "":
         raise UsageError("--at is empty: give a time, an index or `latest`")
+    if from_consul and restore is not None:
+        raise UsageError("--from-consul and --restore exclude each other")
+    if drop_watches and not from_consul:
+        raise UsageError("--drop-watches requires --from-consul")
     with steps.Run(call, dry_run=dry_run) as run:
-        if restore is None:
+        if from_consul:
+            steps.set_up_from_consul(run, name, servers, waits=not no_wait, copy_to=copy_to, drops_watches=drop_watches)
+        elif restore is None:
             steps.set_up_cluster(run, name, servers, waits=not no_wait, copy_to=copy_to)
         else:
             source = Source(restore, at or "latest", cluster_id)
@@ -76,6 +89,7 @@ def server(
         bool, typer.Option("--foreground", help="Wait for the bootstrap, instead of leaving that to a background job.")
     ] = False,
     dry_run: DryRun = False,
+    drop_watches: DropWatches = False,
 ) -> None:
     """Set up this host as a server, with a ticket. It never bootstraps a cluster.
 
@@ -84,17 +98,71 @@ def server(
     from coordd_cli.setup import steps
 
     with steps.Run(call, dry_run=dry_run) as run:
-        steps.set_up_server(run, ticket_file, waits=foreground)
+        steps.set_up_server(run, ticket_file, waits=foreground, drops_watches=drop_watches)
 
 
 @app.command("agent")
 @command
-def agent(call: Call, ticket_file: TicketFile = None, dry_run: DryRun = False) -> None:
-    """Set up this host's agent with a ticket, and wait until it has joined the cluster."""
+def agent(
+    call: Call, ticket_file: TicketFile = None, dry_run: DryRun = False, drop_watches: DropWatches = False
+) -> None:
+    """Set up this host's agent with a ticket, and wait until it has joined the cluster.
+
+    In a migration, a host that runs Consul only prepares its agent, which `setup switch` starts.
+    """
     from coordd_cli.setup import steps
 
     with steps.Run(call, dry_run=dry_run) as run:
-        steps.set_up_agent(run, ticket_file)
+        steps.set_up_agent(run, ticket_file, drops_watches=drop_watches)
+
+
+@app.command("import")
+@command
+def import_(
+    call: Call,
+    source_token: Annotated[
+        Path | None,
+        typer.Option(
+            "--from-token-file",
+            metavar="FILE",
+            help="File with a Consul management token; CONSUL_HTTP_TOKEN by default.",
+        ),
+    ] = None,
+    drop_auth_methods: Annotated[
+        bool, typer.Option("--drop-auth-methods", help="Accept that Consul's auth methods and their tokens are lost.")
+    ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check and count the objects, and change nothing.")
+    ] = False,
+) -> None:
+    """Copy Consul's state, on the host of `setup cluster --from-consul`. First stop all writers and lock holders.
+
+    It then waits up to 30 minutes for `setup switch` on Consul's other servers, and compares both sides.
+    """
+    from coordd_cli.commands.imports import consul_secret
+    from coordd_cli.setup.consul_import import import_state
+    from coordd_cli.setup.run import Run
+
+    with Run(call, dry_run=dry_run) as run:
+        import_state(run, consul_secret(source_token), drops_auth_methods=drop_auth_methods)
+
+
+@app.command("switch")
+@command
+def switch(
+    call: Call,
+    back: Annotated[bool, typer.Option("--back", help="Return this host to Consul.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the host, and change nothing.")] = False,
+) -> None:
+    """Replace this host's Consul with coordd's agent, which takes over its services, checks and maintenance.
+
+    It waits up to 30 minutes for `setup import`, so all hosts may run it at once.
+    """
+    from coordd_cli.setup.run import Run
+    from coordd_cli.setup.switch import switch_back, switch_host
+
+    with Run(call, dry_run=dry_run) as run:
+        (switch_back if back else switch_host)(run)
 
 
 @app.command("backups")

@@ -122,15 +122,15 @@ def _backup_token_warning(user: pwd.struct_passwd) -> str:
         lines = read_text(BACKUP_ENV, "text").splitlines() if exists(BACKUP_ENV) else []
         variables = dict(line.strip().split("=", 1) for line in lines if "=" in line)
         token_file = variables.get("COORD_TOKEN_FILE", "").strip("'\"")
-        if token_file and _run(["test", "-r", token_file], user).returncode:
+        if token_file and run_as(["test", "-r", token_file], user).returncode:
             return f"as the user {USER}: the backup units' token file {token_file} can't be read"
     except (ConfigError, OSError) as error:
         return f"{BACKUP_ENV} can't be checked: {error}"
     return ""
 
 
-def _run(arguments: list[str], user: pwd.struct_passwd | None) -> subprocess.CompletedProcess[str]:
-    """Run a check. Another user gets neither root's terminal nor root's variables, which may hold secrets."""
+def run_as(arguments: list[str], user: pwd.struct_passwd | None, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    """Run a program. Another user gets `stdin`, and neither root's terminal nor its variables, which may hold secrets."""
     if user is None:
         return subprocess.run(arguments, env=unset_environment(), capture_output=True, errors="replace", check=False)
     return subprocess.run(
@@ -141,7 +141,7 @@ def _run(arguments: list[str], user: pwd.struct_passwd | None) -> subprocess.Com
         group=user.pw_gid,
         extra_groups=os.getgrouplist(user.pw_name, user.pw_gid),
         start_new_session=True,
-        stdin=subprocess.DEVNULL,
+        input=stdin,
         capture_output=True,
         errors="replace",
         check=False,
@@ -163,7 +163,7 @@ def validate_file(file: Path, with_files: bool = True, user: pwd.struct_passwd |
         return Report([], [])
     options = ["--check-definitions", str(file)] if not reader else ["--check", "--config", str(file)]
     options += [] if with_files else ["--no-files"]
-    done = _run([*program(reader or "coordd-agent"), *options], user)
+    done = run_as([*program(reader or "coordd-agent"), *options], user)
     lines = [line.partition(": ") for line in done.stderr.splitlines()]
     errors = [text for label, _, text in lines if label in _PROGRAMS.values()]
     if done.returncode and not errors:

@@ -5,16 +5,22 @@ import random
 import re
 import shlex
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from coordd.access.sealing import first_token
+from coordd.errors import ConfigError
+from coordd_cli.connect import Link
 from coordd_cli.consul.conversion import DIFFERS, MISSING, Converted, Host, convert
+from coordd_cli.consul.losses import Loss
 from coordd_cli.consul.snapshot_file import from_file
-from coordd_cli.consul.source_state import Key
-from coordd_cli.consul.transfer import transfer
+from coordd_cli.consul.source_state import Key, OldState
+from coordd_cli.consul.transfer import target, transfer
 from coordd_cli.settings import resolve
+from coordd_cli.setup.cluster import create_backup_token, find_token
 from tests.unit.cli.consul.consul_settings import PAGE
 from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, WITHOUT_ACL, consul
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
@@ -350,3 +356,69 @@ def test_nomad_client_template_gets_a_warning(server: SmallCluster, environment:
     (warning,) = (row["warning"] for row in report["warnings"] if "builtin/nomad-client" in row["warning"])
     assert 'key_prefix "" { policy = "read" }' in warning
     assert token["AccessorID"] in warning
+
+
+def test_clients_dry_run_names_its_real_problems(environment: dict[str, str], tmp_path: Path) -> None:
+    """No server exists yet. `tmp_path` is private, so the agent's user can't read the files in it."""
+
+    def report(settings: dict[str, Any]) -> dict[str, Any]:
+        (tmp_path / "a.json").write_text(json.dumps(settings))
+        return report_of(environment, tmp_path, "--out", tmp_path / "out", "--dry-run")
+
+    assert report({"node_name": "h1"})["leaves_dns"] == []
+    assert "cert_file" in str(report({"ports": {"https": 8501}, "auto_encrypt": {"tls": True}})["leaves_dns"])
+    for_checks = report({"enable_agent_tls_for_checks": True, "ca_file": str(tmp_path / "a.json")})
+    assert [row for row in for_checks["leaves_dns"] if "the user coordd may not" in row["reason"]]
+    script = {"name": "a", "args": ["/bin/true"], "interval": "1s"}
+    assert "as the user coordd" in str(report({"enable_script_checks": True, "check": script})["warnings"])
+    assert "-data-dir" in report({"acl": {"enable_token_persistence": True}})["stderr"]
+
+
+@pytest.mark.processes
+def test_overridden_tags_and_ttl_results_are_reported(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    responses = RECORDED["in use"]
+    healthy = [check for check in responses["health/state/any"][1] if check["Status"] == "passing"]
+    service = {"id": "w1", "name": "web", "tags": ["replica"], "enable_tag_override": True, "check": {"ttl": "25h"}}
+    (tmp_path / "a.json").write_text(json.dumps({"node_name": healthy[0]["Node"], "service": service}))
+    with consul(responses | {"health/state/any": (200, healthy)}) as address:
+        arguments = (*server.option, str(tmp_path), "--from", address, "--dry-run", "--out", str(tmp_path / "out"))
+        report = report_of(environment, *arguments)
+        assert coordctl("import", "consul", *arguments, "--strict", environment=environment).returncode == 1
+    assert [row["service"] for row in report["leaves_dns"] if "[replica]" in row["reason"]] == ["web"]
+    assert "the TTL check service:w1 loses its result" in str(report["warnings"])
+
+
+@pytest.mark.processes
+def test_dry_run_predicts_the_limits_of_keys(server: SmallCluster, environment: dict[str, str]) -> None:
+    old = OldState(keys=[Key("a", bytes(512 << 10), 0), Key("b", bytes((512 << 10) + 1), 0)])
+    old.keys += [Key("c" * 2048, b"", 0), Key("é" * 1025, b"", 0)]
+    resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
+    for dry_run in (True, False):
+        assert [change.state for change in transfer(old, resolved, "", dry_run=dry_run)] == ["new", "refused"] * 2
+
+
+@pytest.mark.processes
+def test_objects_of_a_setup_are_no_obstacle(server: SmallCluster, environment: dict[str, str]) -> None:
+    server.seed(first_token("root", "secret-of-root", "Initial Management Token"))
+    options = {"servers": [server.option[1]], "token": "secret-of-root"}
+    resolved, old = resolve(options, environment, Path("/none"), Path("/none")), from_file(SNAPSHOT)
+    old.policies.append({"ID": "p", "Name": "backup", "Description": "", "Rules": 'key_prefix "" { policy = "read" }'})
+    old.tokens.append({"AccessorID": "reader", "SecretID": "s1", "Description": "", "Policies": [{"ID": "p"}]})
+    with closing(Link(resolved)) as link:
+        create_backup_token(link, "first")
+        for dry_run in (True, False):
+            extra: list[Loss] = []
+            states = {change.name: change.state for change in transfer(old, resolved, "", dry_run=dry_run, extra=extra)}
+            assert (states["backup"], states["reader"]) == ("new", "new")
+            assert not [loss for loss in extra if loss.name.startswith("root ")]
+        create_backup_token(link, "second")
+        assert {find_token(link, secret).policies for secret in ("first", "second")} == {("coordd-backup",)}
+
+
+def test_server_file_with_a_shared_secret_names_no_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_cli.consul.transfer.default_agent_socket", lambda _: tmp_path / "none")
+    (tmp_path / "server.toml").write_text('join = ["alpha=10.0.0.1"]')
+    with pytest.raises(ConfigError, match="--server"):
+        target(resolve({}, {}, Path("/none"), Path("/none")), tmp_path)

@@ -1,0 +1,233 @@
+"""Reads and changes this host's Consul for a migration: its process, its unit, its saved records and its API."""
+
+import json
+import pwd
+import re
+import socket
+import uuid
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+
+from coordd import limits
+from coordd.errors import ConfigError, NoLeaderError
+from coordd.limits.reader import read_file
+from coordd.processes.file_access import exists, is_directory, is_file
+from coordd.resolver.host_address import is_assigned
+from coordd.settings.formats import is_ip, split_host_port
+from coordd_cli.commands.host.validate import run_as
+from coordd_cli.connect import tls_of
+from coordd_cli.consul.addresses import find_address, interfaces
+from coordd_cli.consul.config_files import ConsulConfig, read_certificates, read_directories
+from coordd_cli.consul.conversion import Converted, Host, convert
+from coordd_cli.consul.flags import read_flags
+from coordd_cli.consul.output_files import CONSUL_UNIT, drop_in_lines, drop_in_path
+from coordd_cli.consul.source_state import ConsulApi, connected
+from coordd_cli.setup import host, plan
+from coordd_cli.setup.migration import Process
+from coordd_cli.setup.plan import File
+from coordd_cli.setup.run import FOR_DAEMONS_S, Run
+
+_MIN_VERSION = (1, 8)
+_PROBE_S = 3.0
+_BY_HAND = "see `Migrate by hand` in reference/consul-migration.md"
+_TOKEN_SETTINGS = ("acl", "acl_token", "acl_agent_token")
+
+
+class Consul(NamedTuple):
+    """This host's Consul agent, and what its settings become."""
+
+    process: Process
+    config: ConsulConfig
+    converted: Converted
+
+    @property
+    def data_dir(self) -> Path:
+        return Path(self.process.directory, str(self.config.settings.get("data_dir")))
+
+    @property
+    def node(self) -> str:
+        return str(self.converted.agent["node"])
+
+    @property
+    def url(self) -> str:
+        """Return the address of Consul's API. Raises: ConfigError."""
+        http = self.converted.agent["http"]
+        if http["address"]:
+            return f"http://{plan.local_address(http, 'address', '')}"
+        if http.get("tls", {}).get("address"):
+            return f"https://{plan.local_address(http['tls'], 'address', '')}"
+        raise ConfigError("Consul's HTTP API has no TCP port on this host: set `ports.http`, and restart Consul")
+
+    def connect(self, run: Run, token: str, *, stale: bool = False) -> AbstractContextManager[ConsulApi]:
+        """HTTPS uses the variables of the `consul` command, such as CONSUL_CACERT."""
+        return connected(self.url, token, tls_of(run.call.settings), stale=stale)
+
+
+def find_process() -> Process | None:
+    """Return how the running Consul was started, or None if the host has no Consul. Raises: ConfigError."""
+    running = [
+        process
+        for process in psutil.process_iter(["cmdline"])
+        if (words := process.info["cmdline"] or [])[1:2] == ["agent"] and Path(words[0]).name.startswith("consul")
+    ]
+    units = {process: unit for process in running if (unit := _unit_of(process.pid))}
+    if len(units) > 1:
+        raise ConfigError(f"several units run Consul here, {' and '.join(units.values())}: {_BY_HAND}")
+    for process, unit in units.items():
+        _require_version(process)
+        return Process(unit, tuple(process.info["cmdline"][2:]), process.cwd())
+    if running:
+        raise ConfigError(f"Consul (pid {running[0].pid}) is not the main process of a systemd unit: {_BY_HAND}")
+    if host.has_systemd() and host.is_installed(CONSUL_UNIT) and not is_blocked(CONSUL_UNIT):
+        raise ConfigError(f"{CONSUL_UNIT} is installed, but does not run: start it, or remove that unit")
+    return None
+
+
+def _unit_of(pid: int) -> str:
+    """Return the unit whose main process this is, or ""."""
+    with suppress(OSError):
+        groups = read_file(Path(f"/proc/{pid}/cgroup"), limits.CREDENTIAL_FILE).decode(errors="replace")
+        for unit in re.findall(r"/([^/\n]+\.service)$", groups, re.MULTILINE) if host.has_systemd() else ():
+            if host.unit_property(unit, "MainPID") == [str(pid)]:
+                return str(unit)
+    return ""
+
+
+def _require_version(process: psutil.Process) -> None:
+    """The program runs as its own user, who may be able to replace it."""
+    try:
+        printed = run_as([process.exe(), "version"], pwd.getpwuid(process.uids().real)).stdout.partition("\n")[0]
+    except (OSError, KeyError, psutil.Error) as error:
+        raise ConfigError(f"Consul's version can't be read: {error}") from error
+    version = re.match(r"Consul v?(\d{1,9})\.(\d{1,9})", printed)
+    if version is None or (int(version[1]), int(version[2])) < _MIN_VERSION or "+ent" in printed:
+        raise ConfigError(
+            f"a migration needs Consul 1.8 or later, and not Enterprise, but found {printed!r:.80}: {_BY_HAND}"
+        )
+
+
+def read_consul(process: Process, *, has_acl: bool = True) -> Consul:
+    """Read and convert Consul's settings. Without ACLs, its leftover tokens are dropped, since coordd would refuse
+    them. Raises: ConfigError."""
+    flags, known = read_flags(process.arguments, Path(process.directory)), list(interfaces())
+    config = read_directories(flags.paths, "utf-8", flags.overrides)
+    settings = {name: value for name, value in config.settings.items() if has_acl or name not in _TOKEN_SETTINGS}
+    settings["node_name"] = settings.get("node_name") or socket.gethostname()
+    facts = Host(
+        socket.gethostname(),
+        lambda text: find_address(text, known),
+        read_directory=read_certificates,
+        has_address=lambda address: not is_ip(address) or is_assigned(address),
+    )
+    try:
+        return Consul(process, config, convert(settings, facts))
+    except ValueError as error:
+        raise ConfigError(f"Consul's settings can't be converted: {error}") from error
+
+
+def read_records(consul: Consul) -> dict[str, dict[str, str]]:
+    """Return Consul's saved records, for `coordd-agent --import-consul-records`. Raises: ConfigError."""
+    if not is_directory(consul.data_dir):
+        raise ConfigError(f"Consul's data directory {consul.data_dir} does not exist")
+    records: dict[str, dict[str, str]] = {}
+    for kind, name in (("services", "services"), ("checks", "checks"), ("reports", "checks/state")):
+        directory, records[kind] = consul.data_dir / name, {}
+        for file in sorted(directory.iterdir()) if exists(directory) else ():
+            if is_file(file) and not file.is_symlink() and not file.name.endswith("tmp"):
+                with suppress(FileNotFoundError):  # Consul may still run
+                    records[kind][str(file)] = read_file(file, limits.AGENT_STATE_FILE).decode(errors="replace")
+    return records
+
+
+# --- the API ------------------------------------------------------------------------------------------------------------
+
+
+def enforces_acl(run: Run, consul: Consul) -> bool:
+    """Ask the servers, because a client's own settings may differ from theirs."""
+    with consul.connect(run, str(uuid.uuid4())) as api:
+        return "ACL not found" in _answer(api, "GET", "operator/raft/configuration")
+
+
+def may_write_node(api: ConsulApi, node: str) -> bool:
+    """Try a write whose condition can't hold."""
+    write = [{"Node": {"Verb": "cas", "Node": {"Node": node, "Address": "127.0.0.1", "ModifyIndex": 2**62}}}]
+    return _is_allowed(_answer(api, "PUT", "txn", write))
+
+
+def may_read_any_service(api: ConsulApi) -> bool:
+    return _is_allowed(_answer(api, "GET", f"config/service-defaults/{uuid.uuid4()}"))
+
+
+def _is_allowed(answer: str) -> bool:
+    return "Permission denied" not in answer and "ACL not found" not in answer
+
+
+def _answer(api: ConsulApi, method: str, path: str, body: Any = None) -> str:
+    """Return the text of a response from Consul's servers. Raises: NoLeaderError if they did not decide."""
+    status, content = api.send(method, path, None if body is None else json.dumps(body).encode())
+    text = content.decode(errors="replace")
+    if status >= 500 and _is_allowed(text):
+        raise NoLeaderError(f"Consul answered {status} {text.strip():.200}: it needs a leader for this step")
+    return text
+
+
+def refuses_connections(address: str) -> bool:
+    """Return whether no program listens at an address. A host that does not answer proves nothing."""
+    try:
+        socket.create_connection(split_host_port(address), _PROBE_S).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
+# --- the unit -----------------------------------------------------------------------------------------------------------
+
+
+def dependent_units(unit: str) -> Mapping[str, list[str]]:
+    """Return the units that depend on this one, by the name of their setting."""
+    reverse = {"Wants": "WantedBy", "Requires": "RequiredBy", "BindsTo": "BoundBy", "Requisite": "RequisiteOf"}
+    return {
+        setting: [name for name in sorted(host.unit_property(unit, listed)) if not name.endswith(".target")]
+        for setting, listed in reverse.items()
+    }
+
+
+def is_running(unit: str) -> bool:
+    return host.unit_property(unit, "MainPID") not in ([], ["0"])
+
+
+def is_blocked(unit: str) -> bool:
+    return exists(drop_in_path(unit))
+
+
+def add_drop_in(run: Run, file: File) -> None:
+    host.make_directory(file.path.parent, 0o755)
+    run.update(file)
+    host.systemctl("daemon-reload")  # even if an interrupted run has written the file
+
+
+def remove_drop_in(run: Run, path: Path) -> None:
+    if host.delete(path):
+        run.changed(f"deleted {path}")
+    host.systemctl("daemon-reload")
+
+
+def kill(run: Run, unit: str) -> None:
+    """Keep Consul from starting again, and kill it. A graceful stop would deregister its services, and stop the units
+    that require it."""
+
+    def require_exit() -> None:
+        if is_running(unit):
+            raise NoLeaderError(f"{unit} has not exited yet")
+
+    add_drop_in(run, File(drop_in_path(unit), "".join(f"{line}\n" for line in drop_in_lines(unit))))
+    if is_running(unit):
+        host.systemctl("kill", "--kill-who=main", "--signal=KILL", "--", unit)
+        run.wait(FOR_DAEMONS_S, require_exit)
+        run.changed(f"killed {unit}, which can't start again")
+    if host.has_failed(unit):
+        host.systemctl("reset-failed", "--", unit)

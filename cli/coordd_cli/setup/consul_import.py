@@ -1,0 +1,225 @@
+"""`coordctl setup import`: copy Consul's state, wait until Consul has lost its quorum, and compare both sides.
+
+`migration.py` has the rules.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from coordd.access.token_file import secret_of
+from coordd.errors import ConfigError, ConflictError, DeniedError, NoLeaderError
+from coordd.messages.acl import AclConfigure
+from coordd.messages.command import Done
+from coordd_cli import progress
+from coordd_cli.connect import Link
+from coordd_cli.consul import exact_copy
+from coordd_cli.consul.dropped_fields import dropped_fields
+from coordd_cli.consul.exact_copy import NODES, Source
+from coordd_cli.consul.losses import nomad_warnings, not_imported
+from coordd_cli.consul.source_permissions import OldPermissions
+from coordd_cli.consul.source_state import ConsulApi, Document, OldState
+from coordd_cli.consul.state_changes import Change
+from coordd_cli.consul.transfer import transfer
+from coordd_cli.render import shortened
+from coordd_cli.settings import Resolved
+from coordd_cli.setup import cluster, consul_host, host, migration, plan, prepare
+from coordd_cli.setup.consul_host import Consul
+from coordd_cli.setup.migration import ACCESSOR, Record
+from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, Run
+
+_MAX_NAMED = 50
+_GO_BACK = "run `coordctl setup switch --back` on Consul's other servers"
+
+
+class _Import(NamedTuple):
+    run: Run
+    record: Record
+    consul: Consul
+    consul_token: str
+    link: Link
+    target: Resolved
+    """The settings of `link`."""
+
+    @property
+    def token(self) -> str:
+        return self.target.read_token()
+
+
+def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> None:
+    facts, record = host.read_facts(plan.SERVER), migration.read_record()
+    if record is None or not record.is_first or facts.root_token not in facts.files:
+        raise ConfigError("run this command on the host that has run `coordctl setup cluster` with --from-consul")
+    migration.require_not_abandoned(record)
+    token = secret_of(facts.files[facts.root_token], str(facts.root_token))
+    ticket = cluster.via_loopback(plan.stored_ticket(facts), facts)
+    with cluster.connect(ticket, token, FOR_DAEMONS_S) as link:
+        stage = migration.read_stage(link)
+        if stage == "final":
+            run.say("The migration is final, so nothing is imported again.")
+        elif stage == "copied" and consul_host.is_blocked(record.process.unit):  # only after a comparison
+            if not run.dry_run:
+                _finalize(run, link, record)
+        else:
+            consul = consul_host.read_consul(prepare.current_process(record))
+            job = _Import(run, record, consul, consul_token, link, cluster.settings_for(ticket, token, FOR_DAEMONS_S))
+            _import(job, is_copied=stage == "copied", drops_auth_methods=drops_auth_methods)
+    run.result["finished"] = stage == "final" or not run.dry_run
+
+
+def _import(job: _Import, *, is_copied: bool, drops_auth_methods: bool) -> None:
+    run = job.run
+    with job.consul.connect(run, job.consul_token, stale=True) as api:
+        about, servers = api.get("agent/self"), api.get("operator/raft/configuration")["Servers"]
+        others = [server for server in servers if server["ID"] != about["Config"]["NodeID"]]
+        names, index = [server["Node"] for server in servers], int(about["Stats"]["raft"]["last_log_index"])
+    if stopped := [server["Node"] for server in others if not cluster.answers(server["Address"])]:
+        if not is_copied:
+            raise ConflictError(
+                f"Consul's server does not answer on {', '.join(stopped)}: start it there, or {_GO_BACK}"
+            )
+        if run.dry_run:
+            run.say("The state is copied, and the switch has begun. This command would wait for it, and compare.")
+            return
+    else:
+        with job.consul.connect(run, job.consul_token) as api:
+            prepare.require_one_cluster(servers, api.get("catalog/datacenters"), job.record)
+            source = _read(job, api, names, has_leader=True)
+            _check(job, source.state, _has_peers(api), drops_auth_methods)
+        if run.dry_run:
+            run.say("Dry run: nothing would be refused, and nothing was changed.")
+            return
+        _copy(job, source.state, index)
+    if others:
+        run.say(f"Next: `coordctl setup switch` on {', '.join(server['Node'] for server in others)}.")
+        run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(job, others))
+    record = replace(job.record, agents=tuple(_compare(job, names, refreshes_catalog=bool(others))))
+    run.update(record.file)
+    if others:
+        _require_no_quorum(job, others)  # a server may have gone back meanwhile
+    else:
+        consul_host.kill(run, job.consul.process.unit)
+    _finalize(run, job.link, record)
+
+
+def _read(job: _Import, api: ConsulApi, servers: Sequence[str], *, has_leader: bool) -> Source:
+    with progress.phase("reading Consul's state"):
+        source = exact_copy.read_source(api, servers, has_leader=has_leader)
+    if source.state.has_acl and not OldPermissions(source.state).sees_all(job.consul_token):
+        raise DeniedError(
+            "Consul hides data that this token can't read: export a management token as CONSUL_HTTP_TOKEN"
+        )
+    return source
+
+
+def _has_peers(api: ConsulApi) -> bool:
+    """Consul answers with an error if it is too old for peering, or has that disabled."""
+    status, content = api.send("GET", "peerings")
+    return status == 200 and content.strip() not in (b"[]", b"null")
+
+
+def _check(job: _Import, old: OldState, has_peers: bool, drops_auth_methods: bool) -> None:
+    """Raise ConflictError with all that can't be copied. In a dry run, the lock holders may still be running."""
+    run, planned = job.run, list(exact_copy.planned_copy(old))
+    problems = [*_refused(planned), *(f"{name} belongs to the service mesh" for name in exact_copy.mesh_services(old))]
+    if has_peers:
+        problems.append("Consul has peers, and coordd has no peering")
+    if old.left.get("auth methods") and not drops_auth_methods:
+        problems.append(
+            "Consul has auth methods: accept their loss with --drop-auth-methods, and create them again later"
+        )
+    if old.has_acl != job.record.origin.has_acl:
+        problems.append(f"Consul's ACLs were enabled or disabled after the preparation: {migration.START_AGAIN}")
+    if not run.dry_run:
+        problems += _held_keys(old)
+    elif held := list(_held_keys(old)):
+        run.warn(_listed("the import will refuse until these holders have stopped:", held))
+    for warning in _warnings(old):
+        run.warn(warning)
+    if problems:
+        raise ConflictError(_listed("Consul's state can't be copied, so nothing was changed:", problems))
+    run.result["objects"] = counts = Counter("nodes" if change.kind == NODES else change.kind for change in planned)
+    run.say(f"Consul has these objects: {', '.join(f'{kind} {count:,}' for kind, count in counts.items())}.")
+
+
+def _refused(outcomes: Iterable[Change]) -> list[str]:
+    return [f"{_label(change)}: {change.reason}" for change in outcomes if change.state == "refused"]
+
+
+def _label(change: Change) -> str:
+    return f"{change.name} ({'nodes' if change.kind == NODES else change.kind})"
+
+
+def _held_keys(old: OldState) -> Iterator[str]:
+    for key, session in sorted(old.held_keys.items()):
+        node = old.sessions.get(session, {}).get("Node", "an unknown node")
+        name = key.encode(errors="surrogateescape").decode(errors="replace")
+        yield f"a session on {node} holds {name}: stop its program, and wait until the session has ended"
+
+
+def _warnings(old: OldState) -> Iterator[str]:
+    for loss in not_imported(old):
+        if loss.kind in ("autopilot", "access control"):
+            yield f"{loss.name} is not copied: {loss.reason}"
+    for row in dropped_fields(old):
+        yield f"the field {row.field} is not copied for {shortened(' '.join(row.names))}"
+    yield from nomad_warnings(old)
+
+
+def _listed(heading: str, lines: Sequence[str]) -> str:
+    more = [f"and {len(lines) - _MAX_NAMED:,} more"] if len(lines) > _MAX_NAMED else []
+    return "\n  ".join([heading, *lines[:_MAX_NAMED], *more])
+
+
+def _copy(job: _Import, old: OldState, consul_index: int) -> None:
+    link, origin = job.link, job.record.origin
+    migration.set_stage(link, "prepared", origin)
+    # Under "allow", only the anonymous token's policies keep anybody out, so the default comes last.
+    if link.write(AclConfigure("deny"), Done).index <= consul_index:
+        raise ConflictError(
+            f"the cluster's indexes are below Consul's: set this host's clock, and {migration.START_AGAIN}"
+        )
+    with progress.phase("deleting what Consul lacks"):
+        exact_copy.write_all(link, exact_copy.read_removals(link, old, job.token, ACCESSOR))
+        refused = _refused(transfer(old, job.target, job.consul_token, dry_run=False))
+    if refused:
+        raise ConflictError(_listed("coordd has refused these objects, and Consul keeps serving:", refused))
+    if not old.has_acl:
+        link.write(AclConfigure("allow"), Done)
+    migration.set_stage(link, "copied", origin)
+    job.run.changed("copied Consul's state")
+
+
+def _require_no_quorum(job: _Import, others: Sequence[Document]) -> None:
+    if running := [server["Node"] for server in others if not consul_host.refuses_connections(server["Address"])]:
+        raise NoLeaderError(f"`coordctl setup switch` has yet to stop Consul on {', '.join(running)}")
+    with job.consul.connect(job.run, job.consul_token) as api:
+        if api.get("status/leader"):
+            raise NoLeaderError("Consul still reports a leader")
+
+
+def _compare(job: _Import, servers: Sequence[str], *, refreshes_catalog: bool) -> list[str]:
+    """Return the nodes with a live agent. The catalog may differ, because checks keep running.
+    Raises: ConflictError if anything else does."""
+    with job.consul.connect(job.run, job.consul_token, stale=True) as api:
+        source = _read(job, api, servers, has_leader=False)
+    with progress.phase("comparing"):
+        changes = exact_copy.read_differences(job.link, source.state, job.token, ACCESSOR)
+        problems = [f"{_label(change)}: {change.reason or change.state}" for change in changes if change.kind != NODES]
+        if problems := [*problems, *_held_keys(source.state)]:
+            migration.set_stage(job.link, "prepared", job.record.origin)
+            remedy = f"{_GO_BACK}, stop the program" if refreshes_catalog else "stop the program"
+            raise ConflictError(
+                _listed(f"Consul has changed since the copy: {remedy}, and repeat this command:", problems)
+            )
+        if refreshes_catalog:
+            exact_copy.write_all(job.link, changes)
+    return source.agents
+
+
+def _finalize(run: Run, link: Link, record: Record) -> None:
+    migration.set_stage(link, "final", record.origin)
+    run.changed("Both sides agree, and the migration is final.")
+    run.say("Next: `coordctl setup switch` on each of Consul's clients, and then on this host.")

@@ -1,0 +1,357 @@
+"""Prepares this host's agent for a migration, while Consul keeps serving. `migration.py` has the rules.
+
+Every refusal comes before the first write. The converted files follow Consul's until the switch, but a file that an
+operator has edited is never replaced.
+"""
+
+import hashlib
+import json
+import pwd
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from coordd.errors import ConfigError, ConflictError, CoorddError
+from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from coordd.processes.children import program
+from coordd.processes.file_access import exists
+from coordd.settings.config import read_text
+from coordd.settings.formats import split_host_port
+from coordd_cli import progress
+from coordd_cli.commands.host.validate import run_as, validate_file
+from coordd_cli.consul.config_files import Definitions
+from coordd_cli.consul.conversion import MISSING
+from coordd_cli.consul.output_files import new_files
+from coordd_cli.consul.risks import risks, script_warnings
+from coordd_cli.setup import cluster, consul_host, host, migration, plan
+from coordd_cli.setup.consul_host import Consul
+from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, START_AGAIN, Process, Record, Stage
+from coordd_cli.setup.plan import AGENT, ETC, SERVER, SERVICES, USER, File, Plan
+from coordd_cli.setup.run import Run
+from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket
+
+_FIRST_FREE_PORT = 1024
+_REPLACED_SETTINGS = ("server", "bootstrap", "bootstrap_expect", "retry_join", "start_join", "node_name", "watches")
+"""Consul's settings whose job the setup itself does."""
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """The output of `coordd-agent --import-consul-records`."""
+
+    services: list[str]
+    checks: list[str]
+    errors: list[str]
+
+
+class FileChanges(NamedTuple):
+    written: list[File]
+    deleted: list[Path]
+    digests: dict[str, tuple[str, ...]]
+    warnings: list[str]
+
+
+class Preparation(NamedTuple):
+    record: Record
+    consul: Consul
+    changes: FileChanges
+    warnings: list[str]
+    dependents: list[str]
+
+
+# --- the commands' parts ------------------------------------------------------------------------------------------------
+
+
+def check_first_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> tuple[Origin, Preparation | None]:
+    """Return what the cluster takes from Consul, and this host's preparation unless that is complete."""
+    if (record := _own_record(ticket.key)) and exists(AGENT.config):
+        return record.origin, None
+    consul = consul_host.read_consul(process := _running_consul())
+    dns = consul.converted.agent["dns"]
+    has_acl = consul_host.enforces_acl(run, consul)
+    origin = Origin(dns["domain"], dns.get("datacenter", "dc1"), has_acl, migration.state_token(ticket))
+    record = _new_record(_for_agent(replace(ticket, origin=origin)), process, record, drops_watches)
+    return origin, _check_server(run, replace(record, is_first=True))
+
+
+def check_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> Preparation | None:
+    """Return this host's preparation, unless that is complete."""
+    if (record := _own_record(ticket.key)) and exists(AGENT.config):
+        return None
+    return _check_server(run, _new_record(_for_agent(ticket), _running_consul(), record, drops_watches))
+
+
+def _check_server(run: Run, record: Record) -> Preparation:
+    if not record.is_server:
+        raise ConfigError("Consul is a client on this host: coordd's first servers must be on the hosts of Consul's")
+    preparation = check(run, record, asks_consul=True)
+    with preparation.consul.connect(run, "") as api:
+        require_one_cluster(api.get("status/peers"), api.get("catalog/datacenters"), record)
+    return preparation
+
+
+def require_one_cluster(peers: Sequence[object], datacenters: Sequence[str], record: Record) -> None:
+    if len(peers) != len(record.ticket.join):
+        raise ConflictError(
+            f"Consul has {len(peers)} servers, but the new cluster has {len(record.ticket.join)}: it needs one on the"
+            " host of each of Consul's"
+        )
+    if len(datacenters) > 1:
+        raise ConflictError(
+            f"Consul has the datacenters {', '.join(datacenters)}: see `Migrate by hand` in reference/consul-migration.md"
+        )
+
+
+def set_up_agent(run: Run, ticket: AgentTicket | None, *, drops_watches: bool) -> bool:
+    """Prepare the agent if the host has Consul. Return False if the ordinary setup applies instead."""
+    record = _own_record(ticket.key if ticket else "")
+    if record and record.progress == "switched":
+        return False
+    if record:
+        given = replace(ticket, token="", expires=0) if ticket and ticket.origin else record.ticket
+        record = _new_record(given, current_process(record), record, drops_watches)
+    elif ticket is None or ticket.origin is None:
+        raise ConfigError(f"{AGENT_DROP_IN} is left from a migration, and blocks the agent: {START_AGAIN}")
+    elif process := consul_host.find_process():
+        record = _new_record(replace(ticket, token="", expires=0), process, None, drops_watches)
+    elif read_stage(run, ticket) == "final":
+        return False
+    else:
+        raise ConflictError(
+            "this host has no Consul, so its agent would start too early: wait for `coordctl setup import`"
+        )
+    if record.is_server and not exists(SERVER.config):
+        raise ConfigError("Consul is a server on this host: run `coordctl setup server` here")
+    write(run, check(run, record, asks_consul=read_stage(run, record.ticket) == "prepared"))
+    run.result["finished"] = not run.dry_run
+    if not run.dry_run:
+        run.say("This host is prepared, and Consul keeps serving. `coordctl setup switch` will start the agent.")
+    return True
+
+
+def read_stage(run: Run, ticket: AgentTicket) -> Stage:
+    """Raises: CoorddError."""
+    assert ticket.origin is not None
+    if not ticket.origin.state_token:
+        return "final"
+    with cluster.connect(ticket, ticket.origin.state_token, run.call.settings.timeout_s) as link:
+        return migration.own_stage(link)
+
+
+def current_process(record: Record) -> Process:
+    return (consul_host.is_running(record.process.unit) and consul_host.find_process()) or record.process
+
+
+def _own_record(key: str) -> Record | None:
+    """Return this host's record. Raises: CoorddError if it can't continue, or is for another cluster's key."""
+    if record := migration.read_record():
+        migration.require_not_abandoned(record)
+        if key not in ("", record.ticket.key) and record.progress == "prepared":
+            raise ConfigError(f"{RECORD} belongs to a cluster with another secret: {START_AGAIN}")
+    return record
+
+
+def _running_consul() -> Process:
+    if (process := consul_host.find_process()) is None:
+        raise ConfigError("Consul does not run on this host, and a migration needs it on each of the first servers")
+    return process
+
+
+def _for_agent(ticket: ServerTicket) -> AgentTicket:
+    return AgentTicket(ticket.cluster, ticket.join, ticket.key, origin=ticket.origin)
+
+
+def _new_record(ticket: AgentTicket, process: Process, earlier: Record | None, drops_watches: bool) -> Record:
+    is_server = consul_host.read_consul(process).converted.server is not None
+    if earlier:
+        drops_watches |= earlier.drops_watches
+        return replace(earlier, ticket=ticket, process=process, is_server=is_server, drops_watches=drops_watches)
+    facts = host.read_facts(AGENT)
+    if leftovers := [*facts.files, *([AGENT.data_dir] if facts.has_data else [])]:
+        raise ConfigError(f"this host has an agent already: stop it, and move away {', '.join(map(str, leftovers))}")
+    return Record(ticket, process, is_server, drops_watches=drops_watches)
+
+
+# --- checking -----------------------------------------------------------------------------------------------------------
+
+
+def check(run: Run, record: Record, *, asks_consul: bool) -> Preparation:
+    """Convert and validate Consul's files, and change nothing. `asks_consul` also checks the agent's token and
+    registrations, which needs Consul's leader. Raises: ConflictError with all that the switch can't carry over."""
+    host.check(AGENT, Plan([]))
+    with progress.phase("checking Consul's files"):
+        consul = consul_host.read_consul(record.process, has_acl=record.origin.has_acl)
+        wanted = _wanted_files(record, consul)
+        paths = {*(file.path for file in wanted), *map(Path, record.digests)}
+        changes = plan_files(wanted, {path: read_text(path, "text") for path in paths if exists(path)}, record.digests)
+        records = consul_host.read_records(consul)
+        definitions = [*consul.config.definitions, *_saved_checks(records["checks"])]
+        units = consul_host.dependent_units(record.process.unit)
+        problems = [*_refusals(record, consul, units)]
+        problems += [f"{risk.service}: {risk.reason}" for risk in risks(consul.converted.agent, definitions, None, {})]
+        errors, warnings, summary = _validated(changes, records)
+    problems += errors
+    if asks_consul and summary:
+        problems += _asked(run, record, consul, summary, warnings)
+    if problems:
+        raise ConflictError("\n  ".join(["the switch can't carry these over, so nothing was changed:", *problems]))
+    warnings += [*changes.warnings, *consul.config.left_out, *consul.converted.warnings]
+    warnings += [*script_warnings(definitions), *_dropped_settings(consul)]
+    return Preparation(record, consul, changes, warnings, sorted({*units["Wants"], *units["Requires"]}))
+
+
+def _wanted_files(record: Record, consul: Consul) -> list[File]:
+    """agent.toml comes last, so that it marks a complete preparation."""
+    converted = consul.converted._replace(server=None)
+    others = (new for new in new_files(ETC, converted, consul.config.definitions) if new.path != AGENT.config)
+    settings = {name: value for name, value in converted.agent.items() if name != "servers"}
+    return [*(File(*new, USER, USER) for new in others), plan.agent_file(record.ticket, settings)]
+
+
+def plan_files(
+    wanted: Sequence[File], present: Mapping[Path, str], digests: Mapping[str, tuple[str, ...]]
+) -> FileChanges:
+    """Return how the files that no operator has edited follow Consul's. `digests` is that of `Record`."""
+    changes = FileChanges([], [], {}, [])
+    for file in wanted:
+        known, new = digests.get(str(file.path), ()), _digest(file.text)
+        is_edited = file.path in present and _digest(present[file.path]) not in (*known, new)
+        changes.digests[str(file.path)] = known if is_edited else (new,)
+        if is_edited and new not in known:
+            changes.warnings.append(
+                f"{file.path} was edited, so it lacks Consul's changes: edit it again, or delete it"
+            )
+        elif not is_edited and present.get(file.path) != file.text:
+            changes.written.append(file)
+    for path in sorted(present.keys() - {file.path for file in wanted}):
+        if _digest(present[path]) in digests[str(path)]:
+            changes.deleted.append(path)
+        else:
+            changes.warnings.append(f"{path} was edited, so it stays although Consul no longer has its source")
+    return changes
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _saved_checks(records: Mapping[str, str]) -> Iterator[Definitions]:
+    """Yield the checks that were registered over HTTP, for the programs that they run."""
+    for path, text in records.items():
+        try:
+            yield Definitions(Path(path), {"check": msgspec.json.decode(text, type=dict[str, Any])["ChkType"]}, "")
+        except (msgspec.MsgspecError, KeyError, RecursionError):
+            continue  # the agent's reader reports it
+
+
+def _refusals(record: Record, consul: Consul, units: Mapping[str, list[str]]) -> Iterator[str]:
+    settings, agent = consul.config.settings, consul.converted.agent
+    for setting in ("BindsTo", "Requisite"):
+        for unit in units[setting]:
+            yield f"{unit} has {setting}={record.process.unit}, so it could not run afterwards: use Requires= instead"
+    if settings.get("watches") and not record.drops_watches:
+        yield "Consul's files define watches: run each as a unit with `consul watch`, or accept the loss with --drop-watches"
+    if "unix:" in json.dumps([settings.get("addresses"), settings.get("client_addr")], default=str):
+        yield "Consul's API listens on a Unix socket, which coordd lacks: move its clients to a TCP address first"
+    if (datacenter := agent["dns"].get("datacenter", "dc1")) != record.origin.datacenter:
+        yield f"this host is in the datacenter {datacenter}, but the ticket is for {record.origin.datacenter}"
+    listeners = (agent["dns"], agent["http"], agent["http"].get("tls", {}))
+    ports = {split_host_port(table["address"])[1] for table in listeners if table.get("address")}
+    capabilities = host.unit_property(AGENT.name, "AmbientCapabilities")
+    if min(ports, default=_FIRST_FREE_PORT) < _FIRST_FREE_PORT and "cap_net_bind_service" not in capabilities:
+        yield f"coordd-agent.service may not listen on port {min(ports)}: give it CAP_NET_BIND_SERVICE, as in dns.md"
+
+
+def _dropped_settings(consul: Consul) -> Iterator[str]:
+    for remark in consul.converted.remarks:
+        if remark.setting.partition("[")[0] in _REPLACED_SETTINGS or remark.note.startswith(("nothing to", "tokens ")):
+            continue
+        if remark.here.startswith("server.toml"):
+            yield f"Consul's `{remark.setting}` is not carried over: its counterpart is {remark.here}"
+        elif remark.part == MISSING:
+            yield f"Consul's `{remark.setting}` is not carried over: {remark.note}"
+
+
+def _validated(changes: FileChanges, records: Mapping[str, Any]) -> tuple[list[str], list[str], Summary | None]:
+    """Return the agent's errors and warnings for the files as they would be, and its summary if it could start."""
+    with tempfile.TemporaryDirectory(dir="/run") as name:  # the user may have no access to root's TMPDIR
+        (staged := Path(name)).chmod(0o755)
+        host.make_directory(staged / SERVICES.name, 0o755)
+        skipped = {SERVICES, *changes.deleted, *(file.path for file in changes.written)}
+        for path in {
+            path for directory in (ETC, SERVICES) if exists(directory) for path in directory.iterdir()
+        } - skipped:
+            (staged / path.relative_to(ETC)).symlink_to(path)
+        for file in changes.written:
+            host.write(file._replace(path=staged / file.path.relative_to(ETC)))
+        errors, warnings = validate_file(staged / AGENT.config.name, user=pwd.getpwnam(USER))
+        summary = None if errors else import_records(staged / AGENT.config.name, records, dry_run=True)
+    errors = [f"as the user {USER}: {error.replace(name, str(ETC))}" for error in errors]
+    return errors + (summary.errors if summary else []), [text.replace(name, str(ETC)) for text in warnings], summary
+
+
+def import_records(config: Path, records: Mapping[str, Any], *, dry_run: bool) -> Summary:
+    """Let the agent's program convert Consul's records, as its own user. Raises: CoorddError."""
+    options = ["--import-consul-records", "--config", str(config), *(["--check"] if dry_run else [])]
+    done = run_as([*program(AGENT.name), *options], pwd.getpwnam(USER), json.dumps(records))
+    if done.returncode:
+        raise CoorddError(f"Consul's saved services and checks can't be converted: {done.stderr.strip():.1000}")
+    return msgspec.json.decode(done.stdout, type=Summary)
+
+
+def _asked(run: Run, record: Record, consul: Consul, summary: Summary, warnings: list[str]) -> list[str]:
+    """Return the problems that only the running Consul shows, and append to the warnings."""
+    problems = []
+    with consul.connect(run, consul.converted.secrets.get("agent.token", "")) as api:
+        if record.origin.has_acl and not consul_host.may_write_node(api, consul.node):
+            return [
+                f"the agent's token may not write the node {consul.node}: set `acl.tokens.agent` in Consul's files to a"
+                " token with node:write"
+            ]
+        if record.origin.has_acl and not consul_host.may_read_any_service(api):
+            warnings.append(
+                "the agent's token may not read all services, so the others lose their overridden tags, and an outage"
+                ' of the servers hides them: give it service_prefix "" { policy = "read" }'
+            )
+        for kind, converted in (("service", summary.services), ("check", summary.checks)):
+            for id_ in sorted(api.get(f"agent/{kind}s").keys() - set(converted)):
+                if id_ != NODE_MAINTENANCE and not id_.startswith(SERVICE_MAINTENANCE):
+                    problems.append(
+                        f"Consul has the {kind} {id_}, which coordd would lack: deregister it if it belongs to the"
+                        " service mesh, or else run `consul reload`"
+                    )
+    return problems
+
+
+# --- writing ------------------------------------------------------------------------------------------------------------
+
+
+def write(run: Run, preparation: Preparation) -> Record:
+    """Write the files, or show them in a dry run. Return the host's record."""
+    record, changes = replace(preparation.record, digests=preparation.changes.digests), preparation.changes
+    for warning in dict.fromkeys(preparation.warnings):
+        run.warn(warning)
+    run.result["dependent_units"] = preparation.dependents
+    if preparation.dependents:
+        run.say(f"After the switch, these units get coordd's agent for Consul: {', '.join(preparation.dependents)}.")
+    if run.dry_run:
+        run._show([file for file in (record.file, AGENT_HOLD) if not exists(file.path)] + changes.written)
+        return record
+    host.make_directory(ETC, 0o755)
+    host.make_directory(SERVICES, 0o750, group=USER)
+    if changes.written or changes.deleted:  # after an interruption, both contents count as unedited
+        before = preparation.record.digests
+        both = {path: (*before.get(path, ()), *record.digests.get(path, ())) for path in before | record.digests}
+        host.write(replace(record, digests=both).file)
+    consul_host.add_drop_in(run, AGENT_HOLD)
+    for path in changes.deleted:
+        host.delete(path)
+        run.changed(f"deleted {path}, since Consul no longer has its source")
+    for file in changes.written:
+        host.write(file)
+        run.wrote(file)
+    run.update(record.file)
+    return record
