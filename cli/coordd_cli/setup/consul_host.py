@@ -1,6 +1,7 @@
 """Reads and changes this host's Consul for a migration: its process, its unit, its saved records and its API."""
 
 import json
+import os
 import pwd
 import re
 import socket
@@ -137,7 +138,7 @@ def read_records(consul: Consul) -> dict[str, dict[str, str]]:
     for kind, name in (("services", "services"), ("checks", "checks"), ("reports", "checks/state")):
         directory, records[kind] = consul.data_dir / name, {}
         for file in sorted(directory.iterdir()) if exists(directory) else ():
-            if is_file(file) and not file.is_symlink() and not file.name.endswith("tmp"):
+            if is_file(file) and not os.path.islink(file) and not file.name.endswith("tmp"):
                 with suppress(FileNotFoundError):  # Consul may still run
                     records[kind][str(file)] = read_file(file, limits.AGENT_STATE_FILE).decode(errors="replace")
     return records
