@@ -56,10 +56,10 @@ def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> No
     token = secret_of(facts.files[facts.root_token], str(facts.root_token))
     ticket = cluster.via_loopback(plan.stored_ticket(facts), facts)
     with cluster.connect(ticket, token, FOR_DAEMONS_S) as link:
-        stage = migration.read_stage(link)
+        stage, unit = migration.read_stage(link), record.process.unit
         if stage == "final":
             run.say("The migration is final, so nothing is imported again.")
-        elif stage == "copied" and consul_host.is_blocked(record.process.unit):  # only after a comparison
+        elif stage == "copied" and consul_host.is_blocked(unit) and not consul_host.is_running(unit):  # it was compared
             if not run.dry_run:
                 _finalize(run, link, record)
         else:
