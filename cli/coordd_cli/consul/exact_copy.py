@@ -8,7 +8,7 @@ before then. A node that has failed in Consul keeps that check.
 """
 
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
@@ -23,12 +23,12 @@ from coordd.messages.query import ListNodes, Nodes
 from coordd.messages.validation import check_fault, host_fault, hosts_of, service_fault
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli import progress
-from coordd_cli.backups.policy import backup_policy, is_backup_token
+from coordd_cli.backups.policy import is_backup_token
 from coordd_cli.connect import Link
 from coordd_cli.consul.settings import node_name
 from coordd_cli.consul.source_state import ConsulApi, Document, OldState, read_node, read_state
 from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
-from coordd_cli.consul.transfer import predicted, read_present
+from coordd_cli.consul.transfer import predicted, read_present, setups_policy
 
 NODES = "external nodes"
 """The kind of all copied nodes in `KINDS`."""
@@ -58,7 +58,7 @@ def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool
         nodes += _in_parts(node)
         agents += [node["Node"]] if is_alive else []
     tokens = [token for token in old.tokens if not token.get("AuthMethod") and not _has_expired(token)]
-    return Source(replace(old, nodes=nodes, tokens=tokens), agents)
+    return Source(replace(old, nodes=nodes, tokens=tokens), sorted({*agents, *map(node_name, servers)}))
 
 
 def _without_servers(node: Document) -> list[Document]:
@@ -109,7 +109,7 @@ def removals(old: OldState, present: Present, nodes: Collection[str], kept_token
     def removal(kind: str, name: str, command: Command) -> Change:
         return Change(kind, name, DELETED, command, exists=True)
 
-    own_policy = backup_policy(present.policies.values(), present.tokens.values())
+    own_policy = setups_policy(old, present)
     for id_ in sorted(present.queries.keys() - {query["ID"] for query in old.queries}):
         yield removal("prepared queries", present.queries[id_].name or id_, DeletePreparedQuery(id_))
     kept = {ANONYMOUS, present.own_token, kept_token, *(token["AccessorID"] for token in old.tokens)}
@@ -148,6 +148,13 @@ def read_differences(link: Link, old: OldState, secret: str, kept_token: str) ->
 
 def _node_names(link: Link) -> list[str]:
     return [node.node for node in link.read(ListNodes(), Nodes).nodes]
+
+
+def catalog_update(differences: Iterable[Change], servers: Collection[str]) -> list[Change]:
+    """Return the changes of the catalog. Consul's autopilot removes a killed server's node, whose agent needs its
+    overridden tags and results."""
+    removed = [Deregister(node_name(name)) for name in servers]
+    return [change for change in differences if change.kind == NODES and change.command not in removed]
 
 
 def write_all(link: Link, planned: Collection[Change]) -> None:

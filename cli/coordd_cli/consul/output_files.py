@@ -96,7 +96,8 @@ class Step(NamedTuple):
 
 
 def drop_in_path(unit: str) -> Path:
-    return Path("/etc/systemd/system", f"{unit}.d", "coordd.conf")
+    """The name sorts last, so that its `Restart=` overrides that of other drop-ins."""
+    return Path("/etc/systemd/system", f"{unit}.d", "zz-coordd.conf")
 
 
 def drop_in_lines(unit: str) -> list[str]:

@@ -37,6 +37,7 @@ from coordd.messages.query import (
     ListTokens,
     NodeCatalog,
     Nodes,
+    PolicyInfo,
     ResolveToken,
     TokenRules,
     Tokens,
@@ -156,9 +157,16 @@ def _transfer(
         link.close()
 
 
+def setups_policy(old: OldState, present: Present) -> PolicyInfo | None:
+    imported = {policy["ID"] for policy in old.policies}
+    return backup_policy(
+        (each for each in present.policies.values() if each.id not in imported), present.tokens.values()
+    )
+
+
 def _without_backup_conflict(link: Link, old: OldState, present: Present, dry_run: bool) -> Present:
     """Rename the backup policy of `coordctl setup` if Consul has a policy of that name."""
-    own = backup_policy(present.policies.values(), present.tokens.values())
+    own = setups_policy(old, present)
     if own is None or own.name != POLICY or all(policy["Name"] != POLICY for policy in old.policies):
         return present
     if not dry_run:

@@ -27,7 +27,7 @@ from coordd_cli.consul.conversion import Converted, Host, convert
 from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.output_files import CONSUL_UNIT, drop_in_lines, drop_in_path
 from coordd_cli.consul.source_state import ConsulApi, connected
-from coordd_cli.setup import host, plan
+from coordd_cli.setup import cluster, host, plan
 from coordd_cli.setup.migration import Process
 from coordd_cli.setup.plan import File
 from coordd_cli.setup.run import FOR_DAEMONS_S, Run
@@ -68,8 +68,9 @@ class Consul(NamedTuple):
         return connected(self.url, token, tls_of(run.call.settings), stale=stale)
 
 
-def find_process() -> Process | None:
-    """Return how the running Consul was started, or None if the host has no Consul. Raises: ConfigError."""
+def find_process(*, is_final: bool = False) -> Process | None:
+    """Return how the running Consul was started, or None if the host has no Consul. Once the migration is final, a
+    disabled unit does not count, since the package of the `consul` command has one. Raises: ConfigError."""
     running = [
         process
         for process in psutil.process_iter(["cmdline"])
@@ -84,7 +85,9 @@ def find_process() -> Process | None:
     if running:
         raise ConfigError(f"Consul (pid {running[0].pid}) is not the main process of a systemd unit: {_BY_HAND}")
     if host.has_systemd() and host.is_installed(CONSUL_UNIT) and not is_blocked(CONSUL_UNIT):
-        raise ConfigError(f"{CONSUL_UNIT} is installed, but does not run: start it, or remove that unit")
+        if is_final and host.unit_property(CONSUL_UNIT, "UnitFileState") != ["enabled"]:
+            return None
+        raise ConfigError(f"{CONSUL_UNIT} is installed, but does not run: start it, or disable it after the import")
     return None
 
 
@@ -226,9 +229,26 @@ def kill(run: Run, unit: str) -> None:
             raise NoLeaderError(f"{unit} has not exited yet")
 
     add_drop_in(run, File(drop_in_path(unit), "".join(f"{line}\n" for line in drop_in_lines(unit))))
+    if host.unit_property(unit, "Restart") != ["no"]:
+        raise ConfigError(f"another drop-in of {unit} sets Restart=, so Consul could return: remove that line")
     if is_running(unit):
         host.systemctl("kill", "--kill-who=main", "--signal=KILL", "--", unit)
         run.wait(FOR_DAEMONS_S, require_exit)
         run.changed(f"killed {unit}, which can't start again")
     if host.has_failed(unit):
         host.systemctl("reset-failed", "--", unit)
+
+
+def start(run: Run, consul: Consul) -> None:
+    """Undo `kill`, and wait for Consul's API. A server opens its Raft port before that."""
+    unit = consul.process.unit
+
+    def require_api() -> None:
+        if not cluster.answers(consul.url.partition("://")[2]):
+            raise NoLeaderError(f"{unit} does not answer at {consul.url} yet")
+
+    remove_drop_in(run, drop_in_path(unit))
+    if not is_running(unit):
+        host.systemctl("start", "--no-block", "--", unit)  # a unit of the type `notify` waits for the other servers
+        run.changed(f"started {unit}")
+    run.wait(FOR_DAEMONS_S, require_api)

@@ -4,13 +4,13 @@
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from coordd.access.token_file import secret_of
-from coordd.errors import ConfigError, ConflictError, DeniedError, NoLeaderError
+from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.acl import AclConfigure
 from coordd.messages.command import Done
 from coordd_cli import progress
@@ -20,7 +20,7 @@ from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.exact_copy import NODES, Source
 from coordd_cli.consul.losses import nomad_warnings, not_imported
 from coordd_cli.consul.source_permissions import OldPermissions
-from coordd_cli.consul.source_state import ConsulApi, Document, OldState
+from coordd_cli.consul.source_state import ConsulApi, OldState
 from coordd_cli.consul.state_changes import Change
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.render import shortened
@@ -56,12 +56,9 @@ def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> No
     token = secret_of(facts.files[facts.root_token], str(facts.root_token))
     ticket = cluster.via_loopback(plan.stored_ticket(facts), facts)
     with cluster.connect(ticket, token, FOR_DAEMONS_S) as link:
-        stage, unit = migration.read_stage(link), record.process.unit
+        stage = migration.read_stage(link)
         if stage == "final":
             run.say("The migration is final, so nothing is imported again.")
-        elif stage == "copied" and consul_host.is_blocked(unit) and not consul_host.is_running(unit):  # it was compared
-            if not run.dry_run:
-                _finalize(run, link, record)
         else:
             consul = consul_host.read_consul(prepare.current_process(record))
             job = _Import(run, record, consul, consul_token, link, cluster.settings_for(ticket, token, FOR_DAEMONS_S))
@@ -70,41 +67,61 @@ def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> No
 
 
 def _import(job: _Import, *, is_copied: bool, drops_auth_methods: bool) -> None:
+    run, unit = job.run, job.consul.process.unit
+    is_switching = is_copied and not _all_answer(job.record.other_servers)
+    is_interrupted = consul_host.is_blocked(unit) or (is_copied and not consul_host.is_running(unit))
+    if run.dry_run and (is_switching or is_interrupted):
+        run.say("The state is copied, and the switch has begun. This command would continue it.")
+        return
+    if is_interrupted and not job.record.other_servers:  # a single server may have taken writes since the comparison
+        consul_host.start(run, job.consul)
+    if not is_switching:
+        if (record := _check_and_copy(job, drops_auth_methods)) is None:
+            return
+        job = job._replace(record=record)
+    if others := job.record.other_servers:
+        run.say(f"Next: `coordctl setup switch` on {', '.join(others)}.")
+        _await_no_quorum(job)
+    run.update(replace(job.record, agents=tuple(_compare(job))).file)
+    if others:
+        _require_no_quorum(job)  # a server may have gone back meanwhile
+    else:
+        consul_host.kill(run, unit)
+    migration.set_stage(job.link, "final", job.record.origin)
+    run.changed("Both sides agree, and the migration is final.")
+    run.say("Next: `coordctl setup switch` on each of Consul's clients, and then on this host.")
+
+
+def _all_answer(servers: Mapping[str, str]) -> bool:
+    return all(map(cluster.answers, servers.values()))
+
+
+def _check_and_copy(job: _Import, drops_auth_methods: bool) -> Record | None:
+    """Return the record with Consul's other servers, or None in a dry run."""
     run = job.run
-    with job.consul.connect(run, job.consul_token, stale=True) as api:
+    with job.consul.connect(run, job.consul_token) as api:
+
+        def require_leader() -> None:
+            if not api.get("status/leader"):
+                raise NoLeaderError(f"Consul has no leader: if its other servers were switched, {_GO_BACK}")
+
+        run.wait(FOR_DAEMONS_S, require_leader)
         about, servers = api.get("agent/self"), api.get("operator/raft/configuration")["Servers"]
-        others = [server for server in servers if server["ID"] != about["Config"]["NodeID"]]
-        names, index = [server["Node"] for server in servers], int(about["Stats"]["raft"]["last_log_index"])
-    if stopped := [server["Node"] for server in others if not cluster.answers(server["Address"])]:
-        if not is_copied:
-            raise ConflictError(
-                f"Consul's server does not answer on {', '.join(stopped)}: start it there, or {_GO_BACK}"
-            )
-        if run.dry_run:
-            run.say("The state is copied, and the switch has begun. This command would wait for it, and compare.")
-            return
-    else:
-        with job.consul.connect(run, job.consul_token) as api:
-            prepare.require_one_cluster(servers, api.get("catalog/datacenters"), job.record)
-            source = _read(job, api, names, has_leader=True)
-            _check(job, source.state, _has_peers(api), drops_auth_methods)
-        if run.dry_run:
-            run.say("Dry run: nothing would be refused, and nothing was changed.")
-            return
-        _copy(job, source.state, index)
-    if others:
-        run.say(f"Next: `coordctl setup switch` on {', '.join(server['Node'] for server in others)}.")
-        run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(job, others))
-    record = replace(job.record, agents=tuple(_compare(job, names, refreshes_catalog=bool(others))))
-    run.update(record.file)
-    if others:
-        _require_no_quorum(job, others)  # a server may have gone back meanwhile
-    else:
-        consul_host.kill(run, job.consul.process.unit)
-    _finalize(run, job.link, record)
+        others = {each["Node"]: each["Address"] for each in servers if each["ID"] != about["Config"]["NodeID"]}
+        if stopped := [name for name, address in others.items() if not cluster.answers(address)]:
+            raise ConflictError(f"Consul does not answer on {', '.join(stopped)}: start it there, or {_GO_BACK}")
+        prepare.require_one_cluster(servers, api.get("catalog/datacenters"), job.record)
+        source, index = _read(job, api, others, has_leader=True), int(about["Stats"]["raft"]["last_log_index"])
+        _check(job, source.state, _has_peers(api), drops_auth_methods)
+    if run.dry_run:
+        run.say("Dry run: nothing would be refused, and nothing was changed.")
+        return None
+    run.update((record := replace(job.record, other_servers=others)).file)
+    _copy(job, source.state, index)
+    return record
 
 
-def _read(job: _Import, api: ConsulApi, servers: Sequence[str], *, has_leader: bool) -> Source:
+def _read(job: _Import, api: ConsulApi, servers: Collection[str], *, has_leader: bool) -> Source:
     with progress.phase("reading Consul's state"):
         source = exact_copy.read_source(api, servers, has_leader=has_leader)
     if source.state.has_acl and not OldPermissions(source.state).sees_all(job.consul_token):
@@ -124,6 +141,11 @@ def _check(job: _Import, old: OldState, has_peers: bool, drops_auth_methods: boo
     """Raise ConflictError with all that can't be copied. In a dry run, the lock holders may still be running."""
     run, planned = job.run, list(exact_copy.planned_copy(old))
     problems = [*_refused(planned), *(f"{name} belongs to the service mesh" for name in exact_copy.mesh_services(old))]
+    problems += [
+        f"the token {token['AccessorID']} has legacy rules, which it would lose: move them to a policy"
+        for token in old.tokens
+        if token.get("Rules")
+    ]
     if has_peers:
         problems.append("Consul has peers, and coordd has no peering")
     if old.left.get("auth methods") and not drops_auth_methods:
@@ -192,34 +214,39 @@ def _copy(job: _Import, old: OldState, consul_index: int) -> None:
     job.run.changed("copied Consul's state")
 
 
-def _require_no_quorum(job: _Import, others: Sequence[Document]) -> None:
-    if running := [server["Node"] for server in others if not consul_host.refuses_connections(server["Address"])]:
+def _await_no_quorum(job: _Import) -> None:
+    try:
+        job.run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(job))
+    except (CoorddError, KeyboardInterrupt):
+        if _all_answer(job.record.other_servers):  # a later `setup switch` must wait for a new copy
+            migration.set_stage(job.link, "prepared", job.record.origin)
+        raise
+
+
+def _require_no_quorum(job: _Import) -> None:
+    others = job.record.other_servers
+    if running := [name for name, address in others.items() if not consul_host.refuses_connections(address)]:
         raise NoLeaderError(f"`coordctl setup switch` has yet to stop Consul on {', '.join(running)}")
     with job.consul.connect(job.run, job.consul_token) as api:
         if api.get("status/leader"):
             raise NoLeaderError("Consul still reports a leader")
 
 
-def _compare(job: _Import, servers: Sequence[str], *, refreshes_catalog: bool) -> list[str]:
+def _compare(job: _Import) -> list[str]:
     """Return the nodes with a live agent. The catalog may differ, because checks keep running.
     Raises: ConflictError if anything else does."""
+    others = job.record.other_servers
     with job.consul.connect(job.run, job.consul_token, stale=True) as api:
-        source = _read(job, api, servers, has_leader=False)
+        source = _read(job, api, others, has_leader=False)
     with progress.phase("comparing"):
         changes = exact_copy.read_differences(job.link, source.state, job.token, ACCESSOR)
         problems = [f"{_label(change)}: {change.reason or change.state}" for change in changes if change.kind != NODES]
         if problems := [*problems, *_held_keys(source.state)]:
             migration.set_stage(job.link, "prepared", job.record.origin)
-            remedy = f"{_GO_BACK}, stop the program" if refreshes_catalog else "stop the program"
+            remedy = f"{_GO_BACK}, stop the program" if others else "stop the program"
             raise ConflictError(
                 _listed(f"Consul has changed since the copy: {remedy}, and repeat this command:", problems)
             )
-        if refreshes_catalog:
-            exact_copy.write_all(job.link, changes)
+        if others:  # a single server still takes writes, and its catalog has only just been copied
+            exact_copy.write_all(job.link, exact_copy.catalog_update(changes, others))
     return source.agents
-
-
-def _finalize(run: Run, link: Link, record: Record) -> None:
-    migration.set_stage(link, "final", record.origin)
-    run.changed("Both sides agree, and the migration is final.")
-    run.say("Next: `coordctl setup switch` on each of Consul's clients, and then on this host.")

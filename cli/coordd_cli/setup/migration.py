@@ -71,6 +71,9 @@ class Record(msgspec.Struct, frozen=True):
     """For each converted file, the digests of the content that a setup has written or is about to write."""
     healthy: tuple[str, ...] = ()
     """The ids of this host's instances that were healthy in Consul."""
+    other_servers: dict[str, str] = {}
+    """On the first server: the Raft addresses of Consul's other servers at the copy, by node. Consul's autopilot
+    removes a server soon after it was killed."""
     agents: tuple[str, ...] = ()
     """On the first server: the nodes whose agents are awaited."""
 

@@ -115,9 +115,9 @@ def set_up_agent(run: Run, ticket: AgentTicket | None, *, drops_watches: bool) -
         record = _new_record(given, current_process(record), record, drops_watches)
     elif ticket is None or ticket.origin is None:
         raise ConfigError(f"{AGENT_DROP_IN} is left from a migration, and blocks the agent: {START_AGAIN}")
-    elif process := consul_host.find_process():
+    elif process := consul_host.find_process(is_final=(is_final := read_stage(run, ticket) == "final")):
         record = _new_record(replace(ticket, token="", expires=0), process, None, drops_watches)
-    elif read_stage(run, ticket) == "final":
+    elif is_final:
         return False
     else:
         raise ConflictError(
@@ -254,7 +254,8 @@ def _refusals(record: Record, consul: Consul, units: Mapping[str, list[str]]) ->
             yield f"{unit} has {setting}={record.process.unit}, so it could not run afterwards: use Requires= instead"
     if settings.get("watches") and not record.drops_watches:
         yield "Consul's files define watches: run each as a unit with `consul watch`, or accept the loss with --drop-watches"
-    if "unix:" in json.dumps([settings.get("addresses"), settings.get("client_addr")], default=str):
+    addresses = settings.get("addresses") or {}
+    if any("unix:" in str(addresses.get(name) or settings.get("client_addr")) for name in ("http", "https")):
         yield "Consul's API listens on a Unix socket, which coordd lacks: move its clients to a TCP address first"
     if (datacenter := agent["dns"].get("datacenter", "dc1")) != record.origin.datacenter:
         yield f"this host is in the datacenter {datacenter}, but the ticket is for {record.origin.datacenter}"
@@ -266,6 +267,9 @@ def _refusals(record: Record, consul: Consul, units: Mapping[str, list[str]]) ->
 
 
 def _dropped_settings(consul: Consul) -> Iterator[str]:
+    dns = consul.converted.agent["dns"]
+    listeners = [dns.get("address", "127.0.0.1"), *dns.get("more_addresses", ())]
+    serves_others = not all(address.startswith(("127.", "[::1]")) for address in listeners)
     for remark in consul.converted.remarks:
         if remark.setting.partition("[")[0] in _REPLACED_SETTINGS or remark.note.startswith(("nothing to", "tokens ")):
             continue
@@ -273,6 +277,10 @@ def _dropped_settings(consul: Consul) -> Iterator[str]:
             yield f"Consul's `{remark.setting}` is not carried over: its counterpart is {remark.here}"
         elif remark.part == MISSING:
             yield f"Consul's `{remark.setting}` is not carried over: {remark.note}"
+        elif (remark.setting == "addresses.http" and remark.note) or (
+            remark.setting.startswith("recursor") and serves_others
+        ):
+            yield f"Consul's `{remark.setting}` differs in {remark.here}: {remark.note}"
 
 
 def _validated(changes: FileChanges, records: Mapping[str, Any]) -> tuple[list[str], list[str], Summary | None]:

@@ -11,8 +11,8 @@ from coordd.messages.command import Done, Register
 from coordd.messages.node_check import FAILED
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.processes.file_access import exists
+from coordd.settings.formats import split_seed
 from coordd_cli import progress
-from coordd_cli.consul.output_files import drop_in_path
 from coordd_cli.setup import backups, cluster, consul_host, host, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
@@ -150,7 +150,7 @@ def _await_agents(run: Run, record: Record) -> None:
 
 def switch_back(run: Run) -> None:
     record = _own_record()
-    unit = record.process.unit
+    unit, consul = record.process.unit, consul_host.read_consul(record.process)
     # If the stage is unknown, a server must assume the worst: the others may have gone back already.
     stage = _stage_if_known(run, record) if record.progress == "prepared" else "final"
     is_final = stage == "final" or (stage is None and record.is_server)
@@ -161,11 +161,9 @@ def switch_back(run: Run) -> None:
         return
     if is_final:
         _abandon(run, record)
-    consul_host.remove_drop_in(run, drop_in_path(unit))
-    if not consul_host.is_running(unit):
-        host.systemctl("start", "--no-block", "--", unit)  # a unit of the type `notify` waits for the other servers
-        run.wait(FOR_DAEMONS_S, lambda: _require_running(unit))
-        run.changed(f"started {unit}")
+    if is_final and record.is_server and consul_host.is_blocked(unit):
+        run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(record))
+    consul_host.start(run, consul)
     if record.is_server and not is_final and _stage_if_known(run, record) == "final":
         consul_host.kill(run, unit)
         raise ConflictError(
@@ -174,9 +172,7 @@ def switch_back(run: Run) -> None:
         )
     run.result |= {"finished": True, "abandoned": is_final}
     if is_final:
-        run.warn(
-            "Consul lacks all writes since the import. Run this command on every host, beginning with the servers."
-        )
+        run.warn("Consul lacks all writes since the import. Run this command on every host, the servers first.")
     else:
         run.say("Consul runs here. To continue the migration, repeat `coordctl setup import`.")
 
@@ -190,7 +186,7 @@ def _stage_if_known(run: Run, record: Record) -> Stage | None:
 
 
 def _abandon(run: Run, record: Record) -> None:
-    """Disable the agent and the server, before Consul can get a quorum with this host."""
+    """Disable the agent, the server and the backups for good."""
     run.update(replace(record, progress="abandoned").file)
     consul_host.add_drop_in(run, AGENT_HOLD)
     for unit in (AGENT.name, *backups.ENABLED_UNITS, SERVER.name):
@@ -200,6 +196,8 @@ def _abandon(run: Run, record: Record) -> None:
             run.changed(f"disabled {unit}")
 
 
-def _require_running(unit: str) -> None:
-    if not consul_host.is_running(unit):
-        raise NoLeaderError(f"{unit} has not started yet")
+def _require_no_quorum(record: Record) -> None:
+    """Few of Consul's servers can make a quorum: the first may still run, and its autopilot may have removed others."""
+    listed = dict(map(split_seed, record.ticket.join))
+    if 2 * len(running := [name for name, address in listed.items() if cluster.answers(address)]) > len(listed):
+        raise NoLeaderError(f"coordd still has a quorum: run `coordctl setup switch --back` on {', '.join(running)}")

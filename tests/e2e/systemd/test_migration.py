@@ -34,6 +34,7 @@ CLUSTER, SERVER, AGENT, DRY_RUN = (line for _, line in console(PAGE, "Prepare"))
 IMPORT, SWITCH, *_ = (line for _, line in console(PAGE, "Switch"))
 BACK = snippet(PAGE, "Going back").strip()
 OTHERS, CLIENTS, DOWN, NEW = SERVERS[1:], ("h1", "h2"), "h3", "h4"
+MIGRATED = (*SERVERS, *CLIENTS, DOWN)
 BACKUP_TOKEN, REVOKED_TOKEN = "0b9c7a52-3f1e-4d68-9a40-5c2e8d7f6a03", "0b9c7a52-3f1e-4d68-9a40-5c2e8d7f6a04"
 SETTINGS = {
     **{name: {"limits": {"kv_max_value_size": 2**20, "txn_max_req_len": 2**20}} for name in SERVERS},
@@ -182,6 +183,10 @@ def site(programs: Path, consul_package: Path, tmp_path_factory: pytest.TempPath
             for id_ in ids:
                 wait_for(lambda id_=id_, name=name: hosts[name].address in resolve(alpha, id_), id_, timeout_s=SYNC_S)
         promote_db(site)
+        (hosts["beta"].root / "etc/systemd/system/consul.service.d").mkdir()
+        (hosts["beta"].root / "etc/systemd/system/consul.service.d/override.conf").write_text(
+            "[Service]\nRestart=always\n"
+        )
         for name, unit, setting in (("h1", "requiring", "Requires"), *((name, "wanting", "Wants") for name in OTHERS)):
             (hosts[name].root / f"etc/systemd/system/{unit}.service").write_text(DEPENDENT.format(setting))
             hosts[name].shell(f"systemctl add-wants multi-user.target {unit}; systemctl start {unit}")
@@ -351,24 +356,58 @@ def test_backup_is_restored_and_a_new_host_enrols(site: Site) -> None:
     wait_for(lambda: resolve(new, "primary.db") == [site.hosts["h2"].address], "a name of Consul's domain")
 
 
-def test_going_back_and_switching_all_hosts_at_once(site: Site) -> None:
-    hosts, migrated = site.hosts, (*SERVERS, *CLIENTS, DOWN)
+def go_back_and_prepare(site: Site) -> None:
+    hosts, migrated = site.hosts, MIGRATED
     hosts["h1"].shell(f"systemctl stop {consul_workload.UNITS}")
+    put(site.alpha, "kv/app/after-the-import")
+    begin(hosts["alpha"], BACK)
+    wait_for_output(hosts["alpha"], "coordd still has a quorum")
+    assert states(hosts["alpha"]) == ["inactive", "inactive"]
+    site.on(migrated[1:], BACK)
+    assert "Consul lacks all writes" in finish(hosts["alpha"])
     for name in migrated:
-        assert "Consul lacks all writes" in hosts[name].shell(BACK)
         assert states(hosts[name]) == ["active", "inactive"]
     wait_for_consul(site)
-    assert get(site.alpha, "kv/app/rebooted").strip() == ""
+    assert get(site.alpha, "kv/app/after-the-import").strip() == ""
     site.on(migrated, snippet("reference/consul-migration.md", "Start again"))
     stop_programs(site)
     prepare(site)
     put(hosts["h2"], "agent/check/pass/service:reports")  # Consul itself loses both at a restart
     promote_db(site)
-    for name in migrated:
+
+
+def test_going_back_and_switching_all_hosts_at_once(site: Site) -> None:
+    hosts = site.hosts
+    go_back_and_prepare(site)
+    for name in MIGRATED:
         begin(hosts[name], SWITCH)
     begin(site.alpha, IMPORT, "importing")
     finish(site.alpha, "importing")
-    for name in migrated:
+    for name in MIGRATED:
         assert "warning: these" not in finish(hosts[name])
         assert states(hosts[name]) == ["inactive", "active"]
     test_agents_state_stays(site)
+
+
+def test_pause_between_the_servers_loses_nothing(site: Site) -> None:
+    """Consul's autopilot removes the killed server meanwhile, and the import is interrupted twice."""
+    hosts, alpha = site.hosts, site.alpha
+    go_back_and_prepare(site)
+    put(hosts["beta"], "agent/service/register", {"Name": "queue", "EnableTagOverride": True})
+    wait_for(lambda: resolve(alpha, "queue"), "beta's service", timeout_s=SYNC_S)
+    primary = {"Service": "queue", "Tags": ["primary"], "EnableTagOverride": True}
+    put(alpha, "catalog/register", {"Node": "beta", "SkipNodeUpdate": True, "Service": primary})
+    begin(alpha, f"env --default-signal=INT {IMPORT}")
+    wait_for_output(alpha, "has yet to stop Consul on")
+    alpha.shell("kill -INT $job; wait $job || true")
+    begin(hosts["beta"], SWITCH)
+    wait_for_output(hosts["beta"], "has yet to copy")
+    begin(alpha, IMPORT)
+    wait_for(lambda: get(alpha, "catalog/service/queue").strip() == "[]", "beta's removal", timeout_s=SYNC_S)
+    alpha.shell("kill -KILL $job; wait $job || true")
+    for name in ("gamma", *CLIENTS, DOWN):
+        begin(hosts[name], SWITCH)
+    alpha.shell(f"{IMPORT} && {SWITCH} || false")
+    for name in MIGRATED[1:]:
+        finish(hosts[name])
+    assert resolve(alpha, "primary.queue") == [hosts["beta"].address]
