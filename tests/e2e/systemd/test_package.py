@@ -87,7 +87,7 @@ def test_package_has_extras_examples_and_completion(site: Hosts) -> None:
     h1.shell(f"{BUILDS}/*/bin/python -c 'import google.protobuf, jwt'")
     h1.shell("(cd /usr/share/coordd && ls agent.toml server.toml services.d grafana.json prometheus-rules.yml)")
     h1.shell("source /usr/share/bash-completion/completions/coordctl; complete -p coordctl")
-    h1.shell("perl -c /etc/needrestart/conf.d/zz-coordd.conf")
+    h1.shell("perl -c /etc/needrestart/conf.d/coordd.conf")
     h1.shell("systemd-analyze verify --man=no /usr/lib/systemd/system/coordd*")
 
 

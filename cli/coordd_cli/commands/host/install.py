@@ -23,8 +23,8 @@ _PLACES = {
     "coordd-backup.timer": "etc/systemd/system/coordd-backup.timer",
     "coordd-backup-copy.service": "etc/systemd/system/coordd-backup-copy.service",
     "coordd-backup-copy.timer": "etc/systemd/system/coordd-backup-copy.timer",
-    "coordd.sysusers": "etc/sysusers.d/zz-coordd.conf",
-    "coordd.tmpfiles": "etc/tmpfiles.d/zz-coordd.conf",
+    "coordd.sysusers": "etc/sysusers.d/coordd.conf",
+    "coordd.tmpfiles": "etc/tmpfiles.d/coordd.conf",
 }
 _DIRECTORY = "etc/coordd"
 _IN_PACKAGE = Path(__file__).parents[2] / "systemd"

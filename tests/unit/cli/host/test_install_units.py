@@ -33,8 +33,8 @@ def test_units_start_the_programs_of_this_installation(root: Path) -> None:
         text = (root / "etc/systemd/system" / unit).read_text()
         (started,) = re.findall(r"^ExecStart=(\S+)", text, re.MULTILINE)
         assert Path(started) == Path(sys.executable).parent / name
-    assert "coordd" in (root / "etc/sysusers.d/zz-coordd.conf").read_text()
-    assert "/etc/coordd" in (root / "etc/tmpfiles.d/zz-coordd.conf").read_text()
+    assert "coordd" in (root / "etc/sysusers.d/coordd.conf").read_text()
+    assert "/etc/coordd" in (root / "etc/tmpfiles.d/coordd.conf").read_text()
 
 
 def install(root: Path) -> str:
