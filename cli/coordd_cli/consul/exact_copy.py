@@ -41,7 +41,7 @@ class Source(NamedTuple):
     state: OldState
     """Consul's state, with the agents' nodes among `nodes`."""
     agents: list[str]
-    """The names of the nodes with a live agent."""
+    """The names of the nodes with an agent, including failed ones."""
 
 
 def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool) -> Source:
@@ -56,7 +56,7 @@ def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool
         checks = [check for check in node["Checks"] if check["CheckID"] != NODE_CHECK or not is_alive]
         node |= {"Node": node_name(node["Node"]), "ID": "", "Services": _without_servers(node), "Checks": checks}
         nodes += _in_parts(node)
-        agents += [node["Node"]] if is_alive else []
+        agents.append(node["Node"])
     tokens = [token for token in old.tokens if not token.get("AuthMethod") and not _has_expired(token)]
     return Source(replace(old, nodes=nodes, tokens=tokens), sorted({*agents, *map(node_name, servers)}))
 

@@ -233,7 +233,7 @@ def _require_no_quorum(job: _Import) -> None:
 
 
 def _compare(job: _Import) -> list[str]:
-    """Return the nodes with a live agent. The catalog may differ, because checks keep running.
+    """Return the nodes with an agent. The catalog may differ, because checks keep running.
     Raises: ConflictError if anything else does."""
     others = job.record.other_servers
     with job.consul.connect(job.run, job.consul_token, stale=True) as api:
