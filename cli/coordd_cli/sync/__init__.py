@@ -4,7 +4,7 @@
                                                               ├─► plan.py ─► diff.py ─► stdout
     cluster.py ─► current keys ───────────────────────────────┘      └─────► cluster.py ─► transactions
 
-Only `source.py` and `cluster.py` do I/O. The contract:
+Of these, only `source.py` and `cluster.py` do I/O. The contract:
 
 1. The whole source is read and validated before the first write. Anything that can't become a key
    is an error, because `--prune` would delete a key that was silently left out. Hidden files are
@@ -15,4 +15,7 @@ Only `source.py` and `cluster.py` do I/O. The contract:
 4. A plan is one transaction, unless the user allows several. Then deletions come last.
 5. Keys of a session, lease, election or semaphore are never changed or deleted.
 6. A key that the token may not read is never taken for a missing key.
+
+`kv copy` and `kv move` share the diff and the transactions. `transfer.py` plans them, and
+`transfer_reads.py` reads their keys from the cluster.
 """

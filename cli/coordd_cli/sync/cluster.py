@@ -27,6 +27,11 @@ def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool
 
     Raises: DeniedError if the token may not read a desired key or, with `prune`, the whole prefix.
     """
+    return read_prefix(link, prefix, desired, prune=prune)[0]
+
+
+def read_prefix(link: Link, prefix: str, desired: Iterable[str], *, prune: bool) -> tuple[tuple[KvPair, ...], bool]:
+    """Return the result of `read_current`, and whether the prefix may have keys that the token can't read."""
     result = link.client.read(KvList(prefix))
     pairs = expect(result.value, KvPairs).pairs
     if result.filtered:
@@ -35,7 +40,7 @@ def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool
         # A list omits a forbidden key, but a read of that key fails.
         for key in sorted(set(desired) - {pair.key for pair in pairs}):
             link.client.read(KvGet(key))
-    return pairs
+    return pairs, result.filtered
 
 
 def apply(

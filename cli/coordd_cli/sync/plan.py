@@ -1,12 +1,12 @@
 """Compute the changes that make the current keys match the desired values. No I/O."""
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from coordd import limits
 from coordd.errors import ConfigError, ConflictError
 from coordd.messages.codec import MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
-from coordd.messages.command import KvDelete, KvPut, Step
+from coordd.messages.command import Expect, KvDelete, KvPut, Step
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.query import KvPair
 from coordd_cli.key_writes import records_holders
@@ -27,6 +27,8 @@ class Change(NamedTuple):
     new: bytes | None
     flags: int | None = None
     """The flags to write. None keeps those of `old`."""
+    requires: KvPair | None = None
+    """Another key that must be unchanged, such as the source of a copy."""
 
     @property
     def is_large(self) -> bool:
@@ -39,14 +41,15 @@ class Change(NamedTuple):
 
     def step(self) -> Step:
         index, flags = (0, 0) if self.old is None else (self.old.modify_index, self.old.flags)
+        expect = None if self.requires is None else Expect("key", self.requires.key, index=self.requires.modify_index)
         if self.new is None:
-            return Step(change=KvDelete(self.key, cas=index))
-        return Step(change=KvPut(self.key, self.new, flags if self.flags is None else self.flags, cas=index))
+            return Step(expect, KvDelete(self.key, cas=index))
+        return Step(expect, KvPut(self.key, self.new, flags if self.flags is None else self.flags, cas=index))
 
 
 class Plan(NamedTuple):
     changes: list[Change]
-    """Writes in key order, then deletions in key order."""
+    """Writes in key order, then deletions in key order. In a move, each deletion follows its write."""
     unchanged: int
     kept: list[str]
     """Keys that are not in the source, and are not deleted."""
@@ -74,33 +77,51 @@ def make_plan(
         for key, value in sorted(desired.items())
         if key not in pairs or pairs[key].value != value
     ]
-    if held := [change.key for change in writes if change.old is not None and _is_held(change.old)]:
+    if held := [change.key for change in writes if change.old is not None and is_held(change.old)]:
         raise ConflictError(f"can't change keys that belong to a session, lease or lock: {shortened(', '.join(held))}")
     extra = sorted(pairs.keys() - desired.keys())
     deletions = [
-        Change(key, pairs[key], None) for key in extra if prune and key not in keep and not _is_held(pairs[key])
+        Change(key, pairs[key], None) for key in extra if prune and key not in keep and not is_held(pairs[key])
     ]
-    kept = [key for key in extra if not prune or key in keep or _is_held(pairs[key])]
+    kept = [key for key in extra if not prune or key in keep or is_held(pairs[key])]
     return Plan(writes + deletions, len(desired) - len(writes), kept)
 
 
-def _is_held(pair: KvPair) -> bool:
+def is_held(pair: KvPair) -> bool:
     return bool(pair.session) or records_holders(pair.flags)
 
 
 def split_into_transactions(changes: Iterable[Change]) -> list[list[Change]]:
-    """Split the changes, in order, into as few transactions as the limits allow."""
+    """Split the changes, in order, into as few transactions as the limits allow. A write stays with the
+    deletion of its source."""
     batches: list[list[Change]] = []
     free = 0
-    for change in changes:
-        size = len(change.key.encode()) + len(change.new or b"") + _STEP_BYTES
-        size = MAX_TRANSACTION_BYTES if change.is_large else size
-        if size > free or len(batches[-1]) == MAX_STEPS:
+    for unit in _inseparable(changes):
+        size = sum(map(_size, unit))
+        if size > free or len(batches[-1]) + len(unit) > MAX_STEPS:
             batches.append([])
             free = MAX_TRANSACTION_BYTES
-        batches[-1].append(change)
+        batches[-1].extend(unit)
         free -= size
     return batches
+
+
+def _inseparable(changes: Iterable[Change]) -> Iterator[list[Change]]:
+    unit: list[Change] = []
+    for change in changes:
+        if unit and (unit[-1].requires is None or unit[-1].requires.key != change.key):
+            yield unit
+            unit = []
+        unit.append(change)
+    if unit:
+        yield unit
+
+
+def _size(change: Change) -> int:
+    if change.is_large:
+        return MAX_TRANSACTION_BYTES
+    condition = 0 if change.requires is None else len(change.requires.key.encode()) + _STEP_BYTES
+    return len(change.key.encode()) + len(change.new or b"") + _STEP_BYTES + condition
 
 
 def atomicity_obstacle(transactions: Sequence[Sequence[Change]]) -> str:

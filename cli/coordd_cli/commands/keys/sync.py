@@ -8,7 +8,7 @@ import typer
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.keys import mirror, versions  # noqa: F401  they add their commands to `app`
+from coordd_cli.commands.keys import mirror, transfer, versions  # noqa: F401  they add their commands to `app`
 from coordd_cli.commands.keys.kv import app
 from coordd_cli.exits import ExitCode
 from coordd_cli.parsing import completion

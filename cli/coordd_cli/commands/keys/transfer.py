@@ -1,0 +1,163 @@
+"""`coordctl kv copy` and `kv move`: the options and output. `coordd_cli.sync.transfer` has the rules."""
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
+from coordd_cli.call import Call, UsageError, command
+from coordd_cli.commands.keys.kv import app
+from coordd_cli.exits import ExitCode
+from coordd_cli.parsing import completion
+from coordd_cli.render import shortened
+
+if TYPE_CHECKING:
+    from coordd_cli.sync.plan import Change, Plan
+    from coordd_cli.sync.transfer import Transfer
+
+Source = Annotated[str, typer.Argument(help="A key, or a prefix that ends with /.", autocompletion=completion.keys)]
+Destination = Annotated[
+    str, typer.Argument(help="The new key, or the new prefix if SOURCE is one.", autocompletion=completion.keys)
+]
+Apply = Annotated[bool, typer.Option("--apply", help="Write the changes, in one transaction.")]
+Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace keys that have another value or other flags.")]
+NonAtomic = Annotated[
+    bool, typer.Option("--non-atomic", help="Use several transactions if the changes don't fit in one.")
+]
+
+
+@app.command("copy")
+@command
+def copy(
+    call: Call,
+    source: Source,
+    dest: Destination,
+    apply: Apply = False,
+    overwrite: Overwrite = False,
+    prune: Annotated[bool, typer.Option("--prune", help="Also delete keys under DEST that SOURCE lacks.")] = False,
+    non_atomic: NonAtomic = False,
+) -> None:
+    """Copy a key, or the keys under a prefix, with values and flags.
+
+    Without --apply, only print the difference; the exit code is 8 if there is one. Keys of a session, lease or lock
+    are skipped.
+    """
+    from coordd_cli.sync.transfer import Transfer
+
+    _run(call, Transfer(source, dest, False, overwrite, prune), apply=apply, non_atomic=non_atomic)
+
+
+@app.command("move")
+@command
+def move(
+    call: Call,
+    source: Source,
+    dest: Destination,
+    apply: Apply = False,
+    overwrite: Overwrite = False,
+    non_atomic: NonAtomic = False,
+) -> None:
+    """Rename a key, or the keys under a prefix.
+
+    Without --apply, only print the difference, and exit with 8. To resume an interrupted --non-atomic, repeat it.
+    """
+    from coordd_cli.sync.transfer import Transfer
+
+    _run(call, Transfer(source, dest, True, overwrite), apply=apply, non_atomic=non_atomic)
+
+
+def _run(call: Call, requested: "Transfer", *, apply: bool, non_atomic: bool) -> None:
+    from coordd_cli.sync import transfer_reads as reads
+    from coordd_cli.sync.plan import atomicity_obstacle, split_into_transactions
+    from coordd_cli.sync.transfer import is_reversible, plan_transfer, select_sources
+
+    transfer = _resolve(call, requested)
+    link, datacenter = call.link, call.settings.datacenter
+    sources, skipped = select_sources(transfer, reads.read_source(link, transfer))
+    current, is_filtered = reads.read_destination(link, transfer, sources)
+    plan = plan_transfer(transfer, sources, skipped, current)
+    transactions = split_into_transactions(plan.changes)
+    too_large = "" if non_atomic else atomicity_obstacle(transactions)
+    if apply and too_large:
+        raise InvalidError(f"nothing was changed: {too_large}")
+    has_versions = reads.will_have_versions(link, transfer, plan.changes)
+    can_reverse = is_reversible(transfer, destination_is_empty=not current and not is_filtered)
+    undo = ""
+    if apply and plan.changes:
+        index = _apply(call, transactions)
+        undo = reads.undo_by_versions(link, datacenter, index, plan.changes) if has_versions else ""
+        undo = undo or (reads.undo_by_move(link, datacenter, transfer, sources) if can_reverse else "")
+    _show(call, transfer, plan, {"skipped": skipped, "transactions": len(transactions), "undo": undo or None}, apply)
+    _note_left_out(call, transfer, plan, skipped)
+    call.render.note(too_large)
+    if not plan.changes:
+        return
+    if not apply:
+        if not has_versions and not can_reverse:
+            exports = "; ".join(reads.export_commands(datacenter, transfer))
+            call.render.note(f"there will be no exact undo; to keep the present keys, save the output of: {exports}")
+        raise typer.Exit(ExitCode.DIFFERENT)
+    call.render.note(f"to undo this: {undo}" if undo else "there is no exact undo for this")
+    if transfer.is_move and (remaining := reads.remaining_sources(link, transfer)):
+        call.render.note(f"warning: keys that were written during the move stay: {shortened(', '.join(remaining))}")
+
+
+def _resolve(call: Call, requested: "Transfer") -> "Transfer":
+    """Validate the names, and return them as the keyspace spells them. Raises: UsageError."""
+    from coordd_cli.sync.transfer_reads import resolve
+
+    # An empty argument is usually an unset shell variable.
+    if not requested.source.strip("/") or not requested.destination.strip("/"):
+        raise UsageError("SOURCE and DEST must not be empty, or only slashes")
+    if requested.is_prefix != requested.destination.endswith("/"):
+        raise UsageError("SOURCE and DEST must be two keys, or two prefixes that both end with /")
+    if requested.prune and not requested.is_prefix:
+        raise UsageError("--prune requires two prefixes that end with /")
+    transfer = resolve(call.link, requested)
+    if transfer.overlaps:
+        raise UsageError(
+            f"{transfer.source!r} and {transfer.destination!r} overlap; neither may equal or contain the other"
+        )
+    if transfer.source != requested.source:
+        call.render.note(f"the source is {transfer.source}, without the first slash")
+    if transfer.destination != requested.destination:
+        call.render.note(f"the destination is {transfer.destination}, without the first slash")
+    return transfer
+
+
+def _apply(call: Call, transactions: "list[list[Change]]") -> int:
+    """Commit the transactions, and return the last index. Raises: the first error, with how to continue."""
+    from coordd_cli.sync import cluster
+
+    indexes: list[int] = []
+    try:
+        cluster.apply(call.link, transactions, indexes.append)
+    except CoorddError as error:
+        if not isinstance(error, ConflictError | DeniedError | InvalidError):
+            raise reworded(error, f"{error}; a transaction may still take effect; repeat the command") from error
+        if indexes:
+            raise reworded(error, f"{error}; to resume, repeat the command") from error
+        raise
+    return indexes[-1]
+
+
+def _note_left_out(call: Call, transfer: "Transfer", plan: "Plan", skipped: list[str]) -> None:
+    if skipped:
+        call.render.note(f"keys of a session, lease or lock are skipped: {shortened(', '.join(skipped))}")
+    if plan.kept and not transfer.is_move:
+        reason = "they or their sources belong to a session, lease or lock" if transfer.prune else "no --prune"
+        call.render.note(f"other keys under DEST are kept ({reason}): {shortened(', '.join(plan.kept))}")
+
+
+def _show(call: Call, transfer: "Transfer", plan: "Plan", details: dict[str, object], applied: bool) -> None:
+    from coordd_cli.sync.diff import change_document, change_lines, summary
+
+    if call.render.json:
+        names = {"source": transfer.source, "destination": transfer.destination}
+        changes = [{**change_document(change), "flags": change.flags} for change in plan.changes]
+        counts = {"unchanged": plan.unchanged, "kept": plan.kept}
+        call.render.record({**names, "applied": applied, "changes": changes, **counts, **details})
+        return
+    for change in plan.changes:
+        print(*change_lines(change), sep="\n")
+    print(summary(plan, applied=applied))

@@ -1,0 +1,116 @@
+"""Read what a copy or a move needs before its transactions, and what its undo needs afterwards.
+
+No read is stale, whatever the settings say. A read for advice never fails the command.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from os.path import commonprefix
+
+from coordd.client.request_types import expect
+from coordd.errors import CoorddError, DeniedError, NotFoundError
+from coordd.messages.key_versions import KeyVersions, ListVersions
+from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
+from coordd.processes.advice import command_line
+from coordd_cli import leading_slash
+from coordd_cli.connect import Link
+from coordd_cli.sync import cluster
+from coordd_cli.sync.plan import Change
+from coordd_cli.sync.transfer import Transfer, fits_one_undo, inverse, reverse_is_atomic
+from coordd_cli.versions import cluster as versions
+from coordd_cli.versions import undo
+
+
+def resolve(link: Link, transfer: Transfer) -> Transfer:
+    """Keep or drop leading slashes: the source's as in `kv list`, and the destination's as in `kv sync`."""
+    source = transfer.source
+    if source.startswith("/") and not _read_names(link, source, separator="/"):
+        source = source[1:]
+    return transfer._replace(source=source, destination=leading_slash.prefix_to_sync(link, transfer.destination))
+
+
+def read_source(link: Link, transfer: Transfer) -> tuple[KvPair, ...]:
+    """Return at least one key. Raises: NotFoundError; DeniedError if the token may not read all keys."""
+    source = transfer.source
+    if not transfer.is_prefix:
+        if not (pairs := link.read(KvGet(source), KvPairs, "default").pairs):
+            raise NotFoundError(f"there is no key {source!r}; for a prefix, end both names with /")
+        return pairs
+    result = link.client.read(KvList(source))
+    if result.filtered:
+        raise DeniedError(f"permission to read all keys under {source!r} is required")
+    if not (pairs := expect(result.value, KvPairs).pairs):
+        raise NotFoundError(f"there are no keys under {source!r}")
+    return pairs
+
+
+def read_destination(link: Link, transfer: Transfer, desired: Collection[str]) -> tuple[tuple[KvPair, ...], bool]:
+    """Return the destination's readable keys, and whether it may have others. Raises: DeniedError."""
+    if transfer.is_prefix:
+        return cluster.read_prefix(link, transfer.destination, desired, prune=transfer.prune)
+    return link.read(KvGet(transfer.destination), KvPairs, "default").pairs, False
+
+
+def remaining_sources(link: Link, transfer: Transfer) -> list[str]:
+    """Return the keys that the source has after a move, or none if the read fails."""
+    with suppress(CoorddError):
+        return _keys_of(link, transfer, transfer.source)
+    return []
+
+
+def will_have_versions(link: Link, transfer: Transfer, changes: Sequence[Change]) -> bool:
+    """Return whether `kv undo` is expected to restore every change."""
+    written = {change.key for change in changes if change.new is not None or not transfer.is_move}
+    sides = written, {change.key for change in changes} - written
+    prefixes = [commonprefix(list(keys)) for keys in sides if keys]  # noqa: RUF071  a prefix of keys is no path
+    with suppress(CoorddError):  # a Raft group refuses the query
+        return fits_one_undo(changes) and all(
+            versions.read_for_advice(link, ListVersions(prefix, limit=1), KeyVersions).is_enabled for prefix in prefixes
+        )
+    return False
+
+
+def undo_by_versions(link: Link, datacenter: str, index: int, changes: Sequence[Change]) -> str:
+    """Return the `kv undo` command, or "" unless it would restore exactly these changes. The command
+    names no prefix: an undo of only the destination of a move would leave neither key."""
+    with suppress(CoorddError):
+        history = versions.read(link, ListVersions("", recurse=True, index=index, previous=True))
+        planned = undo.make_plan(history.versions, versions.read_replaced(link, history.versions), is_one_key=False)
+        if not history.is_incomplete and _contents(planned.plan.changes) == _contents(inverse(changes)):
+            return _command(["undo", "--index", str(index)], datacenter, [])
+    return ""
+
+
+def undo_by_move(link: Link, datacenter: str, transfer: Transfer, sources: Mapping[str, KvPair]) -> str:
+    """Return the reverse move, or "" unless the destination has exactly the moved keys."""
+    with suppress(CoorddError):
+        if set(_keys_of(link, transfer, transfer.destination)) == sources.keys():
+            options = ["--apply"] if reverse_is_atomic(transfer, sources) else ["--apply", "--non-atomic"]
+            return _command(["move", *options], datacenter, [transfer.destination, transfer.source])
+    return ""
+
+
+def export_commands(datacenter: str, transfer: Transfer) -> list[str]:
+    """Return the commands that print the keys which the transfer may change."""
+    names = [transfer.source, transfer.destination] if transfer.is_move else [transfer.destination]
+    return [_command(["export"], datacenter, [name]) for name in names]
+
+
+def _command(words: list[str], datacenter: str, names: list[str]) -> str:
+    verb, *options = [*words, *(["--datacenter", datacenter] if datacenter else [])]
+    arguments = [*options, "--", *names] if any(name.startswith("-") for name in names) else [*names, *options]
+    return command_line(["coordctl", "kv", verb, *arguments])
+
+
+def _contents(changes: Sequence[Change]) -> dict[str, tuple[bytes | None, int]]:
+    return {change.key: (change.new, change.flags or 0) for change in changes}
+
+
+def _keys_of(link: Link, transfer: Transfer, name: str) -> list[str]:
+    if transfer.is_prefix:
+        return _read_names(link, name)
+    return [pair.key for pair in link.read(KvGet(name), KvPairs, "default").pairs]
+
+
+def _read_names(link: Link, prefix: str, separator: str = "") -> list[str]:
+    return list(expect(link.client.read(KvList(prefix, keys_only=True, separator=separator)).value, Keys).keys)
