@@ -28,6 +28,17 @@ def dns_token_file(directory: Path) -> Path:
     return directory / "dns.token"
 
 
+def dns_note(directory: Path) -> str:
+    """Return the banner's explanation of an empty token file for DNS, or ""."""
+    file = dns_token_file(directory)
+    if not exists(file) or file.stat().st_size:
+        return ""
+    return (
+        "DNS has no token, so dig gets NXDOMAIN for services that the anonymous token may not read.\n"
+        f"Write a token that may read services and nodes to {file}, and run `coordctl reload`."
+    )
+
+
 def locked_out(directory: Path) -> ConfigError:
     """Return the error for a cluster that was started without --acl, and in which `acl bootstrap`
     was run."""

@@ -312,6 +312,8 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
         print("    coordctl services register web --port 8080")
         lookup = host.strip("[]"), place.agent.dns_port, options.domain
         print("   ", shell_command("dig @{} -p {} web.service.{}", *lookup), end="\n\n")
+        if note := dev_acl.dns_note(place.folder):
+            print(note, end="\n\n")
         for server in place.restartable:
             print(f"Kill and restart {server.name}:")
             print("   ", dev_servers.kill_command(server))

@@ -57,7 +57,8 @@ class Noun(TyperGroup):
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             verbs = self.list_commands(ctx)
             hint = suggestions.command_for(_words(ctx), args, verbs)
-            if not hint and not get_close_matches(args[0], verbs):  # click names a verb that is spelt alike
+            # click names a verb that is spelt alike. In `services wait web`, the first word is no name to list.
+            if not hint and not get_close_matches(args[0], verbs) and not suggestions.has_further_argument(args):
                 hint = self._as_listing(ctx, args[0])
             if hint:
                 ctx.fail(hint)

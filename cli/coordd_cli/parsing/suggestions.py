@@ -132,6 +132,10 @@ OTHERS: Mapping[str, str] = {
     "health": "checks, or services list NAME",
     "history": "timeline",
     "leader": "operator raft list-peers",
+    "kv cp": "kv copy SOURCE DEST",
+    "kv diff": "kv copy SOURCE DEST --overwrite --prune, which without --apply only prints the difference",
+    "kv mv": "kv move SOURCE DEST",
+    "kv rename": "kv move SOURCE DEST",
     "kv tree": "kv list PREFIX",
     "list": "services",
     "locks": "lock list",
@@ -140,6 +144,7 @@ OTHERS: Mapping[str, str] = {
     "lookup": "resolve NAME",
     "ls": "kv list",
     "node": "nodes",
+    "nodes drain": "maint --enable, on the host that you want to drain",
     "operator members": "operator raft list-peers",
     "peers": "operator raft list-peers",
     "raft": "operator raft",
@@ -158,6 +163,12 @@ OTHERS: Mapping[str, str] = {
     "unlock": "lock release NAME",
     "policy": "acl policy",
 }
+
+_EXPIRING_KEY = """a session that deletes its key, over HTTP:
+  curl -X PUT -d '{"TTL":"60s","Behavior":"delete","LockDelay":"0s"}' ADDRESS/v1/session/create
+  curl -X PUT -d VALUE 'ADDRESS/v1/kv/KEY?acquire=ID'
+ID is in the first response, and the second must be true. The TTL is 10s to 24h. The key lasts about twice the TTL:
+longer after an election, and less if the agent's node fails."""
 
 OPTIONS: Mapping[str, str] = {
     # options of one command, which take precedence over the general ones below
@@ -187,7 +198,7 @@ OPTIONS: Mapping[str, str] = {
     "id": "the id alone, without an option",
     "keys": "coordctl kv list PREFIX --keys",
     "keys-only": "coordctl kv list PREFIX --keys",
-    "lease": "a session over HTTP: /v1/session/create, and ?acquire=ID for the key",
+    "lease": _EXPIRING_KEY,
     "limit": "coordctl kv list PREFIX | head",
     "monitor-retry": "nothing: a lock is kept as long as the cluster allows",
     "n": "nothing: there are no namespaces",
@@ -209,7 +220,7 @@ OPTIONS: Mapping[str, str] = {
     "tags": "nothing: tags are shown",
     "token": "--token-file FILE, or the environment: COORD_TOKEN",
     "try": "--wait DURATION",
-    "ttl": "a session over HTTP: /v1/session/create, and ?acquire=ID for the key",
+    "ttl": _EXPIRING_KEY,
     "type": "the kind alone, as in: coordctl watch kv NAME -- COMMAND",
     "watch": "coordctl watch KIND [NAME] -- COMMAND",
     "wan": "coordctl datacenter list",
@@ -250,6 +261,14 @@ def command_for(before: Sequence[str], words: Sequence[str], verbs: Collection[s
     if synonym := next((verb for verb in alike if verb in verbs), ""):
         return f"There is no command '{words[0]}'. Use: {command_line(['coordctl', *before, synonym])}"
     return ""
+
+
+def has_further_argument(words: Sequence[str]) -> bool:
+    """Return whether an argument follows `words[0]`. A word after an option counts as that option's value."""
+    return any(
+        not word.startswith("-") and (not before.startswith("-") or before == "--" or "=" in before)
+        for before, word in pairwise(words)
+    )
 
 
 def with_index(words: Sequence[str]) -> list[str]:

@@ -62,6 +62,9 @@ kv put a b --lease=1: /v1/session/create | kv put a b --ttl 5s: /v1/session/crea
 get --limit 5: kv get | kv list a --limit 5: head | kv get --print-value-only a: prints the value | kv get a -raw: prints the value
 services list -tags: tags are shown | checks -state=critical: listed first | members -status=alive: listed first
 operator raft remove-peer -address=h:1: the name alone | debug -duration=10s: coordctl monitor | validate -quiet x: /dev/null
+kv cp a b: kv copy SOURCE DEST | kv mv a/ b/: kv move SOURCE DEST | kv rename a b: kv move | kv diff a/ b/: kv copy
+nodes drain h1: on the host that you want to drain | services web -o table: services list web
+kv put a b --ttl 5s: "Behavior":"delete" | kv put a b --lease=1: "Behavior":"delete"
 services web: services list web | nodes h1: nodes list h1 | session x: session list
 template -template a:b: template --consul | members -segment=x: no segments | acl role create -name x: /v1/acl/role
 """
@@ -109,6 +112,12 @@ def test_foreign_commands_suggest_the_equivalent(capsys: pytest.CaptureFixture[s
         errors = capsys.readouterr().err
         assert ended.value.code == 2
         assert name in errors, (typed, errors)
+
+
+@pytest.mark.parametrize("typed", ["services wait web", "services wait -o table web", "kv swap --output=table a b"])
+def test_listing_is_not_suggested_before_another_argument(typed: str, environment: dict[str, str]) -> None:
+    done = coordctl(*typed.split(), environment=environment)
+    assert (done.returncode, "No such command" in done.stderr, " list" in done.stderr) == (2, True, False), done
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConfigError
 from coordd.processes.children import ProcessError
+from coordd_cli.dev import access as dev_access
 from coordd_cli.dev import cluster as dev_cluster
 from coordd_cli.dev import servers as dev_servers
 from tests.support.dev_ports import dev_ports, read_addresses
@@ -113,3 +114,12 @@ def test_configuration_of_the_user_is_saved(environment: dict[str, str], short_d
     for _ in range(2):
         with dev(environment, short_dir, *options):
             assert [file.read_text() for file in short_dir.glob("*.orig")] == ['node = "web7"\n']
+
+
+def test_banner_explains_only_an_empty_dns_token(tmp_path: Path) -> None:
+    file = dev_access.dns_token_file(tmp_path)
+    assert dev_access.dns_note(tmp_path) == ""
+    file.touch()
+    assert f"to {file}, and run `coordctl reload`" in dev_access.dns_note(tmp_path)
+    file.write_text("secret")
+    assert dev_access.dns_note(tmp_path) == ""
