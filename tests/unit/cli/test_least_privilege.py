@@ -55,6 +55,8 @@ CASES = {
     "kv mirrors": [Case()],
     "kv conflicts": [Case("app/")],
     "kv sync": [Case("DIRECTORY/app.json app/", "red", status=8)],
+    "kv copy": [Case("app/a app/b", "blue", status=8)],
+    "kv move": [Case("app/a app/b", "blue", status=8)],
     "txn": [Case("'get app/a'", "blue"), Case("'if key app/a exists' 'get app/a'", "blue")],
     "operator history": [Case("", "enabled")],
     "elect": [Case("app/job", "holder")],
