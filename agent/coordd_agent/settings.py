@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coordd import limits
+from coordd.messages.named_ports import ports_error
 from coordd.processes.audit_file import AuditSettings
 from coordd.processes.data_dir import AGENT, find_data
 from coordd.resolver.hosts import is_wildcard
@@ -549,6 +550,11 @@ class AgentSettings:
 # --- services.d -------------------------------------------------------------------------------------------------------
 
 
+def _service_conflicts(service: Any) -> Iterator[tuple[str, str]]:
+    if error := ports_error(service.ports, service.port):
+        yield "ports", f"is invalid: {error}"
+
+
 if TYPE_CHECKING:
     ServiceTable: TypeAlias = Any
 else:
@@ -567,6 +573,7 @@ else:
             ),
         ],
         __doc__="[[services]]: one instance of a service on this host.",
+        conflicts=_service_conflicts,
     )
 
 

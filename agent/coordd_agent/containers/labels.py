@@ -30,7 +30,7 @@ from coordd.errors import ConfigError, CoorddError
 from coordd.messages.check import CheckSpec
 from coordd.messages.durations import parse_duration
 from coordd.services.check_kinds import KINDS, MAX_DURATION_MS, SETTINGS, kinds_of
-from coordd.services.service import SERVICE
+from coordd.services.service import PORTS, SERVICE
 from coordd.settings.config import build, from_string
 from coordd.settings.passwords import mask_text
 from coordd_agent.containers import registrator_labels
@@ -168,6 +168,8 @@ def _service(
                 own_check[setting] = value
         elif part == "meta" and key:
             meta[key] = text
+        elif name == PORTS.name:  # they would be registered without the mapping of published ports
+            raise ConfigError("labels can't define named ports: give each port a service, as in coordd.9090.name=admin")
         else:
             values[name] = from_string(_FIELDS[name].kind, text) if name in _FIELDS else text
     if "tags" in labels:

@@ -275,7 +275,7 @@ class Resolution:
         if registered is None:
             return None
         is_partial = self.views.is_partial(lookup.service, lookup.mesh)
-        verdicts = select(registered, lookup.tag, self.settings, is_partial=is_partial)
+        verdicts = select(registered, lookup.tag, self.settings, is_partial=is_partial, port=lookup.port)
         chosen = [instance for instance, reason in verdicts if not reason]
         if not chosen and is_partial:
             self.views.reject_partial()
@@ -595,7 +595,7 @@ class Resolution:
         return self._qualified_name(f"{node.name}.node")
 
     def _parse(self, name: Sequence[bytes], qtype: int) -> Lookup:
-        return parse(name, qtype, self.settings.domains, self.settings.datacenter)
+        return parse(name, qtype, self.settings.domains, self.settings.datacenter, self.views.joined_name)
 
 
 def _first_address(subnet: bytes) -> IPv4Address | IPv6Address | None:

@@ -6,6 +6,7 @@ labels before it name the thing, and those after it the datacenter, in upper or 
     web.service.coord               ServiceLookup: the service web
     v2.web.service.dc1.coord        ServiceLookup: its instances in dc1 with the tag v2
     _web._v2.service.coord          the same, in the form of SRV names (RFC 2782)
+    web.service.http.port.coord     ServiceLookup: its instances that have a port named http
     host1.node.coord                NodeLookup
     nearest-db.query.coord          QueryLookup: a prepared query
     0a000001.addr.coord             AddressLookup: 10.0.0.1
@@ -15,7 +16,7 @@ labels before it name the thing, and those after it the datacenter, in upper or 
 """
 
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
@@ -27,6 +28,7 @@ from coordd_agent.dns.records import SRV, Name
 # service `web` in a datacenter called `virtual`.
 _KINDS = frozenset({"service", "connect", "virtual", "ingress", "node", "query", "addr"})
 _UNSUPPORTED_KINDS = frozenset({"virtual", "ingress"})
+_PORT = "port"
 
 
 class ServiceLookup(NamedTuple):
@@ -39,6 +41,8 @@ class ServiceLookup(NamedTuple):
     the service itself if it needs none."""
     datacenter: str = ""
     """A remote datacenter, or "" for the local one."""
+    port: str = ""
+    """The named port that instances must have, or "" for their main port."""
 
 
 class NodeLookup(NamedTuple):
@@ -100,8 +104,18 @@ def labels_of(name: Name) -> list[bytes]:
     return labels
 
 
-def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter: str) -> Lookup:
-    """Parse a name's labels into a lookup. `domains` lists the primary domain first, without trailing dots."""
+def parse(
+    name: Sequence[bytes],
+    qtype: int,
+    domains: Sequence[str],
+    datacenter: str,
+    joined_name: Callable[[str], str | None] = lambda _: "",
+) -> Lookup:
+    """Parse a name's labels into a lookup. `domains` lists the primary domain first, without trailing dots.
+
+    `joined_name` is `Views.joined_name`. It is only called for an ambiguous name: `web.service.node.port`
+    means a port named `node`, unless there is a datacenter named `port`.
+    """
     try:
         labels = tuple(label.decode("ascii").lower() for label in name)
     except UnicodeDecodeError:
@@ -112,7 +126,7 @@ def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter:
         return ReverseLookup(_reverse_address(labels), domains[0])
     for domain, suffix in _suffixes(tuple(domains)):
         if labels[-len(suffix) :] == suffix:
-            return _parse_in_domain(labels[: -len(suffix)], qtype, domain, datacenter.lower())
+            return _parse_in_domain(labels[: -len(suffix)], qtype, domain, datacenter.lower(), joined_name)
     return ReverseLookup(None, domains[0]) if is_arpa else Outside()
 
 
@@ -132,11 +146,36 @@ def _suffixes(domains: tuple[str, ...]) -> list[tuple[str, tuple[str, ...]]]:
     return [(domain, split_name(domain)) for domain in sorted(domains, key=len, reverse=True)]
 
 
-def _parse_in_domain(labels: tuple[str, ...], qtype: int, domain: str, datacenter: str) -> Lookup:
+def _parse_in_domain(
+    labels: tuple[str, ...], qtype: int, domain: str, datacenter: str, joined_name: Callable[[str], str | None]
+) -> Lookup:
     if not all(label.isascii() and label.isprintable() and "." not in label for label in labels):
         return Unknown(domain)
     if labels in ((), (datacenter,), ("dc",), (datacenter, "dc")):
         return InnerName(domain)
+    lookup = _parse_keyword(labels, qtype, domain, datacenter)
+    if _PORT not in labels or (of_port := _parse_port(labels, domain, datacenter)) is None:
+        return lookup
+    if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup) and lookup.datacenter == _PORT:
+        return of_port if joined_name(_PORT) == "" else lookup
+    return of_port if isinstance(lookup, Unknown) else lookup
+
+
+def _parse_port(labels: tuple[str, ...], domain: str, datacenter: str) -> Lookup | None:
+    """Parse `….service.NAME.port[.DC[.dc]]` or one of its empty non-terminals. Return None for other names."""
+    for index in reversed(range(len(labels))[-3:]):
+        left, right = labels[:index], labels[index + 1 :]
+        if labels[index] != _PORT:
+            continue
+        if len(left) < 2 and _datacenter(right) in ("", datacenter):
+            return InnerName(domain)
+        if left[-2:-1] == ("service",):
+            lookup = _parse_kind("service", left[:-2], right, domain, datacenter)
+            return lookup._replace(port=left[-1]) if isinstance(lookup, ServiceLookup) else lookup
+    return None
+
+
+def _parse_keyword(labels: tuple[str, ...], qtype: int, domain: str, datacenter: str) -> Lookup:
     for index in range(len(labels) - 1, -1, -1):
         if labels[index] in _KINDS:
             return _parse_kind(labels[index], labels[:index], labels[index + 1 :], domain, datacenter)

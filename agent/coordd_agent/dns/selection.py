@@ -5,7 +5,10 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple, TypeAlias
 
+from msgspec.structs import replace
+
 from coordd.messages.coordinate import Coordinate
+from coordd.messages.named_ports import ports_of
 from coordd_agent.catalog.locality import Location, distance, rtt_from
 from coordd_agent.dns.views import Instance
 from coordd_agent.settings import DnsSettings
@@ -21,16 +24,18 @@ class Verdict(NamedTuple):
 
 
 def select(
-    instances: Sequence[Instance], tag: str, settings: DnsSettings, *, is_partial: bool = False
+    instances: Sequence[Instance], tag: str, settings: DnsSettings, *, is_partial: bool = False, port: str = ""
 ) -> list[Verdict]:
     """Return a verdict for each instance. With `is_partial`, other instances may exist, so the share of
-    healthy ones is unknown."""
+    healthy ones is unknown. With the name of a `port`, the returned instances have that port's number."""
     tags = _wanted_tags(instances, tag, settings)
+    instances, without_port = _split_by_port(instances, port) if port else (instances, [])
     verdicts = [
         Verdict(instance, _tag_problem(instance, tags) or _health_problem(instance, settings)) for instance in instances
     ]
     if settings.min_answered_percent and not is_partial:
-        return _apply_panic_threshold(verdicts, tags, settings)
+        verdicts = _apply_panic_threshold(verdicts, tags, settings)
+    verdicts += without_port
     return verdicts
 
 
@@ -61,6 +66,22 @@ def tier_lengths(ordered: Sequence[Instance], rank: Rank | None) -> list[int]:
 def has_longer_tag(instances: Sequence[Instance], tag: str) -> bool:
     """Return whether a tag ends in `.TAG`, so that the DNS name for `tag` has subdomains."""
     return any(candidate.endswith(f".{tag}") for instance in instances for candidate in instance.tags)
+
+
+def _split_by_port(instances: Sequence[Instance], name: str) -> tuple[list[Instance], list[Verdict]]:
+    """Return the instances that have this named port, with its number as their port, and verdicts for the others."""
+    offering, others = [], []
+    for instance in instances:
+        number = next((named.port for named in ports_of(instance.later) if named.name.lower() == name), None)
+        if number is None:
+            others.append(Verdict(instance, f"has no port {name}"))
+        elif number == instance.port:
+            offering.append(instance)
+        else:
+            # The port of a tagged address translates only the main port.
+            tagged = {tag: (address, number) for tag, (address, _) in instance.tagged_addresses.items()}
+            offering.append(replace(instance, port=number, tagged_addresses=tagged))
+    return offering, others
 
 
 def _wanted_tags(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> tuple[str, ...]:

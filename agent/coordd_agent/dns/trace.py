@@ -25,7 +25,7 @@ def trace(
     limit = MAX_TCP_SRV_ANSWERS if question.qtype == SRV else settings.a_record_limit
     kept = int.from_bytes(message[4:6], "big")
     query, verdicts = _verdicts(
-        parse(question.name, question.qtype, settings.domains, settings.datacenter), views, settings
+        parse(question.name, question.qtype, settings.domains, settings.datacenter, views.joined_name), views, settings
     )
     instances = []
     for instance, reason in verdicts:
@@ -53,7 +53,8 @@ def _verdicts(
     """Return the query for the instances, or None, and the verdict on each instance."""
     if isinstance(lookup, ServiceLookup):
         instances = views.service(lookup.service, lookup.mesh) or ()
-        verdicts = select(instances, lookup.tag, settings, is_partial=views.is_partial(lookup.service, lookup.mesh))
+        is_partial = views.is_partial(lookup.service, lookup.mesh)
+        verdicts = select(instances, lookup.tag, settings, is_partial=is_partial, port=lookup.port)
         return ServiceHealth(lookup.service, lookup.mesh), verdicts
     if not isinstance(lookup, QueryLookup) or not (prepared := views.prepared(lookup.query)):
         return None, ()

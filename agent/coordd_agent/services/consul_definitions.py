@@ -14,7 +14,9 @@ import msgspec
 
 from coordd.errors import InvalidError
 from coordd.messages.command import ServiceDefinition
+from coordd.messages.named_ports import ServicePort, default_port, usable
 from coordd.messages.validation import MAX_PORT, MAX_WEIGHT, is_unspecified
+from coordd.services.service import PORTS, Described
 from coordd_agent.services.consul_checks import ConsulCheck, ServiceCheck, to_service_checks
 from coordd_agent.services.consul_fields import AgentServiceInput, read
 from coordd_agent.services.registrations import ServiceWithChecks
@@ -76,8 +78,8 @@ REQUEST_ALIASES: Mapping[str, str] = {
 
 def to_service(consul_service: ConsulService) -> ServiceWithChecks:
     """Convert a service with its checks. Raises: InvalidError."""
-    described = read(consul_service)
-    service = with_valid_ports(with_default_port(described.definition, consul_service.ports))
+    described = with_named_ports(read(consul_service), consul_service.ports)
+    service = with_valid_ports(described.definition)
     if not service.name:
         raise InvalidError("Missing service name")
     if is_unspecified(service.address):
@@ -98,15 +100,29 @@ def to_service(consul_service: ConsulService) -> ServiceWithChecks:
     return ServiceWithChecks(definition, tuple(specs.values()), consul_service.token, described.later)
 
 
+def with_named_ports(described: Described, given: list[NamedPort]) -> Described:
+    """Add the named ports. Input that Consul refuses only gets a warning, because earlier releases
+    accepted it."""
+    if not given:
+        return described
+    service = with_default_port(described.definition, given)
+    ports, problem = usable(_converted(given))
+    if problem:
+        log.warning("service %.256s: a part of Ports is ignored: %s", service.name, problem)
+    elif service.port != default_port(ports):
+        log.warning("service %.256s: Port %d is used instead of the default of Ports", service.name, service.port)
+    if not ports:
+        return Described(service, described.later)
+    return Described(service, {**described.later, PORTS.name: tuple(port.encode() for port in ports)})
+
+
+def _converted(ports: list[NamedPort]) -> list[ServicePort]:
+    return [ServicePort(named.name, named.port, named.default) for named in ports]
+
+
 def with_default_port(service: ServiceDefinition, ports: list[NamedPort]) -> ServiceDefinition:
     """If the service has no port, give it its default named port, or else the first one."""
-    if not ports:
-        return service
-    port = service.port or next((named for named in ports if named.default), ports[0]).port
-    log.warning(
-        "service %.256s is registered with port %d only: named ports (Ports) are not stored", service.name, port
-    )
-    return msgspec.structs.replace(service, port=port)
+    return msgspec.structs.replace(service, port=service.port or default_port(_converted(ports)))
 
 
 def with_valid_ports(service: ServiceDefinition) -> ServiceDefinition:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypeAlias, Typed
 import msgspec
 
 from coordd.messages.command import CheckDefinition, FieldValue, LaterFields, ServiceDefinition
+from coordd.messages.named_ports import consul_ports
 from coordd.messages.query import NodeInfo
-from coordd.services.service import CHECK, NODE, SERVICE, Described, Document, Field, describe, type_error
+from coordd.services.service import CHECK, NODE, PORTS, SERVICE, Described, Document, Field, describe, type_error
 
 
 class TaggedAddress(msgspec.Struct, frozen=True, rename="pascal"):
@@ -22,7 +23,16 @@ class ServiceAddress(TypedDict):
     Port: int
 
 
+class ServicePort(TypedDict):
+    Name: str
+    Port: int
+    Default: bool
+
+
 Table: TypeAlias = tuple[Field, ...]
+
+_SERVICE_INPUT = tuple(field for field in SERVICE if field is not PORTS)
+"""`consul_definitions.with_named_ports` reads the named ports, because they also determine the port."""
 
 
 class _Kind(NamedTuple):
@@ -42,9 +52,12 @@ _KINDS: Mapping[Any, _Kind] = {
         lambda value: {name: {"Address": address, "Port": port} for name, (address, port) in value.items()},
     ),
 }
+_PORTS = _Kind(None, list[ServicePort], show=lambda texts: consul_ports({PORTS.name: texts}))
 
 
 def _kind(field: Field) -> _Kind:
+    if field is PORTS:
+        return _PORTS
     return _KINDS.get(field.kind) or _Kind(field.kind, field.kind)
 
 
@@ -111,12 +124,13 @@ if TYPE_CHECKING:
     RegistrationNodeInput = NodeInput
 else:
     CheckInput = _input_struct(CHECK)
-    AgentServiceInput, CatalogServiceInput = _input_struct(SERVICE), _input_struct(SERVICE, {"Name": "Service"})
+    AgentServiceInput = _input_struct(_SERVICE_INPUT)
+    CatalogServiceInput = _input_struct(_SERVICE_INPUT, {"Name": "Service"})
     NodeInput, RegistrationNodeInput = _input_struct(NODE), _input_struct(NODE, {"Meta": "NodeMeta"})
 
 
 def read(service: AgentServiceInput) -> Described:
-    return describe(_values(service, SERVICE))
+    return describe(_values(service, _SERVICE_INPUT))
 
 
 def read_node(node: NodeInput) -> dict[str, Any]:
@@ -230,12 +244,12 @@ def document(
 
 
 def _encode_field(layout: _FieldLayout, value: Any, result: dict[str, Any]) -> None:
+    if value and layout.show is not None:
+        value = layout.show(value)
     if not value:
         if layout.omit_empty:
             return
         value = None if layout.is_null else value
-    elif layout.show is not None:
-        value = layout.show(value)
     if layout.inner:
         result.setdefault(layout.name, {})[layout.inner] = value
     else:

@@ -10,12 +10,12 @@ from functools import cache, cached_property
 from typing import Any
 
 from coordd.messages import query as q
-from coordd.messages.command import ServiceDefinition
+from coordd.messages.named_ports import consul_ports
 from coordd.messages.query import CheckInfo, HealthEntry, KvPair, NodeInfo, Query
-from coordd.messages.results import status_of
+from coordd.messages.results import ServiceInfo, status_of
 from coordd.services.server_instances import SERVERS
 from coordd_cli.consul.go_template import TemplateError
-from coordd_cli.consul.go_values import HealthChecks, Record, Strings, to_text
+from coordd_cli.consul.go_values import HealthChecks, Record, ServiceRecord, Strings, to_text
 from coordd_cli.consul.key_paths import clean_key
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery
 from coordd_cli.watching.topology import JoinedDatacenters, ServerInstances
@@ -179,9 +179,7 @@ class _Cluster:
             return None
         entry = answer.entries[0]
         servers = (server.service for server in self._servers(datacenter) if server.node.node == entry.node.node)
-        services = sorted(
-            (info.service for info in (*entry.services, *servers)), key=lambda service: (service.name, service.id)
-        )
+        services = sorted((*entry.services, *servers), key=lambda info: (info.service.name, info.service.id))
         return Record(
             Node=self._node(entry.node, datacenter), Services=[_service_of_node(service) for service in services]
         )
@@ -203,8 +201,9 @@ def _split_datacenter(argument: str) -> tuple[str, str]:
     return _DATACENTER.sub("", argument).removeprefix("/"), suffix[1] if suffix else ""
 
 
-def _service_of_node(service: ServiceDefinition) -> Record:
-    return Record(
+def _service_of_node(info: ServiceInfo) -> Record:
+    service = info.service
+    return ServiceRecord(
         ID=service.id,
         Service=service.name,
         Tags=sorted(service.tags),
@@ -212,12 +211,18 @@ def _service_of_node(service: ServiceDefinition) -> Record:
         Port=service.port,
         Address=service.address,
         EnableTagOverride=service.enable_tag_override,
+        **_ports(info),
     )
+
+
+def _ports(info: ServiceInfo) -> dict[str, list[Record]]:
+    ports = consul_ports(info.later)
+    return {"Ports": [Record(port) for port in ports]} if ports else {}
 
 
 def _instance(entry: HealthEntry) -> Record:
     service, node, status = entry.service.service, entry.node, status_of(entry.checks)
-    return Record(
+    return ServiceRecord(
         Node=node.node,
         NodeID=node.node_id,
         NodeAddress=node.address,
@@ -235,6 +240,7 @@ def _instance(entry: HealthEntry) -> Record:
         Status=status,
         Port=service.port,
         Weights=Record(Passing=service.weight_passing, Warning=service.weight_warning),
+        **_ports(entry.service),
     )
 
 

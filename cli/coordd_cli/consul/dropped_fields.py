@@ -11,9 +11,11 @@ from typing import Any, NamedTuple, TypeAlias
 from coordd.access.builtin import GLOBAL_MANAGEMENT, builtin
 from coordd.access.consul_rules import translate_rules
 from coordd.errors import InvalidError
+from coordd.messages.named_ports import usable
 from coordd.services.service import SERVICE
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import Document, OldState
+from coordd_cli.consul.state_changes import named_ports
 
 _Fields: TypeAlias = Mapping[str, "_Fields | None"]
 """Imported fields by name. A nested table describes an object, or each object of a list."""
@@ -78,6 +80,9 @@ def _each_dropped(old: OldState) -> Iterator[tuple[str, str, str]]:
         for document in documents:
             shown = str(document.get(name) or document.get("ID"))
             yield from ((kind, shown, field) for field in _other_fields(document, imported))
+    for node in old.nodes:
+        if any(usable(named_ports(service))[1] for service in node["Services"]):
+            yield "external nodes", node["Node"], "Services.Ports"
     for token in old.tokens:  # a legacy management token usually has the built-in policy too
         if token.get("Type") == "management" and GLOBAL_MANAGEMENT not in permissions.grants(token).policies:
             yield "tokens", token["AccessorID"], "Type"

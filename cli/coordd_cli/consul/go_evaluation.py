@@ -28,7 +28,7 @@ from coordd_cli.consul.go_template import (
     Text,
     Value,
 )
-from coordd_cli.consul.go_values import HealthChecks, Record, Strings, shown, sorted_by_key
+from coordd_cli.consul.go_values import HealthChecks, Record, ServiceRecord, Strings, shown, sorted_by_key
 from coordd_cli.template_limits import Output
 
 _Scopes = list[dict[str, Any]]
@@ -238,6 +238,8 @@ def _items(collection: Any) -> Iterator[tuple[Any, Any]]:
 def _field(value: Any, name: str) -> Any:
     if value is None:
         return None
+    if name == "Ports" and isinstance(value, ServiceRecord):
+        return value.get(name, [])
     if isinstance(value, Record) and name not in value:
         raise LookupError(f"there is no field {name}; there are {', '.join(value)}")
     if isinstance(value, Strings):

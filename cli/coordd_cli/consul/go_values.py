@@ -23,6 +23,10 @@ class Record(dict[str, Any]):
     """A Go structure. It has all its fields, so a missing one is an error."""
 
 
+class ServiceRecord(Record):
+    """A service. An empty `Ports` is omitted when the structure is printed, but can still be read."""
+
+
 class Strings(dict[str, str]):
     """A Go map of strings. A missing key has the value ""."""
 

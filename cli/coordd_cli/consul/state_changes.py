@@ -21,10 +21,11 @@ from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
 from coordd.messages.acl_query import RoleInfo
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Command, KvPut, LaterFields, Register
 from coordd.messages.durations import format_duration
+from coordd.messages.named_ports import ServicePort, default_port, ports_of, usable
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import CatalogEntry, PolicyInfo, TokenInfo
 from coordd.processes.advice import shell_command
-from coordd.services.service import SERVICE, Described, describe
+from coordd.services.service import PORTS, SERVICE, Described, describe
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Document, Key, OldState
 
@@ -322,8 +323,11 @@ def _describes(known: CatalogEntry, command: Register) -> bool:
         command.tagged_addresses,
     )
     services, checks = [info.service for info in known.services], [info.check for info in known.checks]
+    ports = {info.service.id: ports_of(info.later) for info in known.services}
+    wanted_ports = {fields.id: ports_of(fields.values) for fields in command.later_fields}
     return (
         about
+        and all(ports.get(service.id) == wanted_ports.get(service.id, []) for service in command.services)
         and all(service in services for service in command.services)
         and all(check in checks for check in command.checks)
     )
@@ -342,10 +346,20 @@ def _service_values(given: Document) -> dict[str, Any]:
             value = (value or {}).get(part)
         if field.name == "tagged_addresses":
             value = {name: (each["Address"], each["Port"]) for name, each in (value or {}).items()}
+        elif field is PORTS:
+            value = tuple(port.encode() for port in usable(named_ports(given))[0])
         elif isinstance(value, list):
             value = tuple(value)
         values[field.name] = field.setting.default if value is None else value
-    return values
+    return values | {"port": values["port"] or default_port(named_ports(given))}
+
+
+def named_ports(service: Document) -> list[ServicePort]:
+    """Return the named ports of a service of Consul, including those that can't be stored."""
+    return [
+        ServicePort(each.get("Name") or "", each.get("Port") or 0, bool(each.get("Default")))
+        for each in service.get("Ports") or ()
+    ]
 
 
 _DURATIONS = ("Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL")

@@ -8,8 +8,9 @@ from typing import Annotated, Any
 import typer
 
 from coordd.messages.check import CheckSpec
+from coordd.messages.named_ports import ports_error
 from coordd.services.check_kinds import KINDS, SETTINGS, find_error, kinds_of
-from coordd.services.service import SERVICE, Described, Field, describe
+from coordd.services.service import PORTS, SERVICE, Described, Field, describe
 from coordd_cli.call import Call, UsageError
 from coordd_cli.parsing import typer_compat
 from coordd_cli.parsing.repeated_options import Given, given_options
@@ -38,7 +39,7 @@ def with_registration_options(function: Callable[..., None]) -> Callable[..., No
 
     signature = inspect.signature(function)
     own = [param for param in signature.parameters.values() if param.kind is not inspect.Parameter.VAR_KEYWORD]
-    of_service = [_option("service_", field) for field in _OF_SERVICE]
+    of_service = [_option("service_", field, "NAME=PORT" if field is PORTS else "") for field in _OF_SERVICE]
     of_check = [
         _option("check_", field, _BY_FIELD[field.name].metavar if field.name in _BY_FIELD else "") for field in _OFFERED
     ]
@@ -100,7 +101,11 @@ def _values(prefix: str, fields: list[Field], options: Mapping[str, Any]) -> dic
 
 
 def described_service(name: str, options: Mapping[str, Any]) -> Described:
-    return describe({"name": name, **_values("service_", _OF_SERVICE, options)})
+    """Return the service that the options describe. Raises: UsageError."""
+    values = _values("service_", _OF_SERVICE, {f"service_{PORTS.name}": (), **options})
+    if error := ports_error(values[PORTS.name], values["port"]):
+        raise UsageError(f"{flag(PORTS)}: {error}")
+    return describe({"name": name, **values})
 
 
 def registered_checks(options: Mapping[str, Any]) -> tuple[CheckSpec, ...]:

@@ -10,9 +10,10 @@ from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import CheckDefinition
 from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody
+from coordd.messages.named_ports import ports_error, ports_of
 from coordd.messages.query import Checks, Registered
 from coordd.services.check_kinds import SETTINGS
-from coordd.services.service import SERVICE, with_defaults
+from coordd.services.service import PORTS, SERVICE, with_defaults
 from coordd_cli.call import Call
 from coordd_cli.connect import Link
 from coordd_cli.parsing.registration_options import flag
@@ -36,7 +37,12 @@ def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterato
         value = old[field.name]
         if value == new[field.name] or (given.get(f"service_{field.name}") or None) != (field.setting.default or None):
             continue
-        if field.is_native:
+        if field.name == "port" and new[PORTS.name]:
+            continue  # the named ports determine it
+        if field is PORTS and ports_error(value, new["port"] or old["port"]):
+            advice = f"to keep them, give every port with {flag(PORTS)}, and omit --port"
+            losses.warn(call, subject, [f"its ports {', '.join(value)}"], advice)
+        elif field.is_native:
             names.append(f"its {field.name}")
             options += _options(flag(field), value)
         else:
@@ -77,7 +83,8 @@ def _fields(link: Link, service_id: str) -> dict[str, Any]:
     reply = _read(link, ListLocalServices(with_owners=True))
     for entry in reply.services if isinstance(reply, Registered) else ():
         if entry.service.id == service_id:
-            return asdict(entry.service) | with_defaults(entry.later)
+            ports = tuple(port.encode() for port in ports_of(entry.later))
+            return asdict(entry.service) | with_defaults(entry.later) | {PORTS.name: ports}
     return {}
 
 

@@ -6,10 +6,11 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from coordd.messages import named_ports
 from coordd.messages.command import FieldValue, ServiceDefinition
 from coordd.messages.validation import MAX_PORT, MAX_WEIGHT
 from coordd.settings.config import HOST, NON_EMPTY, UNSET, Setting
-from coordd.settings.formats import REMOTE
+from coordd.settings.formats import REMOTE, Format
 
 Document: TypeAlias = Literal["agent", "entry", "flat", "node", "check"]
 """The shapes in which Consul's API returns them: a service as its agent shows it (`agent`), nested
@@ -70,6 +71,20 @@ def type_error(kind: Any, value: Any) -> str | None:
 def _text(name: str, consul: str, help: str, *, is_extension: bool = False, from_agent: bool = False) -> Field:
     return Field(name, str, Setting(help=help, default=""), consul, is_extension=is_extension, from_agent=from_agent)
 
+
+PORTS = Field(
+    named_ports.FIELD,
+    tuple[str, ...],
+    Setting(
+        help="named ports, such as http=8080=default or metrics=9090; the default, or else the first, becomes its port",
+        default=(),
+        form=Format("NAME=PORT or NAME=PORT=default", named_ports.syntax_error),
+    ),
+    "Ports",
+    is_extension=True,
+    option="named_port",
+    omitted=frozenset({"agent", "entry", "flat"}),
+)
 
 SERVICE: tuple[Field, ...] = (
     Field(
@@ -147,6 +162,7 @@ SERVICE: tuple[Field, ...] = (
         is_extension=True,
         omitted=frozenset({"agent", "entry", "flat"}),
     ),
+    PORTS,
 )
 
 NODE: tuple[Field, ...] = (
@@ -191,16 +207,25 @@ class Described(NamedTuple):
 
 
 def describe(values: Mapping[str, Any]) -> Described:
-    """Build a service from values by field name. The id defaults to the name."""
+    """Build a service from values by field name. The id defaults to the name, and the port to the
+    default named port."""
     core = {field.name: values[field.name] for field in SERVICE if not field.is_extension and field.name in values}
     later = {
         field.name: values[field.name]
         for field in EXTENSION_FIELDS
         if values.get(field.name) not in (None, field.setting.default)
     }
+    if PORTS.name in later and not core.get("port"):
+        core["port"] = named_ports.default_port(named_ports.ports_of(later))
     return Described(ServiceDefinition(**{**core, "id": values["id"] or values["name"]}), later)
 
 
-def with_defaults(later: Mapping[str, FieldValue], table: tuple[Field, ...] = SERVICE) -> dict[str, FieldValue]:
-    """Return all extension fields by name, with defaults filled in."""
-    return {field.name: later.get(field.name, field.setting.default) for field in table if field.is_extension}
+def with_defaults(later: Mapping[str, FieldValue], table: tuple[Field, ...] = SERVICE) -> dict[str, Any]:
+    """Return the extension fields as `coordctl` shows them: by name, with defaults filled in. Named
+    ports are objects, and are omitted if there are none."""
+    shown: dict[str, Any] = {
+        field.name: later.get(field.name, field.setting.default) for field in table if field.is_extension
+    }
+    if shown.pop(PORTS.name, None) and (ports := named_ports.ports_of(later)):
+        shown[PORTS.name] = [port._asdict() for port in ports]
+    return shown

@@ -114,6 +114,12 @@ UPDATES = [
         "its tags, its port, its meta, its weight_warning, its enable_tag_override, its failover",
     ),
     repeated(f"services register web --ttl 1h {SERVICE}", "", "services list --local"),
+    repeated(
+        "services register api",
+        "--named-port a=1 --named-port b=2=default",
+        "services list --local",
+        "its port, its ports",
+    ),
     repeated("services register db --ttl 1h", "--check-notes n", "checks list --local", "its check's notes"),
     repeated("maint --enable", "--reason kernel", "maint"),
     repeated("services maintenance on", "--reason kernel", "maint"),

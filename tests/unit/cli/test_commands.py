@@ -325,6 +325,14 @@ def test_service_registration_is_sent_to_the_agent(cli: Cli, agent_cli: Cli, age
     assert agent.seen[-1] == RegisterService(
         ServiceDefinition("web", "web", ("v1",), "", 80, {"a": "b"}), (CheckSpec(http="http://x/", interval_ms=500),)
     )
+    for options, error in (
+        ("--named-port 90", "'90' is not NAME=PORT"),
+        ("--named-port a=0", "must be from 1 to 65535"),
+        ("--named-port a=1=default --named-port b=2=default", "only one port can be the default"),
+        ("--named-port a=1 --port 80", "port 80 is not the default named port"),
+    ):
+        refused = agent_cli.run("services", "register", "web", *options.split())
+        assert (refused.returncode, error in refused.stderr) == (2, True), refused.stderr
     idle = agent_cli.run("services", "register", "web", "--interval", "5s")
     assert (idle.returncode, "nothing to check" in idle.stderr) == (0, True)
     gone = agent_cli.run("services", "deregister", "web")

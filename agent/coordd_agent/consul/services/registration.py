@@ -25,7 +25,7 @@ from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul import schemas
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import Definition, definition_text, kind_name
-from coordd_agent.services.consul_definitions import NamedPort, weights_error, with_default_port, with_valid_ports
+from coordd_agent.services.consul_definitions import NamedPort, weights_error, with_named_ports, with_valid_ports
 from coordd_agent.services.consul_fields import (
     CatalogServiceInput,
     CheckInput,
@@ -135,8 +135,8 @@ def uuid_error(text: str) -> str:
 
 
 def described_service(given: Service) -> dict[str, Any]:
-    described = read(given)
-    service = with_valid_ports(with_default_port(described.definition, given.ports))
+    described = with_named_ports(read(given), given.ports)
+    service = with_valid_ports(described.definition)
     if not service.name:
         raise HttpError(400, "Must provide service name with ID")
     if is_unspecified(service.address):

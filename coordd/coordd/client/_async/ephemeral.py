@@ -24,16 +24,17 @@ from coordd.client import request_types
 from coordd.client._async.cleanup import clean_up
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, join, shielded, start, wait
-from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple
+from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple, wrong_type
 from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
 from coordd.client.recipes.locks import MIN_TTL_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
+from coordd.messages import named_ports
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import Ok, ReplyBody
-from coordd.messages.command import KvPut, ServiceDefinition, Step
+from coordd.messages.command import FieldValue, KvPut, ServiceDefinition, Step
 from coordd.messages.local import DeregisterService, LocalBody, RegisterService, UpdateTtlCheck
 from coordd.messages.query import Transacted
 from coordd.messages.reasons import error_of
@@ -227,6 +228,9 @@ class AsyncService(_AsyncEphemeral):
     is deregistered when the last of them leaves its block. If the last one dies, DNS stops returning
     the instance after `ttl` seconds, and it is deregistered a minute later.
 
+    `ports` gives the instance named ports, such as `{"http": 8080, "metrics": 9090}`. `port` must
+    then be one of them, and is by default the first.
+
     With `wait_for_agent=False`, entering the block succeeds while the agent is down, and the
     registration is retried in the background. Permanent errors, such as DeniedError, still raise.
     If the agent accepts the instance but the catalog refuses it, `error` says why.
@@ -244,8 +248,12 @@ class AsyncService(_AsyncEphemeral):
         id: str = "",
         ttl: float = 15.0,
         wait_for_agent: bool = True,
+        ports: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
         name, port = as_str("name", name), as_int("port", port)
+        named = _named_ports(ports, port)
+        port = port or named_ports.default_port(named)
+        self._later: dict[str, FieldValue] = {named_ports.FIELD: tuple(one.encode() for one in named)} if named else {}
         self.id = as_str("id", id or (f"{name}-{port}" if port else name))
         super().__init__(client, ttl, f"service {self.id!r}")
         if not client.agent:
@@ -307,7 +315,9 @@ class AsyncService(_AsyncEphemeral):
 
     async def _register(self, block: _Block, seconds: float | None) -> CoorddError | None:
         """Register at the agent. Return the catalog's refusal, if any."""
-        request = RegisterService(self._definition, (self._check,), holder=block.id, since_ms=block.since_ms)
+        request = RegisterService(
+            self._definition, (self._check,), self._later, holder=block.id, since_ms=block.since_ms
+        )
         try:
             reply = await self._send(request, seconds)
         except CoorddError as error:
@@ -321,6 +331,22 @@ class AsyncService(_AsyncEphemeral):
     async def _send(self, body: LocalBody, seconds: float | None) -> ReplyBody:
         wanted: ClientRequest[ReplyBody] = request_types.request(body, seconds)  # type: ignore[arg-type]
         return await self._client.ask(wanted)
+
+
+def _named_ports(ports: Mapping[str, int], port: int) -> list[named_ports.ServicePort]:
+    """Validate the ports, and mark `port`, or else the first, as the default. Raises: InvalidError."""
+    if not isinstance(ports, Mapping):
+        raise wrong_type("ports", "a dict", ports)
+    numbers = {as_str("each key of ports", name): as_int(f"ports[{name!r}]", number) for name, number in ports.items()}
+    default = next((name for name, number in numbers.items() if port in (0, number)), None)
+    if numbers and default is None:
+        raise InvalidError(f"port {port} is not in ports: give it a name there too")
+    named, problem = named_ports.usable(
+        named_ports.ServicePort(name, number, name == default) for name, number in numbers.items()
+    )
+    if problem:
+        raise InvalidError(f"ports: {problem}")
+    return named
 
 
 def _refusal(reply: ReplyBody) -> CoorddError | None:

@@ -56,12 +56,13 @@ def malformed_commands() -> Iterator[Command]:
     for delay in (1 << 53, -(1 << 53)):
         yield CreateSession("s1", "here", lock_delay_ms=delay, node_checks=())
     values: dict[str, Any] = {"region": 5, "zone": {"a": "b"}, "agent_version": ("x",), "unknown": True}
-    yield Register(
-        "n1",
-        "10.0.0.1",
-        services=(ServiceDefinition("web", "web"),),
-        later_fields=(LaterFields("service", "web", values), LaterFields("node", "", values)),
-    )
+    for ports in (5, "a=1", {"a": "1"}, ("forged", "forged=0", "forged=99999", "=1"), ("a=1", "A=2", "b=" + "9" * 99)):
+        yield Register(
+            "n1",
+            "10.0.0.1",
+            services=(ServiceDefinition("web", "web"),),
+            later_fields=(LaterFields("service", "web", values | {"ports": ports}), LaterFields("node", "", values)),
+        )
 
 
 def parse_int64(text: str) -> int:

@@ -177,6 +177,7 @@ def test_unpublished_port_counts_only_if_none_is_published() -> None:
         ({"coordd.name": "web", "coordd.port": "http"}, "port = 'http': must be a port number"),
         ({"coordd.name": "web", "coordd.port": "99999"}, "port = 99999: must be a whole number from 0 to 65535"),
         ({"coordd.name": "web", "coordd.tag": "blue"}, "tag is not a known setting"),
+        ({"coordd.name": "web", "coordd.ports": "http=8080"}, "labels can't define named ports"),
         ({"coordd.name": "web", "coordd.weight_passing": "0"}, "weight_passing = 0: must be"),
         ({"coordd.name": "web", "coordd.check.http": "health"}, r"checks\[0\].http = 'health': must be a URL"),
         (

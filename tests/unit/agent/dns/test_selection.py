@@ -54,6 +54,62 @@ def test_several_tags_must_all_match() -> None:
     assert not hosts(DnsClient(catalog, DnsSettings(several_tags=False)), "v1.primary.web.service.coord")
 
 
+def with_ports() -> HandmadeCatalog:
+    catalog = HandmadeCatalog()
+    ports = (("http=80", "Metrics=91", "query=71"), ("http=80", "metrics=92"), ("metrics=x", 5), ("metrics=94",))
+    for number, texts in enumerate(ports, 1):
+        wan = {"wan": (f"1.1.1.{number}", 443)}
+        service = ServiceDefinition("web", "web", (f"v{number}",), port=80, tagged_addresses=wan)
+        status: CheckStatus = "critical" if number == 4 else "passing"
+        catalog.add(node(f"h{number}", f"10.0.0.{number}"), service, status, ports=texts)
+    return catalog
+
+
+def srv_ports(client: DnsClient, name: str) -> list[int] | str:
+    reply = client.query(f"{name}.coord", "SRV")
+    return sorted(record.port for rrset in reply.answer for record in rrset) or dns.rcode.to_text(reply.rcode())
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("web.service", [80, 80, 80]),
+        ("web.service.METRICS.port", [91, 92]),
+        ("_web._tcp.service.metrics.port.dc1", [91, 92]),
+        ("v2.web.service.metrics.port.dc1.dc", [92]),
+        ("web.service.query.port", [71]),
+        ("web.service.http.port.dc2.dc", [443, 443]),
+        ("web.service.metrics.port.dc2", [91, 92]),
+        ("web.service.none.port", "NXDOMAIN"),
+        ("v3.web.service.metrics.port", "NXDOMAIN"),
+        ("web.service.port", "NXDOMAIN"),
+        ("web.service.metrics.port.dc9", "NXDOMAIN"),
+        ("web.service.metrics.port.http.port", "NXDOMAIN"),
+        # Resolvers with QNAME minimisation ask for these first.
+        *((name, "NOERROR") for name in ("port", "port.dc1.dc", "query.port", "service.query.port")),
+        ("_tcp.service.metrics.port", "NOERROR"),
+    ],
+)
+def test_named_port_selects_instances_and_their_port(name: str, expected: object) -> None:
+    catalog = with_ports()
+    catalog.joined["dc2"] = with_ports()
+    assert srv_ports(DnsClient(catalog), name) == expected
+
+
+def test_panic_threshold_counts_only_instances_with_the_named_port() -> None:
+    for percent, expected in ((60, [91, 92]), (70, [91, 92, 94])):
+        client = DnsClient(with_ports(), DnsSettings(min_answered_percent=percent))
+        assert srv_ports(client, "web.service.metrics.port") == expected
+
+
+def test_datacenter_named_port_keeps_its_names() -> None:
+    there, here = web(("", "passing")), HandmadeCatalog()
+    there.add_node(node("web.service", "10.0.0.7"))
+    here.joined["port"] = there
+    for client in (DnsClient(here), DnsClient(there, DnsSettings(datacenter="port"))):
+        assert [hosts(client, f"{name}.port.coord") for name in ("web.service", "web.service.node")] == ["1", "7"]
+
+
 def test_local_zone_comes_first() -> None:
     catalog = web(*[("", "passing")] * 6, zones="ababab")
     client = DnsClient(catalog, here=Location(zone="b"))

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from coordd.access.builtin import JOIN
 from coordd.messages.acl import AclSetToken
-from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import FILE
@@ -54,6 +54,8 @@ NAMES = f"""
     db.service primary.db.service replica.db.service v1.primary.db.service _db._tcp.service _db._primary.service
     ORDERS.service.dc1 alias.service consul.service db.connect none.service db.service.dc2 db.service.dc9
     redis.service primary.redis.service replica.redis.service
+    db.service.admin.port primary.db.service.admin.port.dc1.dc _db._tcp.service.sql.port db.service.none.port
+    none.service.admin.port db.service.admin.port.dc2 db.service.query.port admin.port
     h1.node n1.node here.node none.node {NODE_ID}.node {NODE_ID[:8]}.node 0a010001.addr service a.b
     main-db.query main-orders.query main-none.query none.query _primary._tcp.query id-primary.query
     {" ".join(f"{query.name}.query" for query in QUERIES)}
@@ -128,9 +130,13 @@ async def fill(cluster: UnitCluster, host: SimulatedHost, rng: random.Random) ->
         status = rng.choice(("passing", "passing", "warning", "critical"))
         return status, rng.choice((("primary",), ("primary", "v1"), ("replica",))), {"version": rng.choice("12")}
 
+    def draw_ports(main: int) -> list[tuple[str, int]]:
+        return [("sql", main), ("admin", main + 10), ("query", main + 20)][: rng.randrange(4)]
+
     for name in rng.choice((("db",), ("db", "orders"))):
         status, tags, meta = draw()
-        await register(cluster, host, status, Name=name, Tags=tags, Meta=meta)
+        ports = [{"Name": port, "Port": number} for port, number in draw_ports(1)]
+        await register(cluster, host, status, Name=name, Tags=tags, Meta=meta, Ports=ports)
     registered, overridden = rng.sample(("primary", "replica"), 2)
     await register_overridden(cluster, host, registered, overridden)
     services, checks = [ServiceDefinition("alias", "alias", address="primary.db.service.coord")], []
@@ -138,7 +144,9 @@ async def fill(cluster: UnitCluster, host: SimulatedHost, rng: random.Random) ->
         status, tags, meta = draw()
         services.append(ServiceDefinition(name, name, tags, OTHER, 2, meta=meta))
         checks.append(CheckDefinition(name, name, status, name))
-    cluster.state.done(Register("n1", "10.3.0.1", NODE_ID, {"rack": "r1"}, services=(*services,), checks=(*checks,)))
+    fields = LaterFields("service", "db", {"ports": tuple(f"{port}={number}" for port, number in draw_ports(2))})
+    node = Register("n1", "10.3.0.1", NODE_ID, {"rack": "r1"}, later_fields=(fields,))
+    cluster.state.done(replace(node, services=(*services,), checks=(*checks,)))
     await cluster.put_token("only-n1", {"service": {"db": "read"}, "node": {"n1": "read"}})
     for query in QUERIES:
         put_query(cluster, query)

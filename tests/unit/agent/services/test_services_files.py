@@ -318,3 +318,21 @@ def test_invalid_file_is_reported_and_others_are_loaded(tmp_path: Path, file: st
     known, errors = load(tmp_path, good_json='{"service": {"name": "good"}}', **{file: text})
     assert set(known.services) == {"good"}
     assert complaint in errors[file.replace("_", ".")]
+
+
+def test_named_ports_are_the_same_in_each_format(tmp_path: Path) -> None:
+    known, errors = load(
+        tmp_path,
+        a_toml='[[services]]\nname = "a"\nports = ["metrics=90", "http=80=default"]',
+        b_json='{"service": {"name": "b", "ports": [{"name": "metrics", "port": 90},'
+        ' {"name": "http", "port": 80, "default": true}]}}',
+        c_hcl='service {\nname = "c"\nports = [{name = "metrics", port = 90}, {name = "http", port = 80, default = true}]}',
+        d_toml='[[services]]\nname = "d"\nports = ["a=1", "A=2"]',
+        e_toml='[[services]]\nname = "e"\nports = ["8080"]',
+        f_toml='[[services]]\nname = "f"\nport = 80\nports = ["a=1"]',
+    )
+    loaded = {name: (service.definition.port, service.later) for name, service in known.services.items()}
+    assert loaded == dict.fromkeys("abc", (80, {"ports": ("metrics=90", "http=80=default")}))
+    assert "the port name A is used twice (line 3)" in errors["d.toml"]
+    assert "'8080' is not NAME=PORT" in errors["e.toml"]
+    assert "as in main=80=default" in errors["f.toml"]

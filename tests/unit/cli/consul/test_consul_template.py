@@ -27,7 +27,8 @@ def instance(node: q.NodeInfo, status: Any, port: int, *tags: str, address: str 
         "web", "web", tags, address, port, {"v": "2"}, {"wan": ("2.2.2.2", 443)}, weight_passing=port // 10
     )
     check = q.CheckInfo(node.node, CheckDefinition("c", "c", status, "web"), "web", (), 1, 1)
-    return q.HealthEntry(node, q.ServiceInfo(node.node, service, 1, 1), (check,))
+    later: dict[str, Any] = {"ports": ("http=80=default", "odd", "admin=81")} if port == 80 else {}
+    return q.HealthEntry(node, q.ServiceInfo(node.node, service, 1, 1, later=later), (check,))
 
 
 WEB = q.Health(
@@ -149,6 +150,12 @@ def text_of(template: str) -> str:
             '{{ with node "n1" }}{{ .Node.Address }}{{ range .Services }} {{ .Service }}:{{ .Port }}{{ end }}{{ end }}',
             "10.0.0.1 web:80",
         ),
+        (
+            '{{ range service "web" }}{{ range .Ports }}{{ .Name }}:{{ .Port }}:{{ .Default }} {{ end }};{{ end }}',
+            "http:80:true admin:81:false ;;",
+        ),
+        ('{{ range service "web" }}{{ toJSON . | regexMatch "Ports" }} {{ end }}', "true false "),
+        ("{{ with node }}{{ range .Services }}{{ len .Ports }}{{ end }}{{ end }}", "2"),
         ("{{ with node }}{{ .Node.Address }}{{ end }}", "10.0.0.1"),
         ('{{ with node "none" }}x{{ else }}nobody{{ end }}', "nobody"),
         # keys

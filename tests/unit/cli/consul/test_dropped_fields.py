@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coordd.messages.command import Register
 from coordd_cli.consul.conversion import MISSING, Converted, Host, convert
 from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.snapshot_file import from_file
@@ -134,3 +135,16 @@ def test_permissions_of_another_tenant_are_refused(kind: str, field: str) -> Non
     outcomes = list(changes(kind, OldState(**documents), Present({}, {}, {}, {}, {}, {})))
     assert [change.state for change in outcomes] == ["refused", "new", "new"]
     assert f"{field.lower()} 'team'" in outcomes[0].reason
+
+
+def test_named_ports_are_imported_and_invalid_ones_reported() -> None:
+    ports = [{"Name": "metrics", "Port": 90}, {"Name": "http", "Port": 80, "Default": True}]
+    service = {"ID": "web", "Service": "web", "Port": 0, "Ports": ports}
+    old = OldState(nodes=[{"Node": "n", "Address": "10.0.0.1", "Services": [service], "Checks": []}])
+    assert dropped_fields(old) == []
+    ports.append({"Name": "a b", "Port": 1})
+    assert dropped_fields(old) == [("external nodes", "Services.Ports", ["n"])]
+    (change,) = changes("external nodes", old, Present({}, {}, {}, {}, {}, {}))
+    assert isinstance(change.command, Register)
+    assert change.command.services[0].port == 80
+    assert change.command.later_fields[0].values == {"ports": ("metrics=90", "http=80=default")}

@@ -67,6 +67,8 @@ async def test_service_read_from_the_agent_can_be_written_in_a_transaction(consu
         ({"Ports": [{"Name": "metrics", "Port": 90}, {"Name": "http", "Port": 80, "Default": True}]}, 80),
         ({"Ports": [{"Name": "metrics", "Port": 90}]}, 90),
         ({"Ports": [{"Name": "metrics", "Port": 90}], "Port": 70}, 70),
+        ({"Ports": [{"Name": "a", "Port": 90}, {"Name": "", "Port": 80, "Default": True}]}, 80),
+        ({"Ports": [{"Name": f"p{number}", "Port": number} for number in range(1, 2000)]}, 1),
         ({"Ports": None, "Port": 70}, 70),
     ],
 )
@@ -75,6 +77,29 @@ async def test_default_named_port_becomes_the_port(consul: ConsulApi, fields: di
     assert (await consul.get("/v1/catalog/service/web")).json[0]["ServicePort"] == port
     assert (await consul.put("/v1/agent/service/register", {"Name": "web", **fields})).status == 200
     assert (await consul.get("/v1/agent/service/web")).json["Port"] == port
+
+
+async def test_named_ports_are_returned_as_objects(consul: ConsulApi, caplog: pytest.LogCaptureFixture) -> None:
+    ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "metrics", "Port": 90, "Default": False}]
+    given = [ports[0], {**ports[1], "Default": True}, {"Name": "HTTP", "Port": 1}, {"Name": "a=b", "Port": 1}]
+    await register(consul, Service={"Service": "web", "Ports": given})
+    assert "only one port can be the default" in caplog.text
+    await register(consul, "plain", Service={"Service": "web", "Port": 70})
+    assert [row.get("ServicePorts") for row in (await consul.get("/v1/catalog/service/web")).json] == [ports, None]
+    for path, name in (("catalog", "ServicePorts"), ("health", "Service.Ports")):
+        for expression in (f'{name}.Name == "metrics"', f"{name}.Port == 90", f"{name} is empty"):
+            assert len((await consul.get(f"/v1/{path}/service/web?filter={quote(expression)}")).json) == 1, expression
+
+    assert (await consul.ask("POST", "/v1/query", {"Name": "q", "Service": {"Service": "web"}})).status == 200
+    entries = (await consul.get("/v1/query/q/execute")).json["Nodes"]
+    assert {entry["Node"]["Node"]: entry["Service"].get("Ports") for entry in entries} == {"e": ports, "plain": None}
+
+    assert (await consul.put("/v1/agent/service/register", {"Name": "web", "Ports": given})).status == 200
+    service = (await consul.get("/v1/agent/service/web")).json
+    assert service["Ports"] == ports
+    caplog.clear()
+    response = await consul.put("/v1/txn", [{"Service": {"Verb": "set", "Node": "plain", "Service": service}}])
+    assert (response.json["Results"][0]["Service"]["Ports"], "Ports" in caplog.text) == (ports, False)
 
 
 @pytest.mark.parametrize(
