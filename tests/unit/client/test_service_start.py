@@ -20,7 +20,11 @@ async def test_one_close_undoes_concurrent_starts(monkeypatch: pytest.MonkeyPatc
 
 async def test_named_ports_are_registered(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[Any] = []
-    monkeypatch.setattr(AsyncService, "_send", lambda _, body, __: asyncio.sleep(0, sent.append(body)))
+
+    async def send(_: AsyncService, body: object, seconds: float | None) -> None:
+        sent.append(body)
+
+    monkeypatch.setattr(AsyncService, "_send", send)
     async with AsyncHttpClient("unused") as client:
         for port, number, texts in ((0, 80, ("a=80=default", "b=90")), (90, 90, ("a=80", "b=90=default"))):
             async with AsyncService(client, "web", port=port, ports={"a": 80, "b": 90}):
