@@ -31,6 +31,7 @@ const main = document.getElementById("view");
 const state = document.getElementById("state");
 const tokenButton = document.getElementById("token");
 const searchField = document.getElementById("search");
+const narrow = matchMedia("(max-width: 42rem)"); // as in style.css
 let leaving = new AbortController();
 let cluster = "";
 let titles = [];
@@ -74,7 +75,6 @@ function show() {
   }
   titles = [rest.join("/"), title, "coordd"];
   showTitle();
-  tokenButton.textContent = token() ? "Token: set" : "Token";
   report(null);
   if (main.contains(document.activeElement)) main.focus({ preventScroll: true }); // the focused element is about to be removed
   main.replaceChildren();
@@ -111,9 +111,22 @@ function use(secret) {
 }
 
 function restart() {
+  showToken();
   showCluster();
   show();
 }
+
+/** Name the token on its button, by its description or else by the start of its accessor id. */
+async function showToken() {
+  const secret = token();
+  const label = (text) => (tokenButton.textContent = tokenButton.title = text);
+  label(secret ? "Token: set" : "Token");
+  const own = secret && (await get("/v1/acl/token/self").catch(() => null));
+  if (own && secret === token()) label(`Token: ${own.Description || own.AccessorID.slice(0, 8)}`);
+}
+
+/** A narrow screen has no room for the keyboard shortcut. */
+const showSearchHint = () => (searchField.placeholder = narrow.matches ? "Search" : "Search  ( ^K )");
 
 const showTitle = () => (document.title = [...titles, cluster].filter(Boolean).join(" · "));
 
@@ -156,6 +169,9 @@ addEventListener("hashchange", show);
 // A page that the browser keeps for its "back" button would keep its connections too.
 addEventListener("pagehide", () => leaving.abort());
 addEventListener("pageshow", (event) => event.persisted && show());
+narrow.addEventListener("change", showSearchHint);
+showSearchHint();
+showToken();
 show();
 shareToken(() => (document.querySelector("dialog")?.close(), restart()));
 needsToken().then((needed) => needed && !token() && askForToken("This cluster requires a token. "), () => {});

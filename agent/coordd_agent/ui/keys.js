@@ -2,7 +2,7 @@
 // check-and-set.
 
 import { Settings, topRow } from "./address.js";
-import { request, follow, get } from "./api.js";
+import { request, follow, get, isDenied } from "./api.js";
 import { propose } from "./dialog.js";
 import { command, h, link, quoted } from "./dom.js";
 import { difference, differenceView } from "./difference.js";
@@ -75,6 +75,7 @@ function browse(main, path, report, signal) {
     note,
     more,
   );
+  if (path) isDenied("write-prefix", path).then((denied) => denied && remove.remove());
   signal.addEventListener("abort", () => (clearTimeout(typing), following.abort()));
   look();
 
@@ -145,9 +146,18 @@ function edit(main, key, report, signal) {
   const save = h("button", { type: "button", class: "main", disabled: true, onclick: compare }, "Compare and save…");
   const remove = h("button", { type: "button", class: "danger", disabled: true, onclick: () => confirmChange(`Delete ${key}`, "DELETE", "") }, "Delete…");
   const changes = h("section");
-  main.append(facts, area, binary, h("p", { class: "line" }, save, remove), note, changes, versions(key, report, signal));
+  const actions = h("p", { class: "line" }, save, remove);
+  const history = versions(key, report, signal);
+  main.append(facts, area, binary, actions, note, changes, history);
 
   follow(path, take, report, signal);
+  isDenied("write", key).then((denied) => denied && makeReadOnly());
+
+  function makeReadOnly() {
+    area.readOnly = true;
+    actions.replaceChildren("This token may not change this key.");
+    history.classList.add("read-only");
+  }
 
   function keep() {
     area.rows = Math.min(MAX_ROWS, Math.max(area.rows, area.value.split("\n", MAX_ROWS).length + 1, Math.ceil(area.value.length / 80)));

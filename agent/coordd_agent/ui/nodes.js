@@ -1,7 +1,7 @@
 import { follow } from "./api.js";
 import { badge, copyable, facts, fixed, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
 import { List } from "./list.js";
-import { checkRows, followWithTimes, instances, ordered, timelineLink } from "./services.js";
+import { OF_SERVERS, checkRows, followWithTimes, instances, ordered, restartList, timelineLink, withoutTickets } from "./services.js";
 
 export function nodes(main, _, report, signal) {
   let found = null;
@@ -31,25 +31,39 @@ export function node(main, [name], report, signal) {
   const about = h("p", { class: "facts" });
   const checks = checkRows();
   const services = instances("Service", ({ Service }) => link(Service.Service, "services", Service.Service), "No service is registered on this node.");
-  const parts = h("section", { hidden: true }, checks.element, h("h2", {}, "Services"), services.element);
+  const restarts = restartList();
+  const parts = h("section", { hidden: true }, restarts.element, checks.element, h("h2", {}, "Services"), services.element);
   main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name)), parts);
   let found = null;
   let states = null;
+  let servers = null; // null until the node is known to have one
   const draw = () => {
     parts.hidden = !found;
     if (!found || !states) return;
-    const own = states.filter((check) => !check.ServiceID);
-    const of = (id) => [...ofInstance(own), ...states.filter((check) => check.ServiceID === id)];
+    const own = withoutTickets(states).filter((check) => !check.ServiceID);
+    const instance = (Service, among) => {
+      const Checks = [...ofInstance(own), ...among.filter((check) => check.ServiceID === Service.ID)];
+      return { Node: found.Node, Service, Checks, status: statusOf(Checks) };
+    };
+    // The catalog lists only one of a node's servers, and the node's checks don't say which server they belong to.
+    const rows = (Service) => (Service.ID === OF_SERVERS && servers?.length ? servers.map((server) => instance(server.Service, server.Checks)) : instance(Service, states));
     about.replaceChildren(badge(statusOf(own)), since(sinceOf(own, statusOf(own))), " ", copyable(found.Node.Address), ` ${[reasonOf(own), facts(found.Node.Meta), facts({ Locality: found.Node.Locality })].filter(Boolean).join(" · ")}`);
     checks.show(ordered(own));
-    services.show(
-      Object.values(found.Services ?? {}).map((Service) => ({ Node: found.Node, Service, Checks: of(Service.ID), status: statusOf(of(Service.ID)) })),
-    );
+    restarts.show(states);
+    services.show(Object.values(found.Services ?? {}).flatMap(rows));
+  };
+  const takeServers = (all) => {
+    servers = all.filter(({ Node, Service }) => Node.Node === found?.Node.Node && Service.ID === OF_SERVERS);
+    draw();
   };
   const path = encodeURIComponent(name);
   const takeNode = (one) => {
     found = one;
     if (!one) about.textContent = "There is no such node, or this token may not see it.";
+    if (one?.Services?.[OF_SERVERS] && !servers) {
+      servers = [];
+      followWithTimes(`/v1/health/service/${OF_SERVERS}`, `service=${OF_SERVERS}`, takeServers, report, signal);
+    }
     draw();
   };
   follow(`/v1/catalog/node/${path}`, takeNode, report, signal);

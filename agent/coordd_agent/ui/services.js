@@ -3,15 +3,46 @@ import { badge, command, copyable, facts, h, link, ofInstance, reasonOf, since, 
 import { List, Rows, worstFirst } from "./list.js";
 
 const SERVERS_EVERY_MS = 10_000;
-const OF_SERVERS = "consul"; // the only service of a new cluster
+const RESTARTS_EVERY_MS = 10_000; // polled, because a blocking query would read all passing checks after every change
+export const OF_SERVERS = "consul"; // the only service of a new cluster
+const TICKET = "_restart:";
+/** The colour of each phase of a restart, worst first. */
+const PHASES = new Map([["failed", "critical"], ["running", "maintenance"], ["waiting", "maintenance"]]);
 
 /** "1 node", "2 nodes" */
 const counted = (count, word) => `${count.toLocaleString()} ${word}${count === 1 ? "" : "s"}`;
+
+/** `coordctl services restart` publishes a ticket: a passing node check whose notes begin with the restart's phase. */
+const phaseOf = (check) => !check.ServiceID && check.CheckID.startsWith(TICKET) && [...PHASES.keys()].find((phase) => check.Notes?.startsWith(phase));
+
+export const withoutTickets = (checks) => checks.filter((check) => !phaseOf(check));
+
+/** Return a list of restarts. Its `show` takes any checks, and lists the tickets among them. */
+export function restartList() {
+  const element = h("ul", { class: "restarts", "aria-label": "Restarts" });
+  const item = (ticket) => {
+    const [phase, name] = [phaseOf(ticket), ticket.CheckID.slice(TICKET.length)];
+    const about = [badge(PHASES.get(phase), `Restart ${phase}:`), " ", link(name, "services", name), " on ", link(ticket.Node, "nodes", ticket.Node)];
+    return h("li", {}, withReason(about, ticket.Output));
+  };
+  let shown;
+  const show = (checks) => {
+    // Each instance on a node repeats the node's checks.
+    const tickets = [...new Map(checks.filter(phaseOf).map((check) => [`${check.Node}/${check.CheckID}`, check])).values()];
+    const state = JSON.stringify(tickets.map(({ Node, CheckID, Notes, Output }) => [Node, CheckID, Notes, Output]));
+    if (state === shown) return; // keep the focus and the selection
+    shown = state;
+    element.replaceChildren(...[...PHASES.keys()].flatMap((phase) => tickets.filter((ticket) => phaseOf(ticket) === phase)).map(item));
+  };
+  return { element, show };
+}
 
 export function services(main, _, report, signal) {
   let found = null;
   let troubles = null;
   let servers = null;
+  let tickets = [];
+  const restarts = restartList();
   const verdict = h("p", { class: "verdict", role: "status" });
   const list = new List({
     columns: ["Service", "Status", "Tags"],
@@ -26,7 +57,7 @@ export function services(main, _, report, signal) {
     empty: "There are no services, or none that this token may see.",
   });
   const next = h("p", { hidden: true }, "Register a service of your own: ", command("coordctl services register web --port 8080"));
-  main.append(h("h1", {}, "Services"), verdict, list.element, next);
+  main.append(h("h1", {}, "Services"), verdict, restarts.element, list.element, next);
   const draw = () => {
     if (!found || !troubles) return;
     const known = new Map(troubles.Services.map((one) => [one.Name, one]));
@@ -36,7 +67,8 @@ export function services(main, _, report, signal) {
     });
     list.show(items);
     next.hidden = items.some(({ name }) => name !== OF_SERVERS);
-    verdict.replaceChildren(items.length ? healthSummary(items, troubles.Nodes, servers) : "");
+    restarts.show(tickets);
+    verdict.replaceChildren(items.length ? healthSummary(items, troubles.Nodes, servers, tickets) : "");
   };
   const take = (names) => {
     found = Object.entries(names ?? {}).sort(([one], [other]) => (one < other ? -1 : 1));
@@ -46,10 +78,12 @@ export function services(main, _, report, signal) {
   follow("/v1/coordd/troubles", (all) => ((troubles = all), draw()), report, signal);
   // If the token may not read the servers, summarize everything else.
   repeat("/v1/coordd/servers", (all) => ((servers = all), draw()), () => {}, signal, SERVERS_EVERY_MS);
+  const filter = encodeURIComponent(`"${TICKET}" in CheckID`);
+  repeat(`/v1/health/state/passing?stale&filter=${filter}`, (all) => ((tickets = all), draw()), () => {}, signal, RESTARTS_EVERY_MS);
 }
 
 /** A one-line health summary that reports only the worst problem. */
-function healthSummary(services, nodes, servers) {
+function healthSummary(services, nodes, servers, tickets) {
   const missing = (servers?.Servers ?? []).filter((one) => one.Healthy === false);
   for (const [status, words, others] of [["critical", " down", missing], ["warning", " with warnings", []]]) {
     const found = [
@@ -60,7 +94,8 @@ function healthSummary(services, nodes, servers) {
     const parts = found.map(([all, word], place) => [place ? ", " : "", word === "service" ? counted(all.length, word) : link(counted(all.length, word), `${word}s`)]);
     if (found.length) return badge(status, [parts, words]);
   }
-  return badge("passing", "All healthy");
+  const failed = tickets.filter((ticket) => phaseOf(ticket) === "failed").length;
+  return failed ? badge("warning", `${counted(failed, "restart")} failed`) : badge("passing", "All healthy");
 }
 
 export const checkRows = () =>
@@ -73,7 +108,7 @@ export const checkRows = () =>
 /** Checks for `checkRows`, failing ones first. */
 export const ordered = (checks) => worstFirst(checks.map((check) => ({ ...check, status: statusOf([check]) })));
 
-const HAVE_COLUMNS = ["ID", "Service", "Address", "Port", "Tags", "CreateIndex", "ModifyIndex"];
+const HAVE_COLUMNS = ["ID", "Service", "Address", "Port", "Ports", "Tags", "CreateIndex", "ModifyIndex"];
 
 const isUsual = (name, value) => name === "Weights" && value.Passing === 1 && value.Warning === 1;
 
@@ -82,23 +117,27 @@ export const instances = (column, of, empty) =>
   new List({
     columns: ["Instance", "Status", column, "Address", "Tags"],
     sorts: { Instance: ({ Service }) => Service.ID, [column]: (one) => of(one).textContent, Address: ({ Node, Service }) => address(Service.Address || Node.Address, Service.Port) },
-    id: ({ Node, Service }) => `${Node.Node}/${Service.ID}`,
+    // Servers that share a node also share their id, and differ only in the port.
+    id: ({ Node, Service }) => `${Node.Node}/${Service.ID}${Service.ID === OF_SERVERS ? `:${Service.Port}` : ""}`,
     row: ({ Node, Service, Checks, status }) => [
       withReason(Service.ID, reasonOf(Checks)),
       [badge(status), since(sinceOf(ofInstance(Checks), status))],
       of({ Node, Service }),
-      copyable(address(Service.Address || Node.Address, Service.Port)),
+      withReason(copyable(address(Service.Address || Node.Address, Service.Port)), namedPorts(Service)),
       (Service.Tags ?? []).join(", "),
     ],
     more: ({ Service, Checks }) => {
       const checks = checkRows();
-      checks.show(ordered(Checks));
+      checks.show(ordered(withoutTickets(Checks)));
       const others = Object.fromEntries(Object.entries(Service).filter(([name, value]) => !HAVE_COLUMNS.includes(name) && !isUsual(name, value)));
-      return [h("p", { class: "facts" }, facts(others)), Checks.length ? checks.element : "No checks."];
+      return [h("p", { class: "facts" }, facts(others)), withoutTickets(Checks).length ? checks.element : "No checks."];
     },
     words: ({ Node, Service }) => [Service.ID, Service.Service, Node.Node, Service.Address || Node.Address, ...(Service.Tags ?? [])].join(" "),
     empty,
   });
+
+/** "http 8080 (default), metrics 9090" */
+const namedPorts = ({ Ports }) => (Ports ?? []).map(({ Name, Port, Default }) => `${Name} ${Port}${Default ? " (default)" : ""}`).join(", ");
 
 function address(host, port) {
   if (!port) return host;
@@ -143,8 +182,12 @@ async function dashboard(name) {
 export function service(main, [name], report, signal) {
   const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "This service has no instances, or none that this token may see.");
   const beside = h("p", { class: "line" }, timelineLink("service", name));
-  main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, list.element);
+  const restarts = restartList();
+  main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, restarts.element, list.element);
   dashboard(name).then((found) => beside.append(found), () => {});
-  const show = (found) => list.show(found.map((one) => ({ ...one, status: statusOf(ofInstance(one.Checks)) })));
+  const show = (found) => {
+    list.show(found.map((one) => ({ ...one, status: statusOf(ofInstance(one.Checks)) })));
+    restarts.show(found.flatMap(({ Service, Checks }) => Checks.filter((check) => check.CheckID === TICKET + Service.Service)));
+  };
   followWithTimes(`/v1/health/service/${encodeURIComponent(name)}`, `service=${encodeURIComponent(name)}`, show, report, signal);
 }

@@ -29,7 +29,7 @@ export function versions(key, report, signal) {
   let firstPage;
   let pages = 1;
   let generation = 0;
-  const button = (label, act, id) => h("button", { type: "button", onclick: () => byId.has(id) && act(byId.get(id)) }, label);
+  const button = (label, act, id) => h("button", { type: "button", class: act === restore && "restore", onclick: () => byId.has(id) && act(byId.get(id)) }, label);
   const rows = new Rows({
     columns: ["Time", "By", "Change", "Actions"],
     id: (version) => version.id,

@@ -1,8 +1,11 @@
 """Tests the views of the web UI, key editing, restricted tokens, and a lost connection."""
 
 import json
+import os
 import re
+import signal
 import urllib.request
+import uuid
 from pathlib import Path
 from urllib.parse import quote
 
@@ -14,6 +17,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 
 from coordd.client import Client
+from coordd_cli.dev.servers import read_setting
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, retry_stale
 from tests.support.nginx import proxy, serving
 from tests.support.shells import ODD_NAMES, operands, pasted
@@ -342,6 +346,60 @@ def test_service_in_maintenance_is_not_down_and_shows_the_reason(page: Page, clu
     page.wait_for_text("1 service down")
 
 
+def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None:
+    """The node has no agent, which would remove a ticket that it did not publish."""
+    node = {"Node": "h2", "Address": "127.0.0.2"}
+    cluster.coordctl("checks", "pass", "service:db")
+    try:
+        for name in ("api", "api", "other"):
+            cluster.put("/v1/catalog/register", {**node, "Service": {"ID": str(uuid.uuid4()), "Service": name}})
+        for phase, verdict in (("waiting", "All healthy"), ("running", "All healthy"), ("failed", "1 restart failed")):
+            ticket = {"CheckID": "_restart:api", "Name": "ticket", "Status": "passing", "Output": HOSTILE}
+            cluster.put("/v1/catalog/register", {**node, "Check": {**ticket, "Notes": f"{phase} since 12:00"}})
+            for view in ("nodes/h2", "services/api", "services"):
+                page.open(view)
+                page.wait_for_text(phase, where=".restarts")
+                assert page.text(".restarts") == f"Restart {phase}: api on h2\n{HOSTILE}"
+                assert "ticket" not in page.text()
+            page.wait_for_text(verdict, where=".verdict")
+        page.open("services/other")
+        page.wait_for_text("h2")
+        assert page.text(".restarts") == ""
+        page.open("services/api")
+        page.wait_for_text("Restart failed")
+        cluster.put("/v1/catalog/deregister", {"Node": "h2", "CheckID": "_restart:api"})
+        wait_for(lambda: not page.text(".restarts"), "the restart to vanish")
+    finally:
+        cluster.put("/v1/catalog/deregister", {"Node": "h2"})
+        cluster.coordctl("checks", "fail", "service:db")
+
+
+def test_named_ports_are_shown_below_the_address(page: Page, cluster: DevCluster) -> None:
+    ports = [{"Name": "http", "Port": 8080, "Default": True}, {"Name": "metrics", "Port": 9090}]
+    cluster.put("/v1/agent/service/register", {"Name": "ported", "Ports": ports})
+    try:
+        for view in ("services/ported", "nodes/dev"):
+            page.open(view)
+            page.wait_for_text("127.0.0.1:8080", "http 8080 (default), metrics 9090", where="[data-label=Address]")
+    finally:
+        cluster.coordctl("services", "deregister", "ported")
+
+
+def test_servers_that_share_a_node_have_their_own_rows(driver: webdriver.Chrome, tmp_path: Path) -> None:
+    with dev(tmp_path, "--servers", "3") as cluster:
+        page = Page(driver, cluster.page)
+        address = read_setting(tmp_path / "s3" / "server.toml", "raft_address")
+        os.kill(int((tmp_path / "s3" / "pid").read_text()), signal.SIGKILL)
+
+        def statuses() -> list[str]:
+            return page.text("tbody[data-id^='dev/consul'] > tr > [data-label=Status] > .badge").split()
+
+        for view in ("nodes/dev", "services/consul"):
+            page.open(view)
+            wait_for(lambda: statuses() == ["critical", "passing", "passing"], "one failed server of three")
+            assert page.text("[data-label=Address]").split()[0] == address
+
+
 def test_binary_value_is_shown_as_bytes(page: Page, cluster: DevCluster) -> None:
     with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         client.kv_put("config/bytes", b"\x00\xffab")
@@ -417,7 +475,8 @@ def test_restricted_token_filters_views_and_a_lost_connection_is_shown(
         page.open("services")
         page.wait_for_text("web")
         assert "secret" not in page.text()
-        page.click("Token: set")
+        page.wait_for_text(f"Token: {json.loads(created)['accessor'][:8]}", where="#token")
+        driver.find_element(By.ID, "token").click()
         page.click("Clear token")
         page.wait_for_text("none that this token may see")
         driver.refresh()

@@ -226,14 +226,18 @@ def test_restricted_token_reads_versions_but_cannot_restore(page: Page, client: 
     page.open("keys/app/team/open")
     page.wait_for_text("with 1 other key")
     cluster.put("/v1/acl/policy", {"Name": "open", "Rules": 'key "app/team/open" { policy = "read" }'})
-    page.use_token(cluster.put("/v1/acl/token", {"Policies": [{"Name": "open"}]})["SecretID"])
+    page.use_token(cluster.put("/v1/acl/token", {"Description": HOSTILE, "Policies": [{"Name": "open"}]})["SecretID"])
     page.open("keys?deleted=1")
+    page.wait_for_text(f"Token: {HOSTILE}", where="#token")
     wait_for_rows(page, 1)
     page.open("keys/app/team/open")
-    page.open_dialog("Restore…")
+    page.wait_for_text("Difference…", "This token may not change this key")
     assert "other key" not in page.text()
-    page.click("Restore it")
-    page.wait_for_text("Permission denied", where="dialog")
+    assert set(page.text("main button").split()) == {"Difference…"}
+    assert page.driver.find_element(By.TAG_NAME, "textarea").get_property("readOnly")
+    client.kv_put("app/team/open", b"2")
+    page.open("keys/app/team/")
+    wait_for(lambda: "open" in page.text("td") and "Delete directory" not in page.text(), "a list without Delete")
     page.open("keys/app/team/secret")
     page.wait_for_text("Permission denied", where=".versions")
 
@@ -244,6 +248,10 @@ def test_versions_fit_a_phone(page: Page, client: Client) -> None:
     resize(page.driver, 390, 780, phone=True)
     try:
         page.open("keys/app/wide")
+        page.wait_for_text("Token: Bootstrap Token", where="#token")
+        page.wait_for_text("dc1", where="#where")
+        assert page.driver.find_element(By.ID, "search").get_attribute("placeholder") == "Search"
+        assert page.driver.find_element(By.TAG_NAME, "header").size["height"] < 120, "more than two rows"
         page.open_dialog("Restore…")
         assert page.driver.execute_script(
             "return [...document.querySelectorAll('html, dialog')].every((box) => box.scrollWidth <= box.clientWidth)"
