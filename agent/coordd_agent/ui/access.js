@@ -2,7 +2,7 @@
 
 import { create, edit, ignoredRules, isBuiltin } from "./access_editor.js";
 import { Settings } from "./address.js";
-import { request, follow, get } from "./api.js";
+import { request, follow, get, isDenied } from "./api.js";
 import { load, propose } from "./dialog.js";
 import { badge, command, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
@@ -53,6 +53,7 @@ export function access(main, [kind, ...name], report, signal) {
     return [h("div", { class: "line" }, h("h2", {}, title), add), list.element];
   });
   main.append(...lists.flat());
+  isDenied("acl", "write").then((denied) => denied && lists.forEach(([heading]) => heading.querySelector("button").remove()));
 }
 
 /** The order matters: without the first command, the second one locks out every program at once. */
@@ -76,7 +77,9 @@ function single(main, kind, name, report, signal) {
   const remove = h("button", { type: "button", class: "danger", hidden: true }, "Delete…");
   main.append(h("h1", {}, link("Access", "access"), ` / ${title} / `, name), about);
   if (kind === "token") main.append(why(name, report));
-  main.append(h("p", { class: "line" }, change, remove));
+  const actions = h("p", { class: "line" }, change, remove);
+  main.append(actions);
+  isDenied("acl", "write").then((denied) => denied && actions.remove());
   follow(path, show, report, signal);
 
   function show(found) {

@@ -55,10 +55,10 @@ export async function get(path) {
   return response.status === 404 ? null : parse(response);
 }
 
-/** Return whether the token lacks this permission on a key. If the agent can't say, return false: the write itself is authorized anyway. */
-export async function isDenied(access, key) {
+/** Return whether the token lacks this permission. If the agent can't say, return false: the write itself is authorized anyway. */
+export async function isDenied(Resource, Access, Segment = "") {
   try {
-    const response = await request("/v1/internal/acl/authorize", { method: "POST", body: JSON.stringify([{ Resource: "key", Segment: key, Access: access }]) });
+    const response = await request("/v1/internal/acl/authorize", { method: "POST", body: JSON.stringify([{ Resource, Access, Segment }]) });
     return !(await response.json())[0].Allow;
   } catch {
     return false;

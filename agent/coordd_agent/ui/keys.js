@@ -75,7 +75,7 @@ function browse(main, path, report, signal) {
     note,
     more,
   );
-  if (path) isDenied("write-prefix", path).then((denied) => denied && remove.remove());
+  if (path) isDenied("key", "write-prefix", path).then((denied) => denied && remove.remove());
   signal.addEventListener("abort", () => (clearTimeout(typing), following.abort()));
   look();
 
@@ -151,7 +151,7 @@ function edit(main, key, report, signal) {
   main.append(facts, area, binary, actions, note, changes, history);
 
   follow(path, take, report, signal);
-  isDenied("write", key).then((denied) => denied && makeReadOnly());
+  isDenied("key", "write", key).then((denied) => denied && makeReadOnly());
 
   function makeReadOnly() {
     area.readOnly = true;

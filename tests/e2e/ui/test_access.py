@@ -92,6 +92,11 @@ def test_new_token_gets_identities_and_the_read_only_policy(page: Page, cluster:
     assert token["ServiceIdentities"] == [{"ServiceName": "db", "Datacenters": ["dc1", "dc2"]}, {"ServiceName": "web"}]
     assert token["NodeIdentities"] == [{"NodeName": "h1", "Datacenter": "dc1"}, {"NodeName": "h2", "Datacenter": "dc2"}]
     assert token["ExpirationTime"]
+    page.use_token(token["SecretID"])
+    for view in ("access", "access/policy/first"):
+        page.open(view)
+        page.wait_for_text("first")
+        wait_for(lambda: "…" not in page.text("main button"), "a page without New, Edit and Delete")
 
 
 def test_token_edit_changes_only_the_edited_field(page: Page, cluster: DevCluster) -> None:
