@@ -24,6 +24,7 @@ from coordd.messages.groups import Groups
 from coordd.messages.keyspace import HistoryInfo, KeyDelta, KvEvents, KvOutcome, TxnResult
 from coordd.messages.keyspace import KvPair as KvPair
 from coordd.messages.lock import LockGraph, LockHolder, LockUser, PastHolder, SessionLocks
+from coordd.messages.named_ports import ports_of
 from coordd.messages.server_health import ServerStatuses
 from coordd.messages.shapes import Row, Wire
 from coordd.messages.timeline import Timeline
@@ -152,6 +153,11 @@ class HealthEntry(Row, frozen=True):
     @property
     def port(self) -> int:
         return self.service.service.port
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """Return the numbers of the instance's named ports, by name."""
+        return {named.name: named.port for named in ports_of(self.service.later)}
 
     @property
     def status(self) -> CheckStatus:
