@@ -118,9 +118,10 @@ export async function follow(path, show, report, signal) {
 }
 
 /** Poll an endpoint that has no blocking queries, every `ms`. */
-export async function repeat(path, show, report, signal, ms) {
+export async function repeat(path, show, report, signal, ms, slowdown = 0) {
   while (!signal.aborted) {
     await visible(signal);
+    const began = performance.now();
     let body;
     try {
       body = await (await request(path, { signal })).json();
@@ -132,6 +133,7 @@ export async function repeat(path, show, report, signal, ms) {
       show(body);
       report(path, null);
     }
-    await sleep(ms);
+    // A costly read waits `slowdown` times as long as it took.
+    await sleep(Math.max(ms, body === undefined ? 0 : slowdown * (performance.now() - began)));
   }
 }

@@ -4,6 +4,7 @@ import { List, Rows, worstFirst } from "./list.js";
 
 const SERVERS_EVERY_MS = 10_000;
 const RESTARTS_EVERY_MS = 10_000; // polled, because a blocking query would read all passing checks after every change
+const RESTARTS_SLOWDOWN = 50; // in a large catalog, a tab uses at most 2 % of the agent's time
 export const OF_SERVERS = "consul"; // the only service of a new cluster
 const TICKET = "_restart:";
 /** The colour of each phase of a restart, worst first. */
@@ -79,7 +80,7 @@ export function services(main, _, report, signal) {
   // If the token may not read the servers, summarize everything else.
   repeat("/v1/coordd/servers", (all) => ((servers = all), draw()), () => {}, signal, SERVERS_EVERY_MS);
   const filter = encodeURIComponent(`"${TICKET}" in CheckID`);
-  repeat(`/v1/health/state/passing?stale&filter=${filter}`, (all) => ((tickets = all), draw()), () => {}, signal, RESTARTS_EVERY_MS);
+  repeat(`/v1/health/state/passing?stale&filter=${filter}`, (all) => ((tickets = all), draw()), () => {}, signal, RESTARTS_EVERY_MS, RESTARTS_SLOWDOWN);
 }
 
 /** A one-line health summary that reports only the worst problem. */
