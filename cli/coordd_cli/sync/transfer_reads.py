@@ -70,34 +70,35 @@ def will_have_versions(link: Link, transfer: Transfer, changes: Sequence[Change]
     return False
 
 
-def undo_by_versions(link: Link, datacenter: str, index: int, changes: Sequence[Change]) -> str:
+def undo_by_versions(link: Link, connection: Sequence[str], index: int, changes: Sequence[Change]) -> str:
     """Return the `kv undo` command, or "" unless it would restore exactly these changes. The command
     names no prefix: an undo of only the destination of a move would leave neither key."""
     with suppress(CoorddError):
         history = versions.read(link, ListVersions("", recurse=True, index=index, previous=True))
         planned = undo.make_plan(history.versions, versions.read_replaced(link, history.versions), is_one_key=False)
         if not history.is_incomplete and _contents(planned.plan.changes) == _contents(inverse(changes)):
-            return _command(["undo", "--index", str(index)], datacenter, [])
+            return _command(["undo", "--index", str(index)], connection, [])
     return ""
 
 
-def undo_by_move(link: Link, datacenter: str, transfer: Transfer, sources: Mapping[str, KvPair]) -> str:
+def undo_by_move(link: Link, connection: Sequence[str], transfer: Transfer, sources: Mapping[str, KvPair]) -> str:
     """Return the reverse move, or "" unless the destination has exactly the moved keys."""
     with suppress(CoorddError):
         if set(_keys_of(link, transfer, transfer.destination)) == sources.keys():
             options = ["--apply"] if reverse_is_atomic(transfer, sources) else ["--apply", "--non-atomic"]
-            return _command(["move", *options], datacenter, [transfer.destination, transfer.source])
+            return _command(["move", *options], connection, [transfer.destination, transfer.source])
     return ""
 
 
-def export_commands(datacenter: str, transfer: Transfer) -> list[str]:
+def export_commands(connection: Sequence[str], transfer: Transfer) -> list[str]:
     """Return the commands that print the keys which the transfer may change."""
     names = [transfer.source, transfer.destination] if transfer.is_move else [transfer.destination]
-    return [_command(["export"], datacenter, [name]) for name in names]
+    return [_command(["export"], connection, [name]) for name in names]
 
 
-def _command(words: list[str], datacenter: str, names: list[str]) -> str:
-    verb, *options = [*words, *(["--datacenter", datacenter] if datacenter else [])]
+def _command(words: list[str], connection: Sequence[str], names: list[str]) -> str:
+    """Return a `kv` command. `connection` has the options that reach the same cluster."""
+    verb, *options = [*words, *connection]
     arguments = [*options, "--", *names] if any(name.startswith("-") for name in names) else [*names, *options]
     return command_line(["coordctl", "kv", verb, *arguments])
 

@@ -72,7 +72,7 @@ def _run(call: Call, requested: "Transfer", *, apply: bool, non_atomic: bool) ->
     from coordd_cli.sync.transfer import is_reversible, plan_transfer, select_sources
 
     transfer = _resolve(call, requested)
-    link, datacenter = call.link, call.settings.datacenter
+    link, connection = call.link, _connection_options(call)
     sources, skipped = select_sources(transfer, reads.read_source(link, transfer))
     current, is_filtered = reads.read_destination(link, transfer, sources)
     plan = plan_transfer(transfer, sources, skipped, current)
@@ -85,8 +85,8 @@ def _run(call: Call, requested: "Transfer", *, apply: bool, non_atomic: bool) ->
     undo = ""
     if apply and plan.changes:
         index = _apply(call, transactions)
-        undo = reads.undo_by_versions(link, datacenter, index, plan.changes) if has_versions else ""
-        undo = undo or (reads.undo_by_move(link, datacenter, transfer, sources) if can_reverse else "")
+        undo = reads.undo_by_versions(link, connection, index, plan.changes) if has_versions else ""
+        undo = undo or (reads.undo_by_move(link, connection, transfer, sources) if can_reverse else "")
     _show(call, transfer, plan, {"skipped": skipped, "transactions": len(transactions), "undo": undo or None}, apply)
     _note_left_out(call, transfer, plan, skipped)
     call.render.note(too_large)
@@ -94,12 +94,20 @@ def _run(call: Call, requested: "Transfer", *, apply: bool, non_atomic: bool) ->
         return
     if not apply:
         if not has_versions and not can_reverse:
-            exports = "; ".join(reads.export_commands(datacenter, transfer))
+            exports = "; ".join(reads.export_commands(connection, transfer))
             call.render.note(f"there will be no exact undo; to keep the present keys, save the output of: {exports}")
         raise typer.Exit(ExitCode.DIFFERENT)
     call.render.note(f"to undo this: {undo}" if undo else "there is no exact undo for this")
     if transfer.is_move and (remaining := reads.remaining_sources(link, transfer)):
         call.render.note(f"warning: keys that were written during the move stay: {shortened(', '.join(remaining))}")
+
+
+def _connection_options(call: Call) -> list[str]:
+    """Return the options for a printed command. In another cluster, an undo would change unrelated keys."""
+    from coordd_cli.updates.losses import connection_options
+
+    options, datacenter = connection_options(call), call.settings.datacenter
+    return list(dict.fromkeys([*options, f"--datacenter={datacenter}"])) if datacenter else options
 
 
 def _resolve(call: Call, requested: "Transfer") -> "Transfer":
@@ -134,7 +142,9 @@ def _apply(call: Call, transactions: "list[list[Change]]") -> int:
         cluster.apply(call.link, transactions, indexes.append)
     except CoorddError as error:
         if not isinstance(error, ConflictError | DeniedError | InvalidError):
-            raise reworded(error, f"{error}; a transaction may still take effect; repeat the command") from error
+            # Once /a/ has been moved, the same arguments name a/.
+            advice = "a transaction may still take effect; to see what is left, repeat the command without --apply"
+            raise reworded(error, f"{error}; {advice}") from error
         if indexes:
             raise reworded(error, f"{error}; to resume, repeat the command") from error
         raise

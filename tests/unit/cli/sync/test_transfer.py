@@ -85,7 +85,8 @@ def test_copy_is_previewed_then_applied(cli: Cli, server: SmallCluster) -> None:
 
 def test_move_of_one_key_leaves_longer_names(cli: Cli, server: SmallCluster) -> None:
     put(server, "-a", "-ab", "-a/c")
-    before, undo = contents(cli), "coordctl kv move --apply -- -a/b -a"
+    before = contents(cli)
+    undo = shlex.join(["coordctl", "kv", "move", "--apply", "=".join(cli.options), "--", "-a/b", "-a"])
     assert applied(cli, "move", "--", "-a", "-a/b") == {
         "source": "-a",
         "destination": "-a/b",
@@ -102,6 +103,15 @@ def test_move_of_one_key_leaves_longer_names(cli: Cli, server: SmallCluster) -> 
     }
     assert "there is no key '-a'" in cli("kv", "move", "--", "-a", "b", status=3)
     run_printed(cli, undo)
+    assert contents(cli) == before
+
+
+def test_printed_commands_reach_the_same_cluster(cli: Cli, server: SmallCluster) -> None:
+    put(server, "a/x")
+    before, elsewhere = contents(cli), Cli(cli.environment)
+    assert "--server=" in cli("kv", "copy", "a/", "b/", status=8)
+    server.seed(EnableVersions(""))
+    run_printed(elsewhere, applied(cli, "move", "a/", "b/")["undo"])
     assert contents(cli) == before
 
 
@@ -144,6 +154,20 @@ def test_large_value_is_no_source_and_has_no_undo(cli: Cli, server: SmallCluster
     put(server, "b/x")
     assert "above 512 KiB: a/x" in cli("kv", "move", "a/", "c/", "--apply", "--non-atomic", status=1)
     assert "no exact undo" in cli("kv", "copy", "b/", "a/", "--overwrite", status=8)
+
+
+def test_unknown_outcome_advises_a_preview(cli: Cli, server: SmallCluster) -> None:
+    """Once /a/ is empty, the same command would move a/."""
+    put(server, "/a/x", "a/y")
+    commit = cluster.commit
+
+    def lose_reply(link: Link, changes: Sequence[plan.Change]) -> int:
+        commit(link, changes)
+        raise AgentUnreachableError("disconnected")
+
+    with mock.patch.object(cluster, "commit", lose_reply):
+        assert "repeat the command without --apply" in cli.run("kv", "move", "/a/", "b/", "--apply").stderr
+    assert "- a/y" in cli("kv", "move", "/a/", "b/", status=8)
 
 
 def test_interrupted_move_resumes_and_is_reversed(cli: Cli, server: SmallCluster) -> None:
