@@ -38,7 +38,11 @@ def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterato
         if value == new[field.name] or (given.get(f"service_{field.name}") or None) != (field.setting.default or None):
             continue
         if field.name == "port" and new[PORTS.name]:
-            continue  # the named ports determine it
+            ports = ports_of(new)  # they determine the port
+            if value and not old[PORTS.name] and not any(port.default for port in ports):
+                advice = losses.repeat_with(flag(PORTS), f"main={value}=default")
+                losses.warn(call, subject, [f"its port {value}"], advice)
+            continue
         if field is PORTS and ports_error(value, new["port"] or old["port"]):
             advice = f"to keep them, give every port with {flag(PORTS)}, and omit --port"
             losses.warn(call, subject, [f"its ports {', '.join(value)}"], advice)

@@ -143,6 +143,16 @@ def test_update_keeps_a_field_or_prints_what_restores_it(site: Site, row: Update
     assert site.state(row.show) == before
 
 
+def test_registration_warns_if_a_named_port_replaces_the_port(site: Site) -> None:
+    site.run("services register shop --port 80")
+    notes = site.run("services register shop --named-port metrics=90")
+    assert "lost its port 80" in notes
+    assert "--named-port main=80=default" in notes
+    for options in ("--named-port http=80 --named-port metrics=90", "--named-port http=81=default"):
+        site.run("services register shop --port 80")
+        assert " lost " not in site.run(f"services register shop {options}")
+
+
 def test_registration_names_a_removed_check(site: Site) -> None:
     site.run("services register checked --ttl 1h")
     assert "lost the ttl check service:checked" in site.run("services register checked")
