@@ -64,6 +64,8 @@ ABSENT: Mapping[str, str] = {
 }
 """Commands that coordctl does not have, and the reason, or what to use in their place."""
 
+_DRAIN = "maint --enable, on the host that you want to drain"
+
 OTHERS: Mapping[str, str] = {
     # etcdctl
     "alarm": "operator autopilot",
@@ -102,10 +104,10 @@ OTHERS: Mapping[str, str] = {
     "delete pod": "services deregister ID",
     "delete svc": "services deregister ID",
     "edit": "kv put KEY VALUE",
-    "drain": "maint --enable",
-    "cordon": "maint --enable",
-    "uncordon": "maint --disable",
-    "taint": "maint --enable",
+    "drain": _DRAIN,
+    "cordon": _DRAIN,
+    "uncordon": "maint --disable, on the host that you have drained",
+    "taint": _DRAIN,
     "get all": "services",
     "get endpoints": "services list NAME",
     "get ep": "services list NAME",
@@ -144,7 +146,7 @@ OTHERS: Mapping[str, str] = {
     "lookup": "resolve NAME",
     "ls": "kv list",
     "node": "nodes",
-    "nodes drain": "maint --enable, on the host that you want to drain",
+    "nodes drain": _DRAIN,
     "operator members": "operator raft list-peers",
     "peers": "operator raft list-peers",
     "raft": "operator raft",
@@ -158,7 +160,7 @@ OTHERS: Mapping[str, str] = {
     "start": "dev; units are started by systemctl",
     "status": "members",
     "svc": "services",
-    "stop": "maint --enable; units are stopped by systemctl",
+    "stop": "maint --enable --service ID, or without --service for this whole host; units are stopped by systemctl",
     "token": "acl token",
     "unlock": "lock release NAME",
     "policy": "acl policy",

@@ -63,6 +63,8 @@ get --limit 5: kv get | kv list a --limit 5: head | kv get --print-value-only a:
 services list -tags: tags are shown | checks -state=critical: listed first | members -status=alive: listed first
 operator raft remove-peer -address=h:1: the name alone | debug -duration=10s: coordctl monitor | validate -quiet x: /dev/null
 kv cp a b: kv copy SOURCE DEST | kv mv a/ b/: kv move SOURCE DEST | kv rename a b: kv move | kv diff a/ b/: kv copy
+drain h2: on the host | cordon h2: on the host | uncordon h2: on the host | taint node h2: on the host
+stop web: --service ID
 nodes drain h1: on the host that you want to drain | services web -o table: services list web
 kv put a b --ttl 5s: "Behavior":"delete" | kv put a b --lease=1: "Behavior":"delete"
 services web: services list web | nodes h1: nodes list h1 | session x: session list
