@@ -364,6 +364,7 @@ class Agent:
             self._persistence.retry_writes(),
             self._registrar.run(),
             self._critical.run(),
+            self._local_requests.restarts.run(),
             self._try_fallback_servers(),
             Invalidator(
                 self._client,

@@ -10,9 +10,12 @@ from coordd.errors import BusyError, NotFoundError
 from coordd.messages.client import ReadResult, ReplyBody
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import (
+    ChangeRestart,
     DeregisterService,
     Leave,
     LocalBody,
+    PollChecks,
+    PollRestart,
     ReadLog,
     RegisterService,
     Reload,
@@ -25,6 +28,7 @@ from coordd.services.server_instances import SERVERS
 from coordd_agent.services.holders import MAX_HOLDERS
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import MAX_CHECKS, MAX_SERVICES, Registrations, unknown_check, unknown_service
+from coordd_agent.services.restarts import service_name_of
 
 PermissionCheck: TypeAlias = Callable[[Registrations], None]
 """Raises an error if the caller may not change these registrations."""
@@ -52,10 +56,17 @@ def require(authorizer: Authorizer, known: Registrations, node: str, body: Local
             if holder:
                 owners = [key for key, row in known.services.items() for other in row.holders if other != holder]
                 _require_quota(authorizer, known, node, owners, MAX_HOLDERS, "holders")
-        case SetMaintenance(service_id=""):
+        case SetMaintenance(service_id="") | PollChecks(service_id=""):
             require_change(authorizer, known, node)
         case DeregisterService(service_id=service_id) | SetMaintenance(service_id=service_id):
             require_change(authorizer, known, node, service_id, unknown_service(service_id))
+        case PollChecks(service_id=service_id):
+            require_change(authorizer, known, node, service_id, unknown_service(service_id))
+        case ChangeRestart(service_id=service_id) | PollRestart(service_id=service_id):
+            name = service_name_of(known, service_id)
+            if not authorizer.allows("service", name, "read"):
+                raise unknown_service(service_id)
+            authorizer.require("service", name, "write")
         case UpdateTtlCheck(check_id=check_id):
             require_check(authorizer, known, node, check_id, unknown_check(check_id))
         case Reload() | Leave():
@@ -151,8 +162,9 @@ def visible(authorizer: Authorizer, reply: ReplyBody) -> ReplyBody:
             value: Catalog | Checks | Registered = Catalog(tuple(_of_entry(authorizer, row) for row in entries))
         case Checks(checks=checks):
             value = Checks(_of_checks(authorizer, checks))
-        case Registered(services=services):
-            value = Registered(tuple(row for row in services if may_see_service(authorizer, row.service.name)))
+        case Registered(services=services, features=features):
+            readable = tuple(row for row in services if may_see_service(authorizer, row.service.name))
+            value = Registered(readable, features)
         case _:
             return reply
     return ReadResult(reply.index, value, filtered=value != reply.value)

@@ -5,7 +5,7 @@ import logging
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 
 import msgspec
 
@@ -15,6 +15,7 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.client import Ok, ReadResult, ReplyBody
 from coordd.messages.command import CheckStatus, ServiceDefinition
 from coordd.messages.local import (
+    RESTARTS,
     DeregisterService,
     Leave,
     ListLocalChecks,
@@ -37,7 +38,14 @@ from coordd.messages.query import (
 from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import ABOUT_HOST
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.access.local_permissions import PermissionCheck, authorized, require, require_registration, visible
+from coordd_agent.access.local_permissions import (
+    PermissionCheck,
+    authorized,
+    may_see_service,
+    require,
+    require_registration,
+    visible,
+)
 from coordd_agent.catalog.anti_entropy import STALL_S, AntiEntropy, Pushed
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
@@ -45,11 +53,13 @@ from coordd_agent.cluster.relay import error_reply
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS
 from coordd_agent.requests.control import Control
+from coordd_agent.requests.restarts import RestartRequest, Restarts
 from coordd_agent.services.alias_check import with_token
 from coordd_agent.services.config_warnings import definition_warnings, reload_with_warnings
 from coordd_agent.services.registrar import Change, Registrar
 from coordd_agent.services.registrations import Registrations, set_maintenance
 from coordd_agent.services.registry import Registry
+from coordd_agent.services.restarts import drain_warnings
 from coordd_agent.services.runner import CheckRunner
 
 log = logging.getLogger(__name__)
@@ -79,6 +89,10 @@ class LocalRequests:
     @property
     def registered(self) -> Registrations:
         return self.registry.registered
+
+    @cached_property
+    def restarts(self) -> Restarts:
+        return Restarts(self.registry, self.registrar, self.runner, self.anti_entropy, self.resolver, self.control)
 
     def with_existing_status(self, spec: CheckSpec) -> CheckSpec:
         """Return the check with the status of the registered one, if that has no result yet. In
@@ -149,10 +163,16 @@ class LocalRequests:
             require(authorizer, known, self.anti_entropy.node.name, body)
 
         authorize(self.registered)
+        if isinstance(body, RestartRequest):
+            return ReadResult(1, await self.restarts.answer(body, authorize, authorizer, budget_s * _PUSH_FRACTION))
         if isinstance(body, RegisterService):
             checks = tuple(with_token(spec, authorizer, token) for spec in body.checks)
             body = msgspec.structs.replace(body, checks=checks)
-        return visible(authorizer, await self._answer(body, authorize, budget_s, token))
+        reply = await self._answer(body, authorize, budget_s, token)
+        if isinstance(body, SetMaintenance) and body.reason is None and isinstance(reply, Ok):
+            drains = drain_warnings(self.registered, body.service_id, partial(may_see_service, authorizer))
+            reply = msgspec.structs.replace(reply, warnings=(*reply.warnings, *drains))
+        return visible(authorizer, reply)
 
     async def _answer(self, body: LocalBody, authorize: PermissionCheck, budget_s: float, token: str) -> ReplyBody:
         change: Change
@@ -160,7 +180,7 @@ class LocalRequests:
         notes: list[str] = []
         match body:
             case ListLocalServices(with_owners=True):
-                return ReadResult(1, self._registered())
+                return ReadResult(1, self._registered((RESTARTS,) if body.with_features else ()))
             case ListLocalServices():
                 return ReadResult(1, Catalog((local_entry(self.anti_entropy.node, self.registry),)))
             case ListLocalChecks(service_id=service_id):
@@ -220,6 +240,7 @@ class LocalRequests:
         before = self.registry.checks.get(check_id)
         self.registry.report_ttl(check_id, status, _truncated(output), time.time())
         self.runner.renew(check_id)
+        self.runner.count_result(check_id, has_passed=status == "passing")
         self.runner.holders.renew(check_id, holder)
         if before is None or (before.status, before.output) == (status, output):
             return 0.0
@@ -238,19 +259,21 @@ class LocalRequests:
             return Ok(wanted.after)
         return Ok(last, "\n".join(lines))
 
-    def _registered(self) -> Registered:
+    def _registered(self, features: tuple[str, ...]) -> Registered:
         known = self.registry.registered
+        maintenance = known.effective_maintenance()
         return Registered(
             tuple(
                 RegisteredService(
                     service.definition,
                     service.file,
                     self.anti_entropy.refusal_of(key),
-                    known.maintenance.get(key),
+                    maintenance.get(key),
                     service.later,
                 )
                 for key, service in sorted(known.services.items())
-            )
+            ),
+            features,
         )
 
     def checks(self) -> tuple[CheckInfo, ...]:

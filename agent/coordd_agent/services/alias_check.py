@@ -138,7 +138,7 @@ def _checks_here(registry: Registry, node: str, check_id: str, target: str) -> I
             yield _Check(state.spec.name, state.status, state.output, state.service_id)
         elif state.spec.alias and state.spec.alias not in registry.services:
             yield _Check(state.spec.name, *_absent(state.spec), state.service_id)
-    for service_id in registry.registered.maintenance:
+    for service_id in registry.registered.effective_maintenance():
         if service_id in targets:
             yield _Check("Maintenance Mode", "critical", "", service_id)
 

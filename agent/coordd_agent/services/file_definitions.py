@@ -202,6 +202,7 @@ def _merge(known: Registrations, accepted: _ByFile, rejected: Collection[str]) -
         {key: reason for key, reason in maintenance.items() if key in existing},
         known.kept_maintenance,
         LoadedFiles(accepted, tuple(sorted(rejected)), _standalone_by_service(accepted)),
+        restarts=known.restarts,
     )
     if not rejected:
         return changed

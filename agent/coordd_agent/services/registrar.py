@@ -36,6 +36,7 @@ from coordd_agent.services.registrations import (
     to_bytes,
 )
 from coordd_agent.services.registry import Registry
+from coordd_agent.services.restarts import with_successors
 from coordd_agent.services.services_files import Files, read_files
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,7 @@ class Registrar:
         known = from_bytes(saved) if saved else NO_REGISTRATIONS
         self._saved = to_bytes(known)
         self._refusal = "not loaded"
-        registered = self._change_for_files(files)(known)
+        registered = with_successors(self._change_for_files(files)(known))
         _warn_of_invalid_dns_names(registered, NO_REGISTRATIONS)
         registry.adopt(registered)
         self._refusal = "not reloaded"
@@ -166,7 +167,7 @@ def _applied(
     errors: list[RequestError | None] = []
     for pending in waiting:
         try:
-            changed = pending.change(known)
+            changed = with_successors(pending.change(known))
         except RequestError as error:
             errors.append(error)
             continue

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -45,6 +45,8 @@ MAX_SERVICES = limits.AGENT_SERVICES.size
 MAX_CHECKS = limits.AGENT_CHECKS.size
 _MAX_CHECKS_PER_SERVICE = limits.SERVICE_CHECKS.size
 HEALTHCHECK_NAME = "HEALTHCHECK of the container"
+DRAINED_BY_RESTART = "drained by `coordctl services restart`"
+"""The maintenance reason of an instance that a restart has drained. It is saved, so it must not change."""
 _T = TypeVar("_T")
 
 
@@ -62,6 +64,31 @@ class KeptMaintenance(msgspec.Struct, frozen=True):
 
     service_name: str
     reason: str
+
+
+class Restart(msgspec.Struct, frozen=True):
+    """A rolling restart on this host (`restarts.py`). It outlives the registration of its instance."""
+
+    service_name: str
+    service_id: str
+    """The id with which the restart began."""
+    instance_id: str
+    """The same id, or that of its successor."""
+    run: str
+    phase: Literal["waiting", "draining", "running", "failed"] = "waiting"
+    failure: str = ""
+    """Why the restart has failed. It stays set while the restart is resumed."""
+    siblings: tuple[str, ...] = ()
+    """The ids of the service's other instances on this host, which are no successors."""
+
+    @property
+    def is_drained(self) -> bool:
+        return self.phase != "waiting" or bool(self.failure)
+
+    @property
+    def has_run_command(self) -> bool:
+        """Whether a command may have run, so that the instance's state is unknown."""
+        return self.phase == "running" or bool(self.failure)
 
 
 class ServiceWithChecks(msgspec.Struct, frozen=True):
@@ -146,6 +173,18 @@ class Registrations(msgspec.Struct, frozen=True):
     not in effect."""
     orphaned_maintenance: Mapping[str, str] = {}
     """Likewise, the maintenance of those services."""
+    restarts: Mapping[str, Restart] = {}
+    """By the service's name in lower case."""
+
+    def instance_of(self, restart: Restart) -> LocalService | None:
+        """Return the restart's instance, unless it is gone or another service has its id."""
+        service = self.services.get(restart.instance_id)
+        return service if service and service.definition.name.lower() == restart.service_name.lower() else None
+
+    def effective_maintenance(self) -> Mapping[str, str]:
+        """Return `maintenance`, and the instances that restarts have drained."""
+        drained = [row.instance_id for row in self.restarts.values() if row.is_drained and self.instance_of(row)]
+        return {**dict.fromkeys(drained, DRAINED_BY_RESTART), **self.maintenance} if drained else self.maintenance
 
     def checks_of(self, service_id: str) -> dict[str, LocalCheck]:
         return {key: check for key, check in self.checks.items() if check.service_id == service_id}
@@ -388,6 +427,7 @@ def only_withdraws(before: Registrations, after: Registrations) -> bool:
     """Return whether a change does no more than remove services and checks, or start maintenance.
     Holders don't count, so that a full disk does not keep an application's workers from starting."""
     ended = before.maintenance.keys() - after.maintenance.keys()
+    restarts = before.restarts.keys() | after.restarts.keys()
     return (
         all(
             key in before.services and _without_holders(before.services[key]) == _without_holders(service)
@@ -396,7 +436,15 @@ def only_withdraws(before: Registrations, after: Registrations) -> bool:
         and before.kept_maintenance.keys() <= after.kept_maintenance.keys()
         and all(before.checks.get(key) == check for key, check in after.checks.items())
         and not any(key == "" or key in after.services for key in ended)
+        and all(_may_be_unsaved(before.restarts.get(key), after.restarts.get(key)) for key in restarts)
     )
+
+
+def _may_be_unsaved(before: Restart | None, after: Restart | None) -> bool:
+    """Return whether a restart only stays in its phase, fails, or is given up before its command."""
+    if before is None or after is None:
+        return before is not None and not before.has_run_command
+    return before.run == after.run and after.phase in (before.phase, "failed")
 
 
 def _without_holders(service: LocalService) -> LocalService:
@@ -539,6 +587,9 @@ def describe_owner(check: LocalCheck) -> str:
 # --- on disk ----------------------------------------------------------------------------------------------------------
 
 VERSION = 1
+_ROLLBACK_MARKER = "\0restarts"
+"""Saved with restarts, as the maintenance of a service that can't exist. Version 0.7 drops it when it
+starts, and so rewrites the file without the restarts, which a later upgrade must not revive."""
 
 
 class _Saved(msgspec.Struct, frozen=True):
@@ -550,6 +601,7 @@ class _Saved(msgspec.Struct, frozen=True):
     kept_maintenance: dict[str, KeptMaintenance] = {}
     marks_renames: bool = False
     """Whether the writer knew `CheckSpec.is_renamed`."""
+    restarts: dict[str, Restart] = {}
 
 
 def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWithChecks:
@@ -578,14 +630,42 @@ def to_bytes(known: Registrations) -> bytes:
     services = tuple(_with_checks(known.services[key], specs) for key, specs in by_service.items())
     maintenance = {**known.orphaned_maintenance, **known.maintenance}
     saved = _Saved(VERSION, services, tuple(rest), maintenance, dict(known.kept_maintenance), marks_renames=True)
-    return msgspec.json.encode(saved)
+    return msgspec.json.encode(_with_restarts(saved, known))
+
+
+def _with_restarts(saved: _Saved, known: Registrations) -> _Saved:
+    """Add the restarts. Each drain is also saved as maintenance, which version 0.7 keeps after a rollback."""
+    if not known.restarts:
+        return saved
+    absent = {
+        row.instance_id: KeptMaintenance(row.service_name, DRAINED_BY_RESTART)
+        for row in known.restarts.values()
+        if row.is_drained and row.instance_id not in known.services
+    }
+    return msgspec.structs.replace(
+        saved,
+        maintenance={**saved.maintenance, **known.effective_maintenance(), _ROLLBACK_MARKER: ""},
+        kept_maintenance=absent | saved.kept_maintenance,
+        restarts=dict(known.restarts),
+    )
+
+
+def _without_drains(saved: _Saved) -> _Saved:
+    """Remove the maintenance that `_with_restarts` has added."""
+    drains = {(row.instance_id, DRAINED_BY_RESTART) for row in saved.restarts.values() if row.is_drained}
+    drains.add((_ROLLBACK_MARKER, ""))
+    return msgspec.structs.replace(
+        saved,
+        maintenance={key: reason for key, reason in saved.maintenance.items() if (key, reason) not in drains},
+        kept_maintenance={key: row for key, row in saved.kept_maintenance.items() if (key, row.reason) not in drains},
+    )
 
 
 def from_bytes(content: bytes) -> Registrations:
     """Load saved registrations, even if current validation would reject them. Raises:
     StorageError."""
     try:
-        saved = msgspec.json.decode(content, type=_Saved)
+        saved = _without_drains(msgspec.json.decode(content, type=_Saved))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StorageError(f"the agent's saved registrations can't be read: {error}") from error
     if saved.version > VERSION:
@@ -607,4 +687,5 @@ def from_bytes(content: bytes) -> Registrations:
         checks,
         saved.maintenance,
         saved.kept_maintenance,
+        restarts=saved.restarts,
     )

@@ -22,6 +22,7 @@ from coordd.services.check_kinds import IN_CONTAINER, REFUSED_CHECK, kind_of
 from coordd.settings.passwords import mask_text
 from coordd_agent.checks.schedule import Report, expired_output
 from coordd_agent.services.registrations import NO_REGISTRATIONS, LocalCheck, LocalService, Registrations, unknown_check
+from coordd_agent.services.restarts import ticket_of
 
 
 class CheckState(msgspec.Struct, frozen=True):
@@ -246,9 +247,10 @@ class Registry:
             known = cached.get(key)
             self._catalog_cache[key] = known if known and known[0] is state else (state, catalog_check(key, state))
         checks = {key: check for key, (_, check) in self._catalog_cache.items()}
-        for service_id, reason in self.registered.maintenance.items():
+        for service_id, reason in self.registered.effective_maintenance().items():
             check = maintenance_check(service_id, reason)
             checks[check.id] = check
+        checks |= {ticket.id: ticket for ticket in map(ticket_of, self.registered.restarts.values())}
         if self._refused:
             checks[REFUSED_CHECK] = _refused_check(self._refused)
         return checks

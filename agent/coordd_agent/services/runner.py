@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from functools import partial
 from importlib import import_module
 from typing import TypeAlias
@@ -63,6 +64,8 @@ class CheckRunner:
         changes."""
         self._tasks: dict[str, tuple[CheckState, asyncio.Task[None]]] = {}
         self._timers: dict[str, TtlTimer] = {}
+        self._passes: dict[str, int] = {}
+        """Each check's consecutive passes since its task began, or since `refresh`."""
         self.holders = HolderLeases(registry, self.renew)
 
     def reconcile(self, wall_now: float) -> None:
@@ -81,6 +84,7 @@ class CheckRunner:
                 self._timers.pop(check_id, None)
                 self._aliases.pop(check_id, None)
                 self._readers.pop(check_id, None)
+                self._passes.pop(check_id, None)
                 changed.add(check_id)
                 # Only a longer TTL renews: a sidecar may keep registering an application that has died.
                 if now is not None and 0 < state.spec.ttl_ms < now.spec.ttl_ms:
@@ -92,6 +96,30 @@ class CheckRunner:
                 soon = state.has_result or state.status == "critical" or check_id in changed
                 self._tasks[check_id] = (state, self._start_task(self._task(check_id, state, wall_now, soon)))
         self.holders.reconcile()
+
+    def refresh(self, check_ids: Collection[str]) -> None:
+        """Discard the passes of these checks, and run them soon. A probe in flight is cancelled,
+        because an earlier process may answer it."""
+        for check_id in check_ids:
+            self._passes.pop(check_id, None)
+            if check_id in self._tasks and kind_of(self._registry.checks[check_id].spec).repeated:
+                self._tasks.pop(check_id)[1].cancel()
+        self.reconcile(time.time())
+
+    def count_result(self, check_id: str, *, has_passed: bool) -> None:
+        if has_passed:
+            self._passes[check_id] = self._passes.get(check_id, 0) + 1
+        else:
+            self._passes.pop(check_id, None)
+
+    def is_fresh(self, check_id: str) -> bool:
+        """Return whether a check is passing by new results alone. An alias has no results of its own,
+        and may mirror the very maintenance that waits for it, so it always counts as fresh."""
+        state = self._registry.checks[check_id]
+        if kind_of(state.spec).name == "alias":
+            return True
+        required = 1 if state.spec.ttl_ms else max(1, state.spec.success_before_passing)
+        return state.status == "passing" and self._passes.get(check_id, 0) >= required
 
     def checks_changed(self) -> None:
         """Wake the alias checks."""
@@ -126,9 +154,14 @@ class CheckRunner:
 
         async def probe() -> Outcome:
             # Checked on every run, because a file may replace a request's registration.
-            if kind.files_only and not self._may_run_scripts(check_id):
-                return not_run
-            return await run(spec, self._network)
+            may_run = not kind.files_only or self._may_run_scripts(check_id)
+            has_passed = False
+            try:
+                outcome = await run(spec, self._network) if may_run else not_run
+                has_passed = outcome.status == "passing"
+            finally:
+                self.count_result(check_id, has_passed=has_passed)
+            return outcome
 
         def current() -> CheckStatus:
             return self._registry.checks[check_id].status

@@ -8,11 +8,13 @@ answer itself. Replies are those of `client.ReplyBody`:
   is 0 while the catalog does not have the change yet, and `text` says why.
 - ListLocalServices: a `ReadResult` with a `Catalog`, whose only entry is this node.
 - ListLocalChecks: a `ReadResult` with `Checks`.
+- ChangeRestart, PollRestart and PollChecks: a `ReadResult` with `RestartProgress`. Agents up to 0.7
+  don't answer them; see `ListLocalServices.with_features`.
 
 Create and modify indexes are 0 in these results, because only the catalog has them.
 """
 
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -52,6 +54,12 @@ class ListLocalServices(Wire, frozen=True, tag="lsl"):
 
     with_owners: bool = False
     """Return `Registered` instead of `Catalog`. An older agent ignores this."""
+    with_features: bool = False
+    """With `with_owners`: set `Registered.features`."""
+
+
+RESTARTS = "restarts"
+"""The feature of an agent that answers `ChangeRestart`, `PollRestart` and `PollChecks`."""
 
 
 class ListLocalChecks(Wire, frozen=True, tag="lcl"):
@@ -105,6 +113,49 @@ class ReadLog(Wire, frozen=True, tag="llg"):
     """How long to wait for a line if there is none."""
 
 
+class ChangeRestart(Wire, frozen=True, tag="lrc"):
+    """Begin or end a rolling restart of an instance. Each action is idempotent.
+
+    - begin: queue for a turn, or resume a failed restart.
+    - finish: return the instance to DNS, and release the turn.
+    - stop: give up. The restart has failed if a command may have run, and is otherwise removed.
+    - abandon: remove a failed restart, whichever run it belongs to.
+    """
+
+    service_id: str
+    run: str
+    """A unique id of the caller's process."""
+    action: Literal["begin", "finish", "stop", "abandon"]
+    failure: str = ""
+    """With stop: why, for the ticket."""
+
+
+class PollRestart(Wire, frozen=True, tag="lrp"):
+    """Keep a restart alive, and return whether a step is done.
+
+    - turn: take the turn and drain the instance. Once that is done, the caller may run its command.
+    - command: only keep the restart alive.
+    - refresh: discard the passes of the instance's checks so far, and run the checks soon.
+    - checks: done once the instance is registered, and its checks have passed again.
+    """
+
+    service_id: str
+    run: str
+    step: Literal["turn", "command", "refresh", "checks"]
+    min_healthy: int = 1
+    drain_ms: int = 0
+    ignore: tuple[str, ...] = ()
+    """The nodes whose tickets are disregarded."""
+
+
+class PollChecks(Wire, frozen=True, tag="lcp"):
+    """Return whether the checks of an instance, or all checks for an empty id, have passed since
+    the last request with `refresh`."""
+
+    service_id: str
+    refresh: bool = False
+
+
 LocalBody: TypeAlias = (
     RegisterService
     | DeregisterService
@@ -116,6 +167,9 @@ LocalBody: TypeAlias = (
     | Reload
     | Leave
     | ReadLog
+    | ChangeRestart
+    | PollRestart
+    | PollChecks
 )
 
 

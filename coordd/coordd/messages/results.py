@@ -322,6 +322,28 @@ class Registered(Wire, frozen=True, tag="rg"):
     """The services of an agent. Only agents return this."""
 
     services: tuple[RegisteredService, ...]
+    features: tuple[str, ...] = ()
+    """With `ListLocalServices.with_features`: what this agent supports beyond version 0.7."""
+
+
+class RestartProgress(Wire, frozen=True, tag="rrp"):
+    """The state of one step of a rolling restart. Only agents return this.
+
+    - done: the step is complete.
+    - wait: something is making progress, such as another host's restart.
+    - blocked: the step can't complete until something is repaired.
+    - alone: the service has too few instances, so waiting is pointless.
+    - lost: this run no longer owns a restart, because it has failed or was removed.
+    """
+
+    state: Literal["done", "wait", "blocked", "alone", "lost"]
+    text: str = ""
+    """The reason for the state. With done: a warning, or ""."""
+    advice: str = ""
+    ticket_age_s: int = -1
+    """The age of the ticket that `text` names, or -1."""
+    ahead: int = 0
+    """The number of hosts whose turn comes first."""
 
 
 class TokenChanges(Row, frozen=True):
@@ -420,6 +442,7 @@ QueryResult: TypeAlias = (
     | ServerStatuses
     | Usage
     | Registered
+    | RestartProgress
     | acl.AclResult
     | KvOutcome
     | KvEvents

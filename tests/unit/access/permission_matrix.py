@@ -47,12 +47,15 @@ from coordd.messages.event import FireEvent
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.local import (
+    ChangeRestart,
     DeregisterService,
     Leave,
     ListLocalChecks,
     ListLocalServices,
     LocalBody,
     LocalRequest,
+    PollChecks,
+    PollRestart,
     ReadLog,
     RegisterService,
     Reload,
@@ -400,11 +403,14 @@ def _allowed(server: RequestHarness, body: Body, name: str) -> str:
 
 
 AGENT_REQUESTS: tuple[LocalBody | Body, ...] = (
+    ChangeRestart("web", "run", "stop"),
     DeregisterService("web"),
     InfoRequest(),
     Leave(),
     ListLocalChecks(),
     ListLocalServices(),
+    PollChecks("web"),
+    PollRestart("web", "run", "command"),
     ReadLog(),
     RegisterService(c.ServiceDefinition("web", "web")),
     Reload(),

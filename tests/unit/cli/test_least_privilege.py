@@ -88,7 +88,8 @@ CASES = {
 WITHOUT_CASE = {
     "writes": """kv put, kv delete, kv import, kv follow, kv promote, kv unfollow, kv undo, kv versions on,
         kv versions off, kv versions purge, lock run, lock release, session destroy, services register,
-        services deregister, services maintenance, checks pass, checks warn, checks fail, nodes deregister,
+        services deregister, services maintenance, services restart,
+        checks pass, checks warn, checks fail, nodes deregister,
         operator raft bootstrap, operator raft add-peer, operator raft remove-peer, operator raft move-peer,
         operator raft change-key, operator raft transfer-leader, operator upgrade hold, operator upgrade finalize,
         backup restore, snapshot restore, group add, group move, group merge, group remove, datacenter invite,

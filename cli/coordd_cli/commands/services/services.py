@@ -34,12 +34,14 @@ from coordd.processes.file_access import is_file
 from coordd.services.check_kinds import REFUSED_CHECK, SETTINGS
 from coordd.services.service import with_defaults
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.commands.services import restart
 from coordd_cli.documents import check_document, instance_document
 from coordd_cli.explanations import check_notes, explain, host_notes, optional_read, service_notes
 from coordd_cli.likely_mistakes import comma_lists
 from coordd_cli.parsing import completion, typer_compat
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.registration_options import described_service, registered_checks, with_registration_options
+from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import shortened
 
 _DEFINITIONS = (".json", ".hcl", ".toml")
@@ -96,10 +98,26 @@ def maintenance(
         str, typer.Argument(help="The service's id; the whole host by default.", autocompletion=completion.instances)
     ] = "",
     reason: Note = "",
+    wait: Annotated[
+        float | None,
+        duration_in("s", "Wait up to this long: with on for the catalog, with off for new passing checks.", "--wait"),
+    ] = None,
 ) -> None:
-    """Set maintenance mode, which removes a service of this host from DNS while it keeps running."""
+    """Set maintenance mode, which removes a service of this host from DNS while it keeps running.
+
+    If --wait times out, the exit code is 124, and the maintenance stays on.
+    """
     warn_of_empty_id(call, "id")
+    if wait is not None and state == "on":
+        reply = restart.enable_maintenance(call, id, reason, wait)
+        _print_result(call, f"maintenance of {id or 'this host'} is on", id, reply)
+        return
+    if wait is not None:
+        restart.wait_for_checks(call, id, wait)
     set_maintenance(call, id, reason if state == "on" else None)
+
+
+services.command("restart")(restart.restart)
 
 
 def warn_of_empty_id(call: Call, parameter: str) -> None:

@@ -1,0 +1,269 @@
+"""Handles the requests of `coordctl services restart` and `maintenance off --wait`.
+
+The caller polls, and each poll reads the catalog and applies `services/restarts.py`. A restart whose
+caller stops polling is stopped. Only the `Restart` is saved: after a restart of the agent, the drain
+and the count of passes begin again.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection
+from functools import partial
+from typing import TypeAlias, TypeVar
+
+from msgspec.structs import replace
+
+from coordd.access.authorizer import Authorizer
+from coordd.client import request_types
+from coordd.errors import DeniedError, RequestError
+from coordd.messages.definition import in_maintenance
+from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
+from coordd.messages.node_check import NODE_CHECK
+from coordd.messages.query import CheckInfo, Checks, Health, ListChecks, Query, RestartProgress, ServiceHealth
+from coordd_agent.access.local_permissions import PermissionCheck, authorized, may_see_node, may_see_service
+from coordd_agent.catalog.anti_entropy import AntiEntropy
+from coordd_agent.dns.resolver import Resolver
+from coordd_agent.requests.control import Control
+from coordd_agent.services import restarts
+from coordd_agent.services.registrar import Registrar
+from coordd_agent.services.registrations import Registrations, Restart, unknown_service
+from coordd_agent.services.registry import Registry
+from coordd_agent.services.restarts import DONE, Observation, Ticket, restart_of, ticket_of, with_restart
+from coordd_agent.services.runner import CheckRunner
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+RestartRequest: TypeAlias = ChangeRestart | PollRestart | PollChecks
+
+SILENCE_S = 15
+"""How long a restart lasts without a request from its caller."""
+_PUSH_S = 2.0
+
+
+class Restarts:
+    def __init__(
+        self,
+        registry: Registry,
+        registrar: Registrar,
+        runner: CheckRunner,
+        anti_entropy: AntiEntropy,
+        resolver: Resolver,
+        control: Control,
+    ) -> None:
+        self._registry = registry
+        self._registrar = registrar
+        self._runner = runner
+        self._anti_entropy = anti_entropy
+        self._resolver = resolver
+        self._control = control
+        self._silence: dict[str, int] = {}
+        """Seconds since the last poll, by service name. They are ticks, so a paused agent counts none."""
+        self._drained_at: dict[str, tuple[Restart, float]] = {}
+        """When the catalog first showed the drain of this very record, by service name."""
+
+    async def run(self) -> None:
+        """Stop the restarts whose callers have gone, until cancelled."""
+        while True:
+            await asyncio.sleep(1)
+            active = {
+                row.service_name: row for row in self._registry.registered.restarts.values() if row.phase != "failed"
+            }
+            self._silence = {name: self._silence.get(name, 0) + 1 for name in active}
+            self._drained_at = {name: since for name, since in self._drained_at.items() if name in active}
+            for name, restart in active.items():
+                if self._silence.get(name, 0) >= SILENCE_S:
+                    await self._stop_silent(restart)
+
+    async def _stop_silent(self, restart: Restart) -> None:
+        failure = "coordctl stopped responding"
+        try:
+            await self._registrar.change(
+                partial(restarts.stop, service_id=restart.service_id, run=restart.run, failure=failure)
+            )
+        except RequestError as error:
+            log.warning("the restart of service %s can't be stopped: %s", restart.service_id, error)
+        else:
+            log.warning("the restart of service %s was stopped: %s", restart.service_id, failure)
+
+    async def answer(
+        self, body: RestartRequest, authorize: PermissionCheck, authorizer: Authorizer, budget_s: float
+    ) -> RestartProgress:
+        """Handle a request that has just passed `authorize`. Raises: RequestError."""
+        if isinstance(body, PollChecks):
+            return self._poll_checks(body, authorizer)
+        if isinstance(body, ChangeRestart):
+            return await self._change(body, authorize, budget_s)
+        restart = restart_of(self._registry.registered, body.service_id)
+        if restart is None or restart.run != body.run or restart.phase == "failed":
+            return _lost(restart, body.run)
+        self._silence[restart.service_name] = 0
+        if restart.phase != "running":
+            return await self._poll_turn(restart, body, authorizer, time.monotonic() + budget_s)
+        if body.step == "turn":  # the reply that granted the turn was lost
+            return DONE
+        if body.step == "command":
+            return RestartProgress("wait")
+        return self._poll_instance(restart, authorizer, refresh=body.step == "refresh")
+
+    async def _change(self, body: ChangeRestart, authorize: PermissionCheck, budget_s: float) -> RestartProgress:
+        service_id, run = body.service_id, body.run
+        change = {
+            "begin": partial(restarts.begin, service_id=service_id, run=run),
+            "finish": partial(restarts.finish, service_id=service_id, run=run),
+            "stop": partial(restarts.stop, service_id=service_id, run=run, failure=body.failure),
+            "abandon": partial(restarts.abandon, service_id=service_id),
+        }[body.action]
+        name = restarts.service_name_of(self._registry.registered, service_id).lower()
+        await self._registrar.change(authorized(authorize, change))
+        restart = self._registry.registered.restarts.get(name)
+        if body.action == "begin" and restart is not None:
+            if restart.run != run:
+                return _behind_sibling(restart)
+            self._silence[restart.service_name] = 0
+            return DONE
+        if body.action == "finish" and restart is not None and restart.run == run:
+            return _lost(restart, run)
+        problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s))).problem
+        return RestartProgress("done", problem and f"the catalog does not know yet: {problem}")
+
+    # --- before the command -------------------------------------------------------------------------------------------
+
+    async def _poll_turn(
+        self, restart: Restart, request: PollRestart, authorizer: Authorizer, deadline: float
+    ) -> RestartProgress:
+        if not restart.is_drained and self._registry.registered.instance_of(restart) is None:
+            raise unknown_service(restart.service_id)
+        pushed = await self._anti_entropy.push(min(_PUSH_S, (deadline - time.monotonic()) / 2), restart.instance_id)
+        seen = await self._observe(restart, request.ignore, authorizer, deadline)
+        decision = restarts.decide(restart, request, seen, is_drain_over=self._is_drain_over(restart, request, seen))
+        if decision.phase != restart.phase:
+            changed = replace(restart, phase=decision.phase)
+
+            def advance(known: Registrations) -> Registrations:
+                is_current = known.restarts.get(restart.service_name.lower()) is restart
+                return with_restart(known, changed) if is_current else known
+
+            await self._registrar.change(advance)
+            if self._registry.registered.restarts.get(restart.service_name.lower()) is not changed:
+                return RestartProgress("wait")  # it changed during the reads; the next poll decides again
+        elif not seen.has_own_ticket or (restart.phase == "draining" and not seen.is_drain_published):
+            if pushed.problem:
+                return replace(decision.progress, text=f"{decision.progress.text}: {pushed.problem}")
+            self._anti_entropy.request_full_sync()  # somebody else has changed this node's checks
+        return decision.progress
+
+    def _is_drain_over(self, restart: Restart, request: PollRestart, seen: Observation) -> bool:
+        name, now = restart.service_name, time.monotonic()
+        if restart.phase != "draining" or not seen.is_drain_published:
+            self._drained_at.pop(name, None)
+            return False
+        if name not in self._drained_at or self._drained_at[name][0] is not restart:
+            self._drained_at[name] = (restart, now)
+        ttl_s = self._resolver.settings.service_ttl_of(name.lower())
+        return now - self._drained_at[name][1] >= request.drain_ms / 1000 + ttl_s
+
+    async def _observe(
+        self, restart: Restart, ignore: Collection[str], authorizer: Authorizer, deadline: float
+    ) -> Observation:
+        node, wanted = self._anti_entropy.node.name.lower(), ticket_of(restart)
+        listed = await self._node_checks(ListChecks(ids=(wanted.id,)), deadline)
+        own = next((info for info in listed if info.node.lower() == node), None)
+        skipped = {node, *map(str.lower, ignore)}
+        others = sorted((info for info in listed if info.node.lower() not in skipped), key=_position)
+        failed = await self._node_checks(ListChecks(status="critical", ids=(NODE_CHECK,)), deadline) if others else []
+        silent = {info.node for info in failed}
+        tickets = [
+            Ticket(
+                info.node if may_see_node(authorizer, info.node) else "",
+                info.check.notes.partition(" ")[0],
+                is_older=own is None or _position(info) < _position(own),
+                is_silent=info.node in silent,
+                age_s=max(0, int(time.time() - info.since / 1e9)) if info.since else -1,
+            )
+            for info in others
+        ]
+        has_own_ticket = own is not None and own.check.notes == wanted.notes
+        entries = (await self._read(ServiceHealth(restart.service_name), Health, deadline)).entries
+        instances = {(row.node.node.lower(), row.service.service.id): row for row in entries}
+        entry = instances.pop((node, restart.instance_id), None)
+        return Observation(
+            has_own_ticket,
+            tickets,
+            other_instances=len(instances),
+            serving=sum(self._is_served(row.status) for row in instances.values()),
+            is_healthy=self._is_healthy(restart),
+            is_drain_published=entry is None or any(in_maintenance(info.check.id) is not None for info in entry.checks),
+        )
+
+    def _is_served(self, status: str) -> bool:
+        return status == "passing" or (status == "warning" and not self._resolver.settings.only_passing)
+
+    def _is_healthy(self, restart: Restart) -> bool:
+        known, owners = self._registry.registered, ("", restart.instance_id)
+        if known.instance_of(restart) is None or any(owner in known.maintenance for owner in owners):
+            return False
+        # An alias may be critical only because it mirrors the drain.
+        states = (row for row in self._registry.checks.values() if row.service_id in owners)
+        return all(self._is_served(row.status) or (restart.is_drained and row.spec.alias) for row in states)
+
+    async def _node_checks(self, query: ListChecks, deadline: float) -> list[CheckInfo]:
+        checks = (await self._read(replace(query, times=True), Checks, deadline)).checks
+        return [info for info in checks if info.check.id in query.ids and not info.check.service_id]
+
+    async def _read(self, query: Query, kind: type[T], deadline: float) -> T:
+        request = request_types.read(query, consistency="consistent", timeout=max(0.001, deadline - time.monotonic()))
+        result = await self._control.client.ask(request)
+        if result.filtered:
+            raise DeniedError(
+                "the agent's own token may not read all nodes and services, so it could miss another host's "
+                "restart; give that token node:read and service:read for all names"
+            )
+        return request_types.expect(result.value, kind)
+
+    # --- after the command --------------------------------------------------------------------------------------------
+
+    def _poll_instance(self, restart: Restart, authorizer: Authorizer, *, refresh: bool) -> RestartProgress:
+        known, instance_id = self._registry.registered, restart.instance_id
+        if known.instance_of(restart) is None:
+            return DONE if refresh else RestartProgress("wait", f"waiting for {instance_id} to register again")
+        progress = self._poll_checks(PollChecks(instance_id, refresh), authorizer)
+        if progress.state == "done" and not refresh and known.maintenance.keys() & {"", instance_id}:
+            warning = f"{instance_id} stays out of DNS, because it or its host is in maintenance"
+            return RestartProgress("done", "; ".join(filter(None, (progress.text, warning))))
+        return progress
+
+    def _poll_checks(self, request: PollChecks, authorizer: Authorizer) -> RestartProgress:
+        known, service_id = self._registry.registered, request.service_id
+        checks = {key: row for key, row in known.checks.items() if service_id in ("", row.service_id)}
+        if request.refresh:
+            self._runner.refresh(checks)
+            return DONE
+        if service_id and service_id not in known.services:
+            return RestartProgress("wait", f"waiting for {service_id} to register again")
+        for key, check in checks.items():
+            if not self._runner.is_fresh(key):
+                owner = known.services.get(check.service_id)
+                is_visible = owner is None or may_see_service(authorizer, owner.definition.name)
+                return RestartProgress("wait", f"waiting for {f'check {key}' if is_visible else 'a check'} to pass")
+        if all(check.spec.alias or check.spec.alias_node for check in checks.values()):
+            return RestartProgress("done", f"{service_id or 'this host'} has no checks, so it may not be ready yet")
+        return DONE
+
+
+def _position(ticket: CheckInfo) -> tuple[int, str]:
+    """Return a ticket's place in the queue. After a restore, create indexes may be equal."""
+    return ticket.create_index, ticket.node.lower()
+
+
+def _lost(restart: Restart | None, run: str) -> RestartProgress:
+    is_own = restart is not None and restart.run == run
+    return RestartProgress("lost", restart.failure if restart and is_own else "it was abandoned or resumed meanwhile")
+
+
+def _behind_sibling(restart: Restart) -> RestartProgress:
+    subject = f"the restart of {restart.service_id} on this host"
+    if restart.phase == "failed":
+        return RestartProgress("blocked", f"{subject} has failed", f"First {restarts.remedy(restart.service_id)}")
+    return RestartProgress("wait", f"waiting for {subject}")

@@ -1,0 +1,178 @@
+"""`coordctl services restart`, and the waits of `coordctl services maintenance`."""
+
+import contextlib
+import os
+import shutil
+import sys
+import time
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coordd.client.request_types import expect
+from coordd.errors import ConflictError, TimedOutError
+from coordd.messages.client import Ok, ReadResult
+from coordd.messages.local import RESTARTS, ChangeRestart, ListLocalServices, PollChecks, SetMaintenance
+from coordd.messages.results import Registered, RestartProgress
+from coordd.processes.advice import shell_command
+from coordd_cli import rolling_restart
+from coordd_cli.call import Call, UsageError, command
+from coordd_cli.exits import ExitCode
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.values import duration_in
+from coordd_cli.rolling_restart import POLL_S, Options, Request, RestartError
+from coordd_cli.signals import exit_on_sigterm
+
+if TYPE_CHECKING:
+    import subprocess
+
+_REQUEST_S = 5.0
+"""The timeout of one poll. The agent stops a restart after 15 s without one."""
+_DAY_S = 86_400
+_MAX_HEALTHY = 1_000_000
+_ERROR_CODES = {ExitCode.NOT_NOW: "not-now", ExitCode.NO_REDUNDANCY: "no-redundancy", ExitCode.TIMED_OUT: "timed-out"}
+
+
+@command
+def restart(
+    call: Call,
+    id: Annotated[str, typer.Argument(help="The service's id.", autocompletion=completion.instances)],
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command that restarts the instance."),
+    ] = None,
+    drain: Annotated[
+        float, duration_in("s", "Time for clients to leave, in addition to the DNS TTL; 5s by default.", maximum=_DAY_S)
+    ] = 5.0,
+    within: Annotated[
+        float, duration_in("s", "Timeout for the checks to pass, and for a blocked turn; 2m by default.")
+    ] = 120.0,
+    command_timeout: Annotated[
+        float, duration_in("s", "Fail if the command runs longer, without killing it; 15m by default.")
+    ] = 900.0,
+    min_healthy: Annotated[
+        int, typer.Option(min=0, max=_MAX_HEALTHY, help="Other instances that must be in DNS. Default: 1.")
+    ] = 1,
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NODE", help="Disregard this node's restart. May be repeated.", autocompletion=completion.nodes
+        ),
+    ] = None,
+    abandon: Annotated[
+        bool, typer.Option("--abandon", help="Remove a failed restart, so that only the checks decide again.")
+    ] = False,
+) -> None:
+    """Restart an instance of this host while it is out of DNS: coordctl services restart ID -- COMMAND.
+
+    Run this on all hosts at once: they take turns. Each drains its instance, runs the command, and waits for new
+    passing checks. The command must not exit while the old process still answers.
+
+    After a failure the instance stays drained, and the other hosts exit with 9. Repeat the command to resume.
+    """
+    _validate(id, arguments or [], abandon=abandon)
+    _require_support(call, "`services restart`", "use `services maintenance on` and `off` around the command")
+    host, run = _Host(call), os.urandom(8).hex()
+    if abandon:
+        if warning := call.link.local_read(ChangeRestart(id, run, "abandon"), RestartProgress).text:
+            host.warn(warning)
+        call.render.done(f"the restart of {id} is abandoned", id=id, abandoned=True)
+        return
+    exit_on_sigterm()
+    options = Options(id, run, drain, within, command_timeout, min_healthy, tuple(ignore or ()))
+    _complete(call, rolling_restart.restart(host, _Command(arguments or [], is_json=call.render.json), options))
+    call.render.done(f"{id} has restarted", id=id, restarted=True)
+
+
+def _validate(id_: str, arguments: list[str], *, abandon: bool) -> None:
+    if not id_:
+        raise UsageError("the service id is empty: is a variable not set?")
+    if abandon and arguments:
+        raise UsageError("--abandon takes no command; to resume the restart, omit --abandon")
+    if not abandon and not arguments:
+        example = shell_command("coordctl services restart {} -- COMMAND", id_)
+        raise UsageError(f"missing command that restarts {id_!r}: {example}")
+    if arguments and shutil.which(arguments[0]) is None:
+        raise UsageError(f"{arguments[0]!r} is not an executable program; for a shell's syntax, use sh -c '…'")
+
+
+def enable_maintenance(call: Call, id_: str, reason: str, wait_s: float) -> Ok:
+    """Enable maintenance, and wait until the catalog has it. Raises: TimedOutError."""
+    host, deadline = _Host(call), time.monotonic() + wait_s
+    while (reply := call.link.local(SetMaintenance(id_, reason), Ok)).text:
+        if time.monotonic() >= deadline:
+            raise TimedOutError(f"maintenance is on at the agent, but the catalog does not know yet: {reply.text}")
+        host.show(f"waiting for the catalog: {reply.text}")
+        time.sleep(POLL_S)
+    return reply
+
+
+def wait_for_checks(call: Call, id_: str, wait_s: float) -> None:
+    """Wait for new passing results of an instance's checks, or of all checks for an empty id."""
+    _require_support(call, "`maintenance off --wait`", "omit --wait")
+    host, deadline = _Host(call), time.monotonic() + wait_s
+    for refresh in (True, False):
+        waiting = rolling_restart.repeat(host, PollChecks(id_, refresh), deadline)
+        _complete(call, waiting, "The maintenance stays on. `coordctl checks list --local` shows the results.")
+
+
+def _require_support(call: Call, subject: str, alternative: str) -> None:
+    """Raise ConflictError if the agent is too old. It would not answer the requests at all."""
+    listed = call.link.local(ListLocalServices(with_owners=True, with_features=True), ReadResult).value
+    if not isinstance(listed, Registered) or RESTARTS not in listed.features:
+        raise ConflictError(
+            f"{subject} needs an agent of version 0.8 or later: upgrade and restart this host's coordd-agent, "
+            f"or {alternative}"
+        )
+
+
+def _complete(call: Call, steps: Coroutine[None, None, None], advice: str = "") -> None:
+    """Run a coroutine that never suspends, because its `_Host` blocks. Exit if it raises RestartError."""
+    try:
+        with contextlib.suppress(StopIteration):
+            steps.send(None)
+    except RestartError as error:
+        call.render.error(error.text, _ERROR_CODES.get(error.status, "error"), error.status, error.advice or advice)
+        raise typer.Exit(error.status) from error
+
+
+class _Host:
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._shown = ""
+
+    async def ask(self, request: Request) -> RestartProgress:
+        return expect(self._call.link.local(request, ReadResult, _REQUEST_S).value, RestartProgress)
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251  there is no event loop
+
+    def show(self, text: str) -> None:
+        if text and text != self._shown and not self._call.render.json:
+            self._shown = text
+            self._call.render.note(text)
+
+    def warn(self, text: str) -> None:
+        self._call.render.note(f"warning: {text}")
+
+
+class _Command:
+    _process: "subprocess.Popen[bytes]"
+
+    def __init__(self, arguments: list[str], *, is_json: bool) -> None:
+        self._arguments = arguments
+        self._is_json = is_json
+
+    def start(self) -> None:
+        import subprocess
+
+        # With JSON output, the command must not write into the document.
+        self._process = subprocess.Popen(self._arguments, stdout=sys.stderr if self._is_json else None)
+
+    async def wait(self, seconds: float) -> int | None:
+        import subprocess
+
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return self._process.wait(seconds)
+        return None

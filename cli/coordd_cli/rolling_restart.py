@@ -1,0 +1,163 @@
+"""The caller's side of a rolling restart. The agent decides; this module polls it, and runs the command.
+
+All I/O goes through a `Host`, so that the simulation runs the same code on virtual time.
+"""
+
+import contextlib
+import time
+from dataclasses import dataclass
+from typing import Literal, Protocol, TypeAlias
+
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
+from coordd.messages.durations import format_duration
+from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
+from coordd.messages.results import RestartProgress
+from coordd.processes.advice import shell_command
+from coordd_cli.exits import ExitCode
+
+Request: TypeAlias = ChangeRestart | PollRestart | PollChecks
+
+POLL_S = 0.5
+_MAX_POLL_S = 4.0
+"""Hosts far back in the queue poll less often. With a request's timeout, this is below the agent's 15 s."""
+PERMANENT_ERRORS = (ConflictError, DeniedError, InvalidError, NotFoundError)
+
+
+class Host(Protocol):
+    async def ask(self, request: Request) -> RestartProgress:
+        """Send a request to the agent. Raises: CoorddError."""
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def show(self, text: str) -> None:
+        """Report what the restart is waiting for."""
+
+    def warn(self, text: str) -> None: ...
+
+
+class Command(Protocol):
+    def start(self) -> None:
+        """Raises: OSError."""
+
+    async def wait(self, seconds: float) -> int | None:
+        """Return the exit code, or None if the command is still running after this time."""
+
+
+class RestartError(Exception):
+    def __init__(self, status: ExitCode, text: str, advice: str = "") -> None:
+        super().__init__(text)
+        self.status, self.text, self.advice = status, text, advice
+
+
+@dataclass(frozen=True)
+class Options:
+    service_id: str
+    run: str
+    drain_s: float = 5.0
+    within_s: float = 120.0
+    command_timeout_s: float = 900.0
+    min_healthy: int = 1
+    ignore: tuple[str, ...] = ()
+
+    def poll(self, step: Literal["turn", "command", "refresh", "checks"]) -> PollRestart:
+        return PollRestart(self.service_id, self.run, step, self.min_healthy, int(self.drain_s * 1000), self.ignore)
+
+
+async def restart(host: Host, command: Command, options: Options) -> None:
+    """Take the turn, run the command, and wait for the checks. Raises: RestartError, CoorddError."""
+    failure = "coordctl was interrupted"
+    try:
+        await _take_turn(host, options)
+        try:
+            await _run_command(host, command, options)
+            await _return_to_dns(host, options)
+        except (RestartError, CoorddError) as error:
+            failure = str(error)
+            abandon = shell_command("coordctl services restart {} --abandon", options.service_id)
+            raise RestartError(
+                error.status if isinstance(error, RestartError) else ExitCode.ERROR,
+                f"the restart of {options.service_id} has failed: {failure}",
+                f"It stays out of DNS, and other hosts won't restart. Repeat this command, or run `{abandon}`",
+            ) from error
+    except BaseException:
+        with contextlib.suppress(CoorddError):  # the agent stops the restart itself once the polls cease
+            await host.ask(ChangeRestart(options.service_id, options.run, "stop", failure))
+        raise
+
+
+async def _ask(host: Host, request: Request) -> RestartProgress:
+    """Send a request, and report an outage as blocked. Raises: `PERMANENT_ERRORS`."""
+    try:
+        return await host.ask(request)
+    except PERMANENT_ERRORS:
+        raise
+    except CoorddError as error:
+        return RestartProgress("blocked", str(error), "`coordctl info` and `coordctl members` show what is down.")
+
+
+async def _take_turn(host: Host, options: Options) -> None:
+    """Wait until the instance is drained. Only the time in which no host makes progress is limited."""
+    has_begun, deadline = False, time.monotonic() + options.within_s
+    while True:
+        request = options.poll("turn") if has_begun else ChangeRestart(options.service_id, options.run, "begin")
+        progress = await _ask(host, request)
+        if progress.state == "done":
+            if has_begun:
+                return
+            has_begun = True
+            continue
+        if progress.state == "lost":  # this process was suspended
+            has_begun = False
+        elif progress.state == "wait":
+            deadline = time.monotonic() + options.within_s
+        elif progress.state == "alone" or time.monotonic() >= deadline:
+            status = ExitCode.NO_REDUNDANCY if progress.state == "alone" else ExitCode.NOT_NOW
+            age = f" (its ticket is {_duration(progress.ticket_age_s)} old)" if progress.ticket_age_s >= 0 else ""
+            raise RestartError(status, f"the command was not run: {progress.text}{age}", progress.advice)
+        host.show(progress.text)
+        await host.sleep(min(_MAX_POLL_S, POLL_S * max(1, progress.ahead / 2)))
+
+
+async def _run_command(host: Host, command: Command, options: Options) -> None:
+    host.show("running the command")
+    try:
+        command.start()
+    except OSError as error:
+        raise RestartError(ExitCode.ERROR, f"the command can't be started: {error.strerror}") from error
+    deadline = time.monotonic() + options.command_timeout_s
+    while (code := await command.wait(min(2 * POLL_S, max(0.0, deadline - time.monotonic())))) is None:
+        if time.monotonic() >= deadline:
+            limit = _duration(options.command_timeout_s)
+            raise RestartError(ExitCode.TIMED_OUT, f"the command did not exit within {limit}, and was left running")
+        with contextlib.suppress(CoorddError):  # the next step reports a lasting error
+            await host.ask(options.poll("command"))
+    if code:
+        ending = f"was killed by signal {-code}" if code < 0 else f"exited with {code}"
+        raise RestartError(ExitCode.ERROR, f"the command {ending}")
+
+
+async def _return_to_dns(host: Host, options: Options) -> None:
+    deadline = time.monotonic() + options.within_s
+    for step in ("refresh", "checks"):
+        await repeat(host, options.poll(step), deadline)
+    with contextlib.suppress(NotFoundError):  # a reply was lost, and the old id went with the restart
+        finish = ChangeRestart(options.service_id, options.run, "finish")
+        await repeat(host, finish, time.monotonic() + options.within_s)
+
+
+async def repeat(host: Host, request: Request, deadline: float) -> None:
+    """Send a request until its step is done. Raises: RestartError, `PERMANENT_ERRORS`."""
+    while (progress := await _ask(host, request)).state != "done":
+        if progress.state == "lost":
+            raise RestartError(ExitCode.ERROR, progress.text)
+        if time.monotonic() >= deadline:
+            separator = " " if progress.state == "wait" else ": "
+            raise RestartError(ExitCode.TIMED_OUT, f"timed out{separator}{progress.text}")
+        host.show(progress.text)
+        await host.sleep(POLL_S)
+    if progress.text:
+        host.warn(progress.text)
+
+
+def _duration(seconds: float) -> str:
+    return format_duration(int(seconds * 10**9))
