@@ -17,6 +17,7 @@ import dns.rdatatype
 from tests.compat.engines import scenario
 from tests.compat.engines.hosts import ENGINES, HOST_ADDRESS, ISOLATED, Engine, fetch, prepare_host, programs_of
 from tests.compat.engines.recording import Recorder
+from tests.compat.engines.rollout import check_rollout
 from tests.support.agents import AgentProcess
 from tests.support.cluster import ServerCluster
 from tests.support.packages import LEFT_OUT, LeftOutError
@@ -90,6 +91,11 @@ def run_scenario(name: str, directory: Path, options: argparse.Namespace) -> boo
             f'[containers]\nsocket = "{engine.socket}"\n' + ("" if options.source else "environment = true")
         )
         agent.start()
+        if not options.source and not options.record:
+            outcome, is_right = check_rollout(engine, agent, directory / "nginx")
+            print(f"{name}: a rolling restart: {outcome}", flush=True)
+            if options.only_rollout or not is_right:
+                return is_right
         recorder = Recorder(engine) if options.record else None
 
         def restart_engine() -> None:
@@ -128,6 +134,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.compat.engines", description=__doc__)
     parser.add_argument("engines", nargs="*", default=ENGINES, metavar="ENGINE", help=", ".join(ENGINES))
     parser.add_argument("--record", action="store_true", help="save the replies for the gate")
+    parser.add_argument("--only-rollout", action="store_true", help="stop after the rolling restart")
     parser.add_argument("--source", default="", help="the PYTHONPATH of another version of the agent")
     parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="seconds to wait for a right answer")
     parser.add_argument("--inside", nargs=2, help=argparse.SUPPRESS)

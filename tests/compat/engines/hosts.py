@@ -139,6 +139,11 @@ class Engine:
         assert done.returncode == 0 or line.startswith("healthcheck") or "/tmp/exit" in line, (line, done.stderr)
         return done.stdout.decode()
 
+    def shell_line(self, line: str) -> str:
+        """Return a shell's command that runs this command line of the engine."""
+        variables = [f"{name}={value}" for name, value in self._environment.items()]
+        return f"{shlex.join(['env', '-i', *variables, *self._client])} {line}"
+
     def open(self, path: str, timeout_s: float | None = 60) -> http.client.HTTPResponse:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout_s)

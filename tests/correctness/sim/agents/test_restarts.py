@@ -1,0 +1,389 @@
+"""Rolling restarts with real agents and the real logic of `coordctl services restart`, on virtual time."""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Callable
+from typing import Any, cast
+
+import pytest
+
+from coordd.client import request_types
+from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError, TransportError
+from coordd.messages.client import Body
+from coordd.messages.command import Deregister, ServiceDefinition
+from coordd.messages.local import (
+    ChangeRestart,
+    CheckSpec,
+    DeregisterService,
+    LocalBody,
+    PollChecks,
+    RegisterService,
+    SetMaintenance,
+    UpdateTtlCheck,
+)
+from coordd.messages.query import ListChecks, RestartProgress, ServiceHealth
+from coordd_agent.services.registrations import Registrations
+from coordd_agent.services.registry import Registry
+from coordd_cli import rolling_restart
+from coordd_cli.rolling_restart import Options, Request, RestartError
+from tests.correctness.sim.agents.cluster import SimulatedCluster
+from tests.correctness.sim.agents.host import SimulatedHost
+from tests.support.seeds import seeds
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+STEPS = ("begin", "turn", "drain", "command", "refresh", "checks", "finish")
+VICTIMS = ("coordctl", "agent", "leader")
+
+
+class App:
+    """An instance whose TTL outlasts a restart, so that its check passes while it is down."""
+
+    def __init__(self, fleet: "Fleet", host: SimulatedHost) -> None:
+        self.fleet, self.host, self.id = fleet, host, f"web-{host.name}"
+        self.is_up = True
+        self.commands = 0
+        self._client = host.client()
+
+    async def send(self, body: LocalBody) -> Any:
+        return await self._client.ask(request_types.request(cast(Body, body), 5.0))
+
+    async def register(self, service_id: str) -> None:
+        check = CheckSpec(ttl_ms=3_600_000, status="passing")
+        await self.send(RegisterService(ServiceDefinition(service_id, "web", port=80), (check,)))
+        self.id = service_id
+
+    async def report(self) -> None:
+        while True:
+            await asyncio.sleep(1)
+            if self.is_up:
+                with contextlib.suppress(CoorddError):
+                    await self.send(UpdateTtlCheck(f"service:{self.id}", "passing"))
+
+
+class Run:
+    """One `coordctl services restart`, with its command. `on_step` is called before each request."""
+
+    def __init__(self, app: App, *, code: int = 0, boot_s: float = 3.0, token: str = "", **options: Any) -> None:
+        self.app, self.code, self.boot_s = app, code, boot_s
+        self.on_step: Callable[[str], None] = lambda step: None
+        self.error = self.shown = ""
+        self.warnings: list[str] = []
+        self.is_killed = False
+        self._client = app.host.client(token)
+        app.fleet.runs += 1
+        options = {"service_id": app.id, "drain_s": 1.0, "within_s": 20.0, **options}
+        self.task = asyncio.create_task(self._main(Options(run=f"run{app.fleet.runs}", **options)))
+
+    async def _main(self, options: Options) -> int:
+        try:
+            await rolling_restart.restart(self, self, options)
+        except RestartError as error:
+            self.error = f"{error.text}; {error.advice}"
+            return error.status
+        except asyncio.CancelledError:
+            return -9
+        return 0
+
+    def kill(self) -> None:
+        self.is_killed = True
+        self.task.cancel()
+
+    async def ask(self, request: Request) -> RestartProgress:
+        step = getattr(request, "action", "") or getattr(request, "step", "")
+        self.on_step("drain" if step == "turn" and self.shown.startswith("draining") else step)
+        if self.is_killed and step == "stop":
+            raise TransportError("killed")
+        reply: Any = await self._client.ask(request_types.request(cast(Body, request), 5.0))
+        return cast(RestartProgress, reply.value)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def show(self, text: str) -> None:
+        self.shown = text
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(text)
+
+    def start(self) -> None:
+        self.app.commands += 1
+        self.app.is_up = False
+        loop = asyncio.get_running_loop()
+        self._exits_at = loop.time() + 2
+        loop.call_later(2 + self.boot_s, setattr, self.app, "is_up", True)
+
+    async def wait(self, seconds: float) -> int | None:
+        await asyncio.sleep(seconds)
+        return self.code if asyncio.get_running_loop().time() >= self._exits_at else None
+
+
+class Fleet:
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.apps: list[App] = []
+        self.runs = 0
+        self.violations: list[str] = []
+        self.max_drained = 1
+        self._drained: dict[str, bool] = {}
+        self._reader = cluster.client()
+
+    def adopted(self, known: Registrations) -> None:
+        """Check the invariant whenever an agent's registrations change."""
+        for service_id in [*known.services, *(row.service_id for row in known.restarts.values())][:1]:
+            self._drained[service_id[:6]] = any(row.is_drained for row in known.restarts.values())
+        if sum(self._drained.values()) > self.max_drained:
+            self.violations.append(f"drained at once: {self._drained}")
+
+    async def watch(self) -> None:
+        async for view in self._reader.subscribe(ServiceHealth("web")):
+            checks = [info.check for row in cast(Any, view.value).entries for info in row.checks]
+            if len(drained := [row.id for row in checks if row.id.startswith("_service_m")]) > self.max_drained:
+                self.violations.append(f"drained at once in the catalog: {drained}")
+
+    async def serving(self) -> set[str]:
+        health: Any = (await self._reader.read(ServiceHealth("web"))).value
+        return {row.service.service.id for row in health.entries if row.status != "critical"}
+
+    async def tickets(self) -> dict[str, str]:
+        listed: Any = (await self._reader.read(ListChecks(ids=("_restart:web",)))).value
+        return {info.node: info.check.notes.split()[0] for info in listed.checks}
+
+
+@contextlib.asynccontextmanager
+async def fleet_of(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
+    await cluster.enable_acls()
+    fleet, adopt = Fleet(cluster), Registry.adopt
+    monkeypatch.setattr(Registry, "adopt", lambda self, known: (adopt(self, known), fleet.adopted(known)))
+    for name in ("h1", "h2", "h3"):
+        fleet.apps.append(app := App(fleet, await cluster.start_agent(name)))
+        await app.register(app.id)
+    tasks = [asyncio.create_task(work) for work in (fleet.watch(), *(app.report() for app in fleet.apps))]
+    try:
+        yield fleet
+        assert not any(task.done() for task in tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    assert not fleet.violations
+
+
+@pytest.fixture
+async def fleet(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
+    async with fleet_of(cluster, monkeypatch) as started:
+        yield started
+
+
+async def kill(victim: str, run: Run, down_s: float) -> None:
+    cluster = run.app.fleet.cluster
+    if victim == "agent":
+        await run.app.host.kill()
+        await asyncio.sleep(down_s)
+        await run.app.host.start()
+    elif victim == "leader":
+        (leader := cluster.leader).crash()
+        await asyncio.sleep(down_s)
+        leader.start()
+
+
+async def rollout_with_kill(fleet: Fleet, victim: str, step: str, rng: random.Random) -> None:
+    """Restart all hosts, kill one process at a step, check what is left, and then repair it."""
+    runs, faults = [Run(app) for app in rng.sample(fleet.apps, 3)], []
+    target = rng.choice(runs)
+
+    async def fault() -> None:
+        await asyncio.sleep(rng.choice((0, 0.001, 0.003, 0.01, 0.3)))
+        if victim == "coordctl":
+            target.kill()
+        await kill(victim, target, rng.choice((0.1, 2.0, 8.0)))
+
+    target.on_step = lambda now: faults.append(asyncio.create_task(fault())) if now == step and not faults else None
+    for run in runs:
+        run.task.add_done_callback(
+            lambda task, app=run.app: task.result() == 0 and not app.is_up and fleet.violations.append("still down")
+        )
+    codes = [await run.task for run in runs]
+    await faults[0]
+    if victim != "coordctl":
+        assert codes == [0, 0, 0], [run.error for run in runs]
+    else:
+        await asyncio.sleep(17)
+    if tickets := await fleet.tickets():
+        assert (victim, tickets) == ("coordctl", {target.app.host.name: "failed"})
+        assert target.app.id not in await fleet.serving()
+        other = next(app for app in fleet.apps if app is not target.app)
+        before = other.commands
+        assert (await Run(other, within_s=1.0).task, other.commands) == (9, before)
+        assert await Run(target.app).task == 0
+    else:
+        assert (victim, step) not in {("coordctl", "command"), ("coordctl", "refresh")}
+
+    async def is_whole() -> bool:
+        return len(await fleet.serving()) == 3 and not await fleet.tickets()
+
+    await eventually(is_whole)
+
+
+@seeds(10, in_the_gate=1)
+@pytest.mark.parametrize("victim", VICTIMS)
+async def test_kill_at_each_step_never_drains_two_instances(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, victim: str, seed: int
+) -> None:
+    async with SimulatedCluster(3, seed=seed) as cluster, fleet_of(cluster, monkeypatch) as fleet:
+        rng = random.Random(f"{victim}/{seed}")
+        for step in STEPS:
+            await rollout_with_kill(fleet, victim, step, rng)
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "text"),
+    [
+        ({"code": 3}, 1, "exited with 3"),
+        ({"boot_s": 30.0}, 124, "timed out waiting for check service:web-h1 to pass"),
+        ({"command_timeout_s": 0.5}, 124, "was left running"),
+    ],
+)
+async def test_failed_restart_stays_drained_and_stops_the_others(
+    fleet: Fleet, options: dict[str, Any], code: int, text: str
+) -> None:
+    first, second, _ = fleet.apps
+    failed = Run(first, **options)
+    assert (await failed.task, text in failed.error) == (code, True)
+    await first.host.kill()
+    await first.host.start()
+    assert "its restart has failed" in (await first.send(SetMaintenance(first.id))).warnings[0]
+    blocked = Run(second)
+    assert (await blocked.task, second.commands) == (9, 0)
+    assert all(part in blocked.error for part in ("on h1 has failed", "its ticket is", "--abandon", "--ignore h1"))
+    assert (await fleet.tickets(), await fleet.serving()) == ({"h1": "failed"}, {"web-h2", "web-h3"})
+    await first.send(ChangeRestart(first.id, "other", "abandon"))
+    assert (await fleet.tickets(), len(await fleet.serving())) == ({}, 3)
+
+
+async def test_ignoring_a_node_still_takes_turns(fleet: Fleet) -> None:
+    assert await Run(fleet.apps[0], code=1).task == 1
+    fleet.max_drained = 2
+    runs = [Run(app, ignore=("H1",), min_healthy=0) for app in fleet.apps[1:]]
+    assert [await run.task for run in runs] == [0, 0]
+
+
+async def test_loss_of_the_others_during_the_drain_returns_the_instance(fleet: Fleet) -> None:
+    run = Run(fleet.apps[0], drain_s=10.0)
+    await eventually(lambda: run.shown.startswith("draining"))
+    for app in fleet.apps[1:]:
+        await app.send(SetMaintenance("", "gone"))
+    await eventually(lambda: run.shown.startswith("too few"))
+    await asyncio.sleep(1)
+    assert await fleet.serving() == {"web-h1"}
+    assert (await run.task, run.app.commands, await fleet.tickets()) == (9, 0, {})
+    assert await Run(run.app, min_healthy=3).task == 10
+    assert await Run(run.app, min_healthy=0).task == 0
+
+
+async def test_resumed_restart_checks_the_other_instances_again(fleet: Fleet) -> None:
+    assert await Run(fleet.apps[0], code=1).task == 1
+    for app in fleet.apps[1:]:
+        await app.send(SetMaintenance("", "gone"))
+    assert (await Run(fleet.apps[0]).task, fleet.apps[0].commands) == (9, 1)
+    assert (await fleet.tickets(), await fleet.serving()) == ({"h1": "failed"}, set())
+
+
+async def test_one_new_id_succeeds_the_old_one_once_that_is_gone(fleet: Fleet) -> None:
+    app = fleet.apps[0]
+    run = Run(app, boot_s=10.0)
+    await eventually(lambda: app.commands)
+    await app.register("web-h1-c")
+    await app.register("web-h1-b")
+    assert await fleet.serving() == {"web-h1-b", "web-h1-c", "web-h2", "web-h3"}
+    await app.send(DeregisterService("web-h1"))
+    assert await fleet.serving() == {"web-h1-b", "web-h2", "web-h3"}
+    app.id = "web-h1-c"
+    assert (await run.task, len(await fleet.serving())) == (0, 4)
+
+
+async def test_failed_restart_adopts_no_id_until_it_is_resumed(fleet: Fleet) -> None:
+    app = fleet.apps[0]
+    assert await Run(app, code=1).task == 1
+    await app.send(DeregisterService(app.id))
+    await app.register("web-h1-b")
+    assert "web-h1-b" in await fleet.serving()
+    run = Run(app)
+    await eventually(lambda: app.commands == 2)
+    assert "web-h1-b" not in await fleet.serving()
+    assert await run.task == 0
+
+
+async def test_ticket_is_written_once_for_each_phase(fleet: Fleet) -> None:
+    run, indexes, reader = Run(fleet.apps[0]), set(), fleet.cluster.client()
+    while not run.task.done():
+        listed: Any = (await reader.read(ListChecks(ids=("_restart:web",)))).value
+        indexes |= {(info.check.notes, info.modify_index) for info in listed.checks}
+        await asyncio.sleep(0.1)
+    assert len(indexes) == len(dict(indexes)) <= 2
+
+
+async def test_deleted_ticket_is_published_again(fleet: Fleet) -> None:
+    run = Run(fleet.apps[0], drain_s=5.0)
+    await eventually(lambda: run.shown.startswith("draining"))
+    await fleet.cluster.client().write(Deregister("h1", check_id="_restart:web"))
+    assert await run.task == 0
+
+
+async def test_restart_in_progress_is_neither_repeated_nor_abandoned(fleet: Fleet) -> None:
+    run = Run(fleet.apps[0])
+    await eventually(lambda: run.app.commands)
+    for action in ("begin", "abandon"):
+        with pytest.raises(ConflictError, match="in progress"):
+            await run.app.send(ChangeRestart(run.app.id, "other", action))
+    assert await run.task == 0
+
+
+async def test_restart_without_a_quorum_does_not_run_the_command(fleet: Fleet) -> None:
+    fleet.cluster.partition(["h1"], ["s1"])
+    assert (await Run(fleet.apps[0]).task, fleet.apps[0].commands) == (9, 0)
+
+
+async def test_silent_host_blocks_the_others(fleet: Fleet) -> None:
+    run = Run(fleet.apps[0])
+    await eventually(lambda: run.app.commands)
+    await run.app.host.kill()
+    blocked = Run(fleet.apps[1])
+    assert await blocked.task == 9
+    assert "agent on h1 has a ticket, but is not responding" in blocked.error
+    await run.task
+
+
+async def test_restart_requires_write_permission_and_hides_nodes(fleet: Fleet) -> None:
+    for level in ("read", "write"):
+        await fleet.cluster.put_token(level, {"service": {"web": level}})
+    await fleet.cluster.put_token("other", {"service": {"db": "write"}})
+    for token, error in (("read", DeniedError), ("other", NotFoundError)):
+        with pytest.raises(error):
+            await Run(fleet.apps[0], token=token).task
+    assert await Run(fleet.apps[0], token="write", code=1).task == 1
+    blocked = Run(fleet.apps[1], token="write", within_s=1.0)
+    assert (await blocked.task, "h1" in blocked.error) == (9, False)
+
+
+async def test_agent_whose_reads_are_filtered_refuses(fleet: Fleet) -> None:
+    await fleet.cluster.put_token("narrow", {"node": {"h4": "write"}, "service": {"web": "write"}})
+    app = App(fleet, await fleet.cluster.start_agent("h4", "narrow"))
+    await app.register(app.id)
+    with pytest.raises(DeniedError, match="agent's own token"):
+        await Run(app).task
+    assert (app.commands, await fleet.tickets()) == (0, {})
+
+
+@pytest.mark.parametrize("service_id", ["web-h1", ""])
+async def test_checks_count_only_after_a_new_report(fleet: Fleet, service_id: str) -> None:
+    app = fleet.apps[0]
+    await asyncio.sleep(2.5)
+    app.is_up = False
+    await app.send(PollChecks(service_id, refresh=True))
+    await asyncio.sleep(5)
+    assert (await app.send(PollChecks(service_id))).value.state == "wait"
+    await app.send(UpdateTtlCheck("service:web-h1", "passing"))
+    assert (await app.send(PollChecks(service_id))).value == RestartProgress("done")

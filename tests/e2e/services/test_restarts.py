@@ -1,0 +1,189 @@
+"""`coordctl services restart` and `maintenance --wait`, with real processes."""
+
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from coordd.messages.local import CheckSpec, DeregisterService
+from coordd.messages.query import ListChecks
+from tests.e2e.manual.cluster import ManualCluster
+from tests.support import released
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
+from tests.support.cluster import ServerCluster
+from tests.support.ports import own_ports
+from tests.support.rollout import statuses_during
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.extended
+
+APP = """
+import contextlib, http.server, os, signal, sys, time
+port, agent = int(sys.argv[1]), sys.argv[2]
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *arguments):
+        pass
+
+time.sleep(4)
+with http.server.HTTPServer(("127.0.0.1", port), Handler) as server, contextlib.ExitStack() as stack:
+    if agent:
+        from coordd.client import Client, Service
+        client = stack.enter_context(Client(agent=agent))
+        stack.enter_context(Service(client, "web", id=f"web-{os.getpid()}", address="127.0.0.1", port=port, ttl=15))
+    server.serve_forever()
+"""
+RESTART = 'touch "$0"; while test -e "$0"; do sleep 0.1; done'
+
+
+class Unit:
+    """Runs the application, and restarts it when the file `request` appears, as a service manager would."""
+
+    def __init__(self, request: Path, port: int, agent: str) -> None:
+        self.request = request
+        self._command = [sys.executable, "-c", APP, str(port), agent]
+        self.process = subprocess.Popen(self._command)
+        self.restarts = 0
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._supervise)
+        self._thread.start()
+
+    def _supervise(self) -> None:
+        while not self._stop.wait(0.05):
+            if self.request.exists():
+                self.process.terminate()
+                self.process.wait()
+                self.process = subprocess.Popen(self._command)
+                self.restarts += 1
+                self.request.unlink()
+
+    def close(self) -> None:
+        self._stop.set()
+        self._thread.join()
+        self.process.kill()
+        self.process.wait()
+
+
+@pytest.mark.needs("nginx")
+@pytest.mark.parametrize("registers_itself", [False, True], ids=["checked", "registers itself"])
+def test_three_hosts_restart_without_a_failed_request(
+    manual: ManualCluster, tmp_path: Path, registers_itself: bool
+) -> None:
+    """The start takes 4 s, and the check's interval is 2 s. Its failure would only show after 20 s."""
+    manual.shell("coordctl acl token create --service-identity web --out web.token")
+    agents = [manual.new_agent(name) for name in ("h2", "h3", "h4")]
+    units, restarts = [], []
+    for file in manual.agents[0].directory.rglob("web.toml"):
+        file.unlink()
+    manual.shell("coordctl reload", manual.agents[0])
+    variables = {"COORD_SERVERS": "", "COORD_TOKEN_FILE": str(manual.directory / "web.token")}
+    with ExitStack() as stack:
+        for agent, port in zip(agents, own_ports(3), strict=True):
+            agent.start()
+            socket = f"ipc://{agent.socket}"
+            units.append(unit := Unit(tmp_path / f"restart-{port}", port, socket if registers_itself else ""))
+            stack.callback(unit.close)
+            service_id = f"web-{unit.process.pid}" if registers_itself else "web"
+            if not registers_itself:
+                check = f"--http http://127.0.0.1:{port}/ --interval 2s --failures-before-critical 10"
+                manual.shell(f"coordctl services register web --address 127.0.0.1 --port {port} {check}", agent)
+            command = ["services", "restart", service_id, "--", "sh", "-c", RESTART, str(unit.request)]
+            restarts.append((manual.environment | variables | {"COORD_AGENT": socket}, command))
+        (tmp_path / "nginx").mkdir()
+        proxy_host = manual.environment | variables | {"COORD_HTTP": manual.agents[0].http}
+        statuses = statuses_during(tmp_path / "nginx", proxy_host, restarts)
+    print(f"statuses: {dict(statuses)}")
+    assert (statuses.keys(), [unit.restarts for unit in units]) == ({200}, [1, 1, 1])
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> Iterator[AgentProcess]:
+    """Yield the only agent of a cluster. It has the service `web`, without checks."""
+    with ServerCluster(tmp_path, 1) as cluster, AgentProcess(cluster, "h1") as agent:
+        cluster.bootstrap()
+        agent.start()
+        agent.register("web", port=80)
+        yield agent
+
+
+def services(agent: AgentProcess, line: str, status: int = 0) -> "subprocess.CompletedProcess[str]":
+    done = coordctl(agent.cluster, "services", *line.split(), agent=agent)
+    assert done.returncode == status, done
+    return done
+
+
+def tickets(agent: AgentProcess) -> list[str]:
+    with agent.cluster.client() as client:
+        return [info.check.notes for info in client.read(ListChecks(ids=("_restart:web",))).value.checks]
+
+
+def test_restart_reports_each_outcome(agent: AgentProcess) -> None:
+    for line, status, text in (
+        ("restart web", 2, "missing command"),
+        ("restart web --abandon -- true", 2, "takes no command"),
+        ("restart web -- no-such-program", 2, "not an executable program"),
+        ("restart web --drain -1 -- true", 2, "--drain"),
+        ("restart db -- true", 3, "no service with id db"),
+        ("restart web --abandon", 3, "no failed restart"),
+        ("restart web -- true", 10, "--min-healthy 0"),
+        ("restart web --min-healthy 0 --drain 0 -- false", 1, "exited with 1"),
+        ("maintenance off web", 0, "its restart has failed"),
+        ("restart web --min-healthy 0 --drain 0 -- true", 0, "has no checks"),
+    ):
+        assert text in services(agent, line, status).stderr
+    done = services(agent, "restart web --min-healthy 0 --drain 0 -o json -- echo restarting")
+    assert json.loads(done.stdout) == {"id": "web", "restarted": True}
+    failed = services(agent, "restart web --min-healthy 0 --drain 0 -o json -- false", 1)
+    assert json.loads(failed.stderr)["exit"] == 1
+    services(agent, "restart web --abandon")
+    wait_for(lambda: not tickets(agent))
+
+
+def test_maintenance_waits_for_the_checks_and_for_the_catalog(agent: AgentProcess) -> None:
+    agent.register("web", port=80, status="passing")
+    services(agent, "maintenance on web --wait 30s")
+    assert "service:web" in services(agent, "maintenance off web --wait 1s", 124).stderr
+    assert agent.services()["web"].maintenance is not None
+    agent.register("web", CheckSpec(tcp=agent.cluster.servers[0].client_address, interval_ms=3_600_000), port=80)
+    services(agent, "maintenance off web --wait 30s")
+    assert agent.services()["web"].maintenance is None
+    agent.cluster.servers[0].kill()
+    assert "the catalog does not know yet" in services(agent, "maintenance on web --wait 1s", 124).stderr
+
+
+@pytest.mark.needs("history")
+@pytest.mark.parametrize("is_deregistered", [False, True])
+def test_rollback_keeps_the_drain_and_forgets_the_restart(
+    agent: AgentProcess, tmp_path: Path, is_deregistered: bool
+) -> None:
+    services(agent, "restart web --min-healthy 0 --drain 0 -- false", 1)
+    if is_deregistered:
+        agent.ask(DeregisterService("web"))
+    agent.stop()
+    (tmp_path / "released").mkdir()
+    agent.source = released.unpack(tmp_path / "released")
+    agent.start()
+    wait_for(lambda: not tickets(agent), "the removal of the ticket")
+    wait_for(lambda: "restarts" not in json.loads((agent.data / "services.json").read_text()), "the rewritten file")
+    if is_deregistered:
+        agent.register("web", port=80)
+    assert agent.services()["web"].maintenance
+    for line in ("restart web -- true", "maintenance off web --wait 1s"):
+        assert "upgrade and restart this host's coordd-agent" in services(agent, line, 1).stderr
+    services(agent, "maintenance on web --wait 30s")
+    agent.stop()
+    agent.source = ""
+    agent.start()
+    assert agent.services()["web"].maintenance
+    run_coordctl(agent.cluster, "services", "maintenance", "off", "web", agent=agent)
+    assert (agent.services()["web"].maintenance, tickets(agent)) == (None, [])
