@@ -125,7 +125,7 @@ class Restarts:
             return DONE
         if body.action == "finish" and restart is not None and restart.run == run:
             return _lost(restart, run)
-        problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s))).problem
+        problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s), service_id)).problem
         return RestartProgress("done", problem and f"the catalog does not know yet: {problem}")
 
     # --- before the command -------------------------------------------------------------------------------------------

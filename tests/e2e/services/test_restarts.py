@@ -16,9 +16,10 @@ from tests.e2e.manual.cluster import ManualCluster
 from tests.support import released
 from tests.support.agents import AgentProcess, coordctl, run_coordctl
 from tests.support.cluster import ServerCluster
+from tests.support.launchers import python_command
 from tests.support.ports import own_ports
 from tests.support.rollout import statuses_during
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.extended
 
@@ -147,6 +148,20 @@ def test_restart_reports_each_outcome(agent: AgentProcess) -> None:
     assert json.loads(failed.stderr)["exit"] == 1
     services(agent, "restart web --abandon")
     wait_for(lambda: not tickets(agent))
+
+
+def test_interrupted_restart_over_http_has_failed(agent: AgentProcess, tmp_path: Path) -> None:
+    environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_HTTP": f"http://127.0.0.1:{agent.http_port}"}
+    options = ["--min-healthy", "0", "--drain", "0", "--", "sh", "-c", RESTART, str(request := tmp_path / "request")]
+    with ExitStack() as stack:
+        command = python_command("coordctl", ["services", "restart", "web", *options])
+        process = stack.enter_context(subprocess.Popen(command, env=environment))
+        stack.callback(request.unlink, missing_ok=True)
+        stack.callback(process.kill)
+        wait_for(request.exists, "the command", timeout_s=3 * TIMEOUT_S)
+        process.terminate()
+        assert process.wait(TIMEOUT_S) == 143
+        wait_for(lambda: tickets(agent) == ["failed"])
 
 
 def test_maintenance_waits_for_the_checks_and_for_the_catalog(agent: AgentProcess) -> None:
