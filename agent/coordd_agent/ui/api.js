@@ -55,6 +55,16 @@ export async function get(path) {
   return response.status === 404 ? null : parse(response);
 }
 
+/** Return whether the token lacks this permission. If the agent can't say, return false: the write itself is authorized anyway. */
+export async function isDenied(Resource, Access, Segment = "") {
+  try {
+    const response = await request("/v1/internal/acl/authorize", { method: "POST", body: JSON.stringify([{ Resource, Access, Segment }]) });
+    return !(await response.json())[0].Allow;
+  } catch {
+    return false;
+  }
+}
+
 const visible = (signal) =>
   new Promise((resolve) => {
     if (!document.hidden || signal.aborted) return resolve();
@@ -108,9 +118,10 @@ export async function follow(path, show, report, signal) {
 }
 
 /** Poll an endpoint that has no blocking queries, every `ms`. */
-export async function repeat(path, show, report, signal, ms) {
+export async function repeat(path, show, report, signal, ms, slowdown = 0) {
   while (!signal.aborted) {
     await visible(signal);
+    const began = performance.now();
     let body;
     try {
       body = await (await request(path, { signal })).json();
@@ -122,6 +133,7 @@ export async function repeat(path, show, report, signal, ms) {
       show(body);
       report(path, null);
     }
-    await sleep(ms);
+    // A costly read waits `slowdown` times as long as it took.
+    await sleep(Math.max(ms, body === undefined ? 0 : slowdown * (performance.now() - began)));
   }
 }

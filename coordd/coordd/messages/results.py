@@ -24,6 +24,7 @@ from coordd.messages.groups import Groups
 from coordd.messages.keyspace import HistoryInfo, KeyDelta, KvEvents, KvOutcome, TxnResult
 from coordd.messages.keyspace import KvPair as KvPair
 from coordd.messages.lock import LockGraph, LockHolder, LockUser, PastHolder, SessionLocks
+from coordd.messages.named_ports import ports_of
 from coordd.messages.server_health import ServerStatuses
 from coordd.messages.shapes import Row, Wire
 from coordd.messages.timeline import Timeline
@@ -152,6 +153,11 @@ class HealthEntry(Row, frozen=True):
     @property
     def port(self) -> int:
         return self.service.service.port
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """Return the numbers of the instance's named ports, by name."""
+        return {named.name: named.port for named in ports_of(self.service.later)}
 
     @property
     def status(self) -> CheckStatus:
@@ -322,6 +328,28 @@ class Registered(Wire, frozen=True, tag="rg"):
     """The services of an agent. Only agents return this."""
 
     services: tuple[RegisteredService, ...]
+    features: tuple[str, ...] = ()
+    """With `ListLocalServices.with_features`: what this agent supports beyond version 0.7."""
+
+
+class RestartProgress(Wire, frozen=True, tag="rrp"):
+    """The state of one step of a rolling restart. Only agents return this.
+
+    - done: the step is complete.
+    - wait: something is making progress, such as another host's restart.
+    - blocked: the step can't complete until something is repaired.
+    - alone: the service has too few instances, so waiting is pointless.
+    - lost: this run no longer owns a restart, because it has failed or was removed.
+    """
+
+    state: Literal["done", "wait", "blocked", "alone", "lost"]
+    text: str = ""
+    """The reason for the state. With done: a warning, or ""."""
+    advice: str = ""
+    ticket_age_s: int = -1
+    """The age of the ticket that `text` names, or -1."""
+    ahead: int = 0
+    """The number of hosts whose turn comes first."""
 
 
 class TokenChanges(Row, frozen=True):
@@ -420,6 +448,7 @@ QueryResult: TypeAlias = (
     | ServerStatuses
     | Usage
     | Registered
+    | RestartProgress
     | acl.AclResult
     | KvOutcome
     | KvEvents

@@ -114,6 +114,12 @@ UPDATES = [
         "its tags, its port, its meta, its weight_warning, its enable_tag_override, its failover",
     ),
     repeated(f"services register web --ttl 1h {SERVICE}", "", "services list --local"),
+    repeated(
+        "services register api",
+        "--named-port a=1 --named-port b=2=default",
+        "services list --local",
+        "its port, its ports",
+    ),
     repeated("services register db --ttl 1h", "--check-notes n", "checks list --local", "its check's notes"),
     repeated("maint --enable", "--reason kernel", "maint"),
     repeated("services maintenance on", "--reason kernel", "maint"),
@@ -135,6 +141,16 @@ def test_update_keeps_a_field_or_prints_what_restores_it(site: Site, row: Update
     else:
         assert " lost " not in notes
     assert site.state(row.show) == before
+
+
+def test_registration_warns_if_a_named_port_replaces_the_port(site: Site) -> None:
+    site.run("services register shop --port 80")
+    notes = site.run("services register shop --named-port metrics=90")
+    assert "lost its port 80" in notes
+    assert "--named-port main=80=default" in notes
+    for options in ("--named-port http=80 --named-port metrics=90", "--named-port http=81=default"):
+        site.run("services register shop --port 80")
+        assert " lost " not in site.run(f"services register shop {options}")
 
 
 def test_registration_names_a_removed_check(site: Site) -> None:
