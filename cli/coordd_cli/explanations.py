@@ -14,6 +14,7 @@ from coordd.messages.definition import in_maintenance
 from coordd.messages.diagnosis import explain_no_leader
 from coordd.messages.query import Query
 from coordd.messages.results import CheckInfo, Trouble
+from coordd.messages.server_health import GetServerStatuses, ServerStatuses
 from coordd.processes.advice import shell_command
 from coordd.types import server_name
 from coordd_cli.call import Call
@@ -87,12 +88,23 @@ def service_notes(services: Iterable[Trouble]) -> list[str]:
         f"{service.name}: {service.serving} of {service.instances} up"
         + (", with warnings" if service.serving == service.instances else "")
         + (f" (maintenance: {shortened(service.reason)})" if service.reason else "")
+        + (", which is only maintenance and no failure" if service.status == "maintenance" else "")
         + f"; `{shell_command('coordctl services list {}', service.name)}` shows why"
         for service in ordered[:MAX_EXPLAINED]
     ]
     if omitted := ordered[MAX_EXPLAINED:]:
         notes.append(f"and {len(omitted)} more")
     return notes
+
+
+def server_notes(call: Call, status: str = "") -> list[str]:
+    """Name the servers that have this status, or any but passing. Only Consul's API lists their health as checks."""
+    known = optional_read(call, GetServerStatuses(), ServerStatuses)
+    return [
+        f"the server {server_name(server)} has the status {own}, which is not listed here: see `coordctl members`"
+        for server, own in sorted(known.statuses.items() if known else ())
+        if own != "passing" and status in ("", own)
+    ]
 
 
 def quorum_notes(servers: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[str]:

@@ -188,7 +188,7 @@ export function service(main, [name], report, signal) {
   dashboard(name).then((found) => beside.append(found), () => {});
   const show = (found) => {
     list.show(found.map((one) => ({ ...one, status: statusOf(ofInstance(one.Checks)) })));
-    restarts.show(found.flatMap(({ Service, Checks }) => Checks.filter((check) => check.CheckID === TICKET + Service.Service)));
+    restarts.show(found.flatMap(({ Service, Checks }) => Checks.filter((check) => check.CheckID === TICKET + Service.Service.toLowerCase())));
   };
   followWithTimes(`/v1/health/service/${encodeURIComponent(name)}`, `service=${encodeURIComponent(name)}`, show, report, signal);
 }

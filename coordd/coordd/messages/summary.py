@@ -52,6 +52,7 @@ _CHANGES = (
     local.DeregisterService,
     local.UpdateTtlCheck,
     local.SetMaintenance,
+    local.ChangeRestart,
     local.Reload,
     local.Leave,
     *MEMBER_CHANGES,

@@ -10,7 +10,8 @@ from coordd.errors import CoorddError, DeniedError, NoLeaderError, OutcomeUnknow
 from coordd.messages.client import Info, ServerInfo
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.results import Trouble
-from coordd.types import ServerId
+from coordd.messages.server_health import GetServerStatuses, SetServerStatus
+from coordd.types import ServerId, server_name
 from coordd_cli import explanations
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli, instance
@@ -67,6 +68,22 @@ def test_failed_explanation_is_left_out(
         with monkeypatch.context() as patch:
             patch.setattr(request_types, "read", failing)
             assert cli(*command) == explained.stdout
+
+
+def test_notes_name_failed_servers_and_maintenance(cli: Cli, server: SmallCluster) -> None:
+    drained = (CheckDefinition("_service_maintenance:w1", "", "critical", "w1"),)
+    server.seed(Register("h1", "10.0.0.1", services=(ServiceDefinition("w1", "web"),), checks=drained))
+    server.seed(Register("h2", "10.0.0.2", services=(ServiceDefinition("w2", "web"),)))
+    assert "web: 1 of 2 up, which is only maintenance" in cli.run("services").stderr
+    assert "`coordctl members`" in cli.run("services", "list", "consul").stderr
+    before = cli.run("checks", "list", "--status", "critical")
+    with Client([server.option[1]]) as client:
+        (member,) = client.read(GetServerStatuses()).value.statuses
+    server.seed(SetServerStatus(member, "critical"))
+    after = cli.run("checks", "list", "--status", "critical")
+    assert (before.stderr, after.stdout) == ("", before.stdout)
+    assert f"the server {server_name(member)} has the status critical" in after.stderr
+    assert not cli.run("checks", "list", "--status", "warning").stderr
 
 
 @pytest.mark.parametrize(("error", "status"), [(NoLeaderError, 5), (OutcomeUnknownError, 7)])
