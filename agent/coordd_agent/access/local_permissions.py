@@ -28,7 +28,7 @@ from coordd.services.server_instances import SERVERS
 from coordd_agent.services.holders import MAX_HOLDERS
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import MAX_CHECKS, MAX_SERVICES, Registrations, unknown_check, unknown_service
-from coordd_agent.services.restarts import service_name_of
+from coordd_agent.services.restarts import MAX_RESTARTS, service_name_of
 
 PermissionCheck: TypeAlias = Callable[[Registrations], None]
 """Raises an error if the caller may not change these registrations."""
@@ -67,6 +67,8 @@ def require(authorizer: Authorizer, known: Registrations, node: str, body: Local
             if not authorizer.allows("service", name, "read"):
                 raise unknown_service(service_id)
             authorizer.require("service", name, "write")
+            if isinstance(body, ChangeRestart) and body.action == "begin" and name.lower() not in known.restarts:
+                _require_restart_quota(authorizer, known)
         case UpdateTtlCheck(check_id=check_id):
             require_check(authorizer, known, node, check_id, unknown_check(check_id))
         case Reload() | Leave():
@@ -148,6 +150,17 @@ def _require_quota(
         raise BusyError(f"too many {what} at this agent: the remaining quota is reserved for management tokens")
     if sum(authorizer.allows(*owner_of(owner, known, node), "write") for owner in owners) >= OF_TOKEN.part * maximum:
         raise OverShareError(f"too many {what} {OF_TOKEN.whose} at this agent; deregister some")
+
+
+def _require_restart_quota(authorizer: Authorizer, known: Registrations) -> None:
+    """Like `_require_quota`, but by service name, because a restart outlives its instance."""
+    if authorizer.unrestricted:
+        return
+    if len(known.restarts) >= MAX_RESTARTS - MAX_RESTARTS // RESERVED:
+        raise BusyError("too many restarts at this agent: the remaining quota is reserved for management tokens")
+    own = sum(authorizer.allows("service", row.service_name, "write") for row in known.restarts.values())
+    if own >= OF_TOKEN.part * MAX_RESTARTS:
+        raise OverShareError(f"too many restarts {OF_TOKEN.whose} at this agent; abandon the failed ones")
 
 
 # --- lists ------------------------------------------------------------------------------------------------------------

@@ -139,7 +139,7 @@ class Restarts:
         seen = await self._observe(restart, request.ignore, authorizer, deadline)
         decision = restarts.decide(restart, request, seen, is_drain_over=self._is_drain_over(restart, request, seen))
         if decision.phase != restart.phase:
-            changed = replace(restart, phase=decision.phase)
+            changed = restarts.in_phase(self._registry.registered, restart, decision.phase)
 
             def advance(known: Registrations) -> Registrations:
                 is_current = known.restarts.get(restart.service_name.lower()) is restart
@@ -185,6 +185,8 @@ class Restarts:
             for info in others
         ]
         has_own_ticket = own is not None and own.check.notes == wanted.notes
+        if restarts.tickets_ahead(restart, tickets):  # or a queue of N hosts would read N * N instances per poll
+            return Observation(has_own_ticket, tickets, 0, 0, is_healthy=True, is_drain_published=False)
         entries = (await self._read(ServiceHealth(restart.service_name), Health, deadline)).entries
         instances = {(row.node.node.lower(), row.service.service.id): row for row in entries}
         entry = instances.pop((node, restart.instance_id), None)
@@ -236,7 +238,7 @@ class Restarts:
 
     def _poll_checks(self, request: PollChecks, authorizer: Authorizer) -> RestartProgress:
         known, service_id = self._registry.registered, request.service_id
-        checks = {key: row for key, row in known.checks.items() if service_id in ("", row.service_id)}
+        checks = restarts.checks_to_pass(known, service_id)
         if request.refresh:
             self._runner.refresh(checks)
             return DONE

@@ -25,9 +25,11 @@ from coordd.messages.command import CheckDefinition
 from coordd.messages.local import PollRestart
 from coordd.messages.results import RestartProgress
 from coordd.processes.advice import shell_command
-from coordd_agent.services.registrations import MAX_SERVICES, Registrations, Restart, unknown_service
+from coordd_agent.services.registrations import LocalCheck, Registrations, Restart, unknown_service
 
 TICKET_PREFIX = "_restart:"
+MAX_RESTARTS = 256
+"""Per agent. Each ticket is a node check, and so enlarges the health of every instance on its host."""
 _MAX_RUN = 64
 _MAX_FAILURE = 200
 _HIDDEN_NODE = "another node"
@@ -93,19 +95,44 @@ def begin(known: Registrations, service_id: str, run: str) -> Registrations:
         raise InvalidError(f"the id of a run must be 1 to {_MAX_RUN} letters and digits")
     restart = restart_of(known, service_id)
     if restart is None:
-        if len(known.restarts) >= MAX_SERVICES:
-            raise BusyError(f"this agent has {MAX_SERVICES} restarts, which is its limit; abandon some")
+        if len(known.restarts) >= MAX_RESTARTS:
+            raise BusyError(f"this agent has {MAX_RESTARTS} restarts, which is its limit; abandon some")
         name = service_name_of(known, service_id)
         siblings = tuple(key for key in _ids_of(known, name) if key != service_id)
         return with_restart(known, Restart(name, service_id, service_id, run, siblings=siblings))
     if not _is_about(known, restart, service_id):
         return known
     if restart.phase == "failed":
+        if service_id in known.services and service_id not in _ids_of(known, restart.service_name):
+            command = shell_command("coordctl services restart {} --abandon", service_id)
+            raise ConflictError(
+                f"{service_id} has a failed restart of service {restart.service_name}, but another service has "
+                f"that id now; first run `{command}`"
+            )
         # The caller's id must keep naming the restart, whichever ids succeed it.
         return with_restart(known, replace(restart, service_id=service_id, run=run, phase="waiting"))
     if restart.run != run:
         raise _in_progress(service_id)
     return known
+
+
+def in_phase(known: Registrations, restart: Restart, phase: Literal["waiting", "draining", "running"]) -> Restart:
+    """Return the restart in its next phase. An id that was added before any command ran is no successor."""
+    if restart.has_run_command or not known.instance_of(restart):
+        return replace(restart, phase=phase)
+    siblings = tuple(key for key in _ids_of(known, restart.service_name) if key != restart.instance_id)
+    return replace(restart, phase=phase, siblings=siblings)
+
+
+def checks_to_pass(known: Registrations, service_id: str) -> dict[str, LocalCheck]:
+    """Return the checks of an instance, or all checks for an empty id. A container's port that only
+    mirrors another port of that container also gets the checks of that port."""
+    checks = {key: row for key, row in known.checks.items() if service_id in ("", row.service_id)}
+    if (service := known.services.get(service_id)) and service.container:
+        for target in [row.spec.alias for key, row in checks.items() if key in service.container_checks]:
+            if target in known.services and known.services[target].container == service.container:
+                checks |= known.checks_of(target)
+    return checks
 
 
 def stop(known: Registrations, service_id: str, run: str, failure: str) -> Registrations:
@@ -228,8 +255,7 @@ def decide(restart: Restart, request: PollRestart, seen: Observation, *, is_drai
     phase: Literal["waiting", "draining"] = "draining" if restart.phase == "draining" else "waiting"
     if not seen.has_own_ticket:
         return Decision(phase, RestartProgress("blocked", "the catalog does not have this host's ticket yet"))
-    queues = phase == "waiting" and not restart.failure
-    ahead = [ticket for ticket in seen.tickets if ticket.state != "waiting" or (queues and ticket.is_older)]
+    ahead = tickets_ahead(restart, seen.tickets)
     if obstacle := _behind(ahead) or _lack_of_instances(restart.service_name, request.min_healthy, seen):
         return Decision("waiting", obstacle)
     if phase == "draining" and not seen.is_drain_published:
@@ -237,6 +263,12 @@ def decide(restart: Restart, request: PollRestart, seen: Observation, *, is_drai
     if phase == "draining" and is_drain_over:
         return Decision("running", DONE)
     return Decision("draining", RestartProgress("wait", f"draining {restart.instance_id}"))
+
+
+def tickets_ahead(restart: Restart, tickets: Sequence[Ticket]) -> list[Ticket]:
+    """Return the tickets that keep a restart from its turn. If there are any, `decide` ignores the instances."""
+    queues = restart.phase != "draining" and not restart.failure
+    return [ticket for ticket in tickets if ticket.state != "waiting" or (queues and ticket.is_older)]
 
 
 def _behind(ahead: Sequence[Ticket]) -> RestartProgress | None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from coordd.client import request_types
-from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError, TransportError
+from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NotFoundError, TransportError
 from coordd.messages.client import Body
 from coordd.messages.command import Deregister, ServiceDefinition
 from coordd.messages.local import (
@@ -23,7 +23,8 @@ from coordd.messages.local import (
     UpdateTtlCheck,
 )
 from coordd.messages.query import ListChecks, RestartProgress, ServiceHealth
-from coordd_agent.services.registrations import Registrations
+from coordd_agent.requests.restarts import Restarts
+from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, with_named_checks
 from coordd_agent.services.registry import Registry
 from coordd_cli import rolling_restart
 from coordd_cli.rolling_restart import Options, Request, RestartError
@@ -388,3 +389,64 @@ async def test_checks_count_only_after_a_new_report(fleet: Fleet, service_id: st
     assert (await app.send(PollChecks(service_id))).value.state == "wait"
     await app.send(UpdateTtlCheck("service:web-h1", "passing"))
     assert (await app.send(PollChecks(service_id))).value == RestartProgress("done")
+
+
+async def test_instance_added_before_the_command_is_no_successor(fleet: Fleet) -> None:
+    app = fleet.apps[0]
+    run = Run(app, drain_s=5.0)
+    await eventually(lambda: run.shown.startswith("draining"))
+    await app.register("web-h1-b")
+    await eventually(lambda: app.commands)
+    await app.send(DeregisterService("web-h1"))
+    assert "web-h1-b" in await fleet.serving()
+    assert (await run.task, "web-h1 to register again" in run.error) == (124, True)
+
+
+async def test_failed_restart_is_not_resumed_for_another_service_with_its_id(fleet: Fleet) -> None:
+    app = fleet.apps[0]
+    assert await Run(app, code=1).task == 1
+    await app.send(RegisterService(ServiceDefinition(app.id, "db")))
+    with pytest.raises(ConflictError, match="--abandon"):
+        await Run(app).task
+    assert app.commands == 1
+    await app.send(ChangeRestart(app.id, "other", "abandon"))
+    assert await fleet.tickets() == {}
+
+
+async def test_queued_host_does_not_read_the_instances(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await Run(fleet.apps[0], code=1).task == 1
+    queries, read = [], Restarts._read
+    monkeypatch.setattr(Restarts, "_read", lambda self, query, *rest: queries.append(query) or read(self, query, *rest))
+    assert await Run(fleet.apps[1], within_s=3.0).task == 9
+    assert {type(query) for query in queries} == {ListChecks}
+
+
+async def test_container_port_waits_for_the_check_that_it_mirrors(fleet: Fleet) -> None:
+    app, check = fleet.apps[0], CheckSpec(ttl_ms=3_600_000, status="passing")
+    ports = (("main", check), ("admin", CheckSpec(alias="main")))
+    services = [ServiceWithChecks(ServiceDefinition(name, name), (spec,), container="c") for name, spec in ports]
+    named = list(map(with_named_checks, services))
+    await app.host.agent._registrar.change(lambda known: apply_containers(known, named)[0])
+    run = Run(app, service_id="admin", min_healthy=0)
+    await eventually(lambda: run.task.done() or "service:main" in run.shown)
+    assert not run.task.done()
+    await app.send(UpdateTtlCheck("service:main", "passing"))
+    assert (await run.task, run.warnings) == (0, [])
+
+
+async def test_one_token_cannot_use_up_the_restarts(fleet: Fleet) -> None:
+    names = [f"job{number}" for number in range(193)]
+    await fleet.cluster.put_token("jobs", {"service": dict.fromkeys(names, "write")})
+    await fleet.cluster.put_token("web", {"service": {"web": "write"}})
+    client = fleet.apps[0].host.client("jobs")
+
+    async def begin(name: str) -> None:
+        for body in (RegisterService(ServiceDefinition(name, name)), ChangeRestart(name, "run", "begin")):
+            await client.ask(request_types.request(cast(Body, body), 5.0))
+
+    for name in names[:-1]:
+        await begin(name)
+    with pytest.raises(BusyError, match="too many restarts"):
+        await begin(names[-1])
+    await begin(names[0])
+    assert await Run(fleet.apps[0], token="web").task == 0
