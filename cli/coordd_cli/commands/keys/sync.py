@@ -1,4 +1,5 @@
-"""`coordctl kv sync`: the options and output. `coordd_cli.sync` has the contract."""
+"""`coordctl kv sync`, `kv copy` and `kv move`: the options, and the output of `kv sync`.
+`coordd_cli.sync` has the contract."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -8,7 +9,7 @@ import typer
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.keys import mirror, transfer, versions  # noqa: F401  they add their commands to `app`
+from coordd_cli.commands.keys import mirror, versions  # noqa: F401  they add their commands to `app`
 from coordd_cli.commands.keys.kv import app
 from coordd_cli.exits import ExitCode
 from coordd_cli.parsing import completion
@@ -128,3 +129,56 @@ def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: 
     for change in plan.changes:
         print(*change_lines(change), sep="\n")
     print(summary(plan, applied=applied))
+
+
+SourceKeys = Annotated[str, typer.Argument(help="A key, or a prefix that ends with /.", autocompletion=completion.keys)]
+Destination = Annotated[
+    str, typer.Argument(help="The new key, or the new prefix if SOURCE is one.", autocompletion=completion.keys)
+]
+Apply = Annotated[bool, typer.Option("--apply", help="Write the changes, in one transaction.")]
+Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace keys that have another value or other flags.")]
+NonAtomic = Annotated[
+    bool, typer.Option("--non-atomic", help="Use several transactions if the changes don't fit in one.")
+]
+
+
+@app.command("copy")
+@command
+def copy(
+    call: Call,
+    source: SourceKeys,
+    dest: Destination,
+    apply: Apply = False,
+    overwrite: Overwrite = False,
+    prune: Annotated[bool, typer.Option("--prune", help="Also delete keys under DEST that SOURCE lacks.")] = False,
+    non_atomic: NonAtomic = False,
+) -> None:
+    """Copy a key, or the keys under a prefix, with values and flags.
+
+    Without --apply, only print the difference; the exit code is 8 if there is one. Keys of a session, lease or lock
+    are skipped.
+    """
+    from coordd_cli.sync.transfer import Transfer
+    from coordd_cli.sync.transfer_command import run_transfer
+
+    run_transfer(call, Transfer(source, dest, False, overwrite, prune), apply=apply, non_atomic=non_atomic)
+
+
+@app.command("move")
+@command
+def move(
+    call: Call,
+    source: SourceKeys,
+    dest: Destination,
+    apply: Apply = False,
+    overwrite: Overwrite = False,
+    non_atomic: NonAtomic = False,
+) -> None:
+    """Rename a key, or the keys under a prefix.
+
+    Without --apply, only print the difference, and exit with 8. To resume an interrupted --non-atomic, repeat it.
+    """
+    from coordd_cli.sync.transfer import Transfer
+    from coordd_cli.sync.transfer_command import run_transfer
+
+    run_transfer(call, Transfer(source, dest, True, overwrite), apply=apply, non_atomic=non_atomic)

@@ -1,76 +1,21 @@
-"""`coordctl kv copy` and `kv move`: the options and output. `coordd_cli.sync.transfer` has the rules."""
-
-from typing import TYPE_CHECKING, Annotated
+"""`coordctl kv copy` and `kv move`: the steps and output. `transfer.py` has the rules."""
 
 import typer
 
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
-from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.keys.kv import app
+from coordd_cli.call import Call, UsageError
 from coordd_cli.exits import ExitCode
-from coordd_cli.parsing import completion
 from coordd_cli.render import shortened
-
-if TYPE_CHECKING:
-    from coordd_cli.sync.plan import Change, Plan
-    from coordd_cli.sync.transfer import Transfer
-
-Source = Annotated[str, typer.Argument(help="A key, or a prefix that ends with /.", autocompletion=completion.keys)]
-Destination = Annotated[
-    str, typer.Argument(help="The new key, or the new prefix if SOURCE is one.", autocompletion=completion.keys)
-]
-Apply = Annotated[bool, typer.Option("--apply", help="Write the changes, in one transaction.")]
-Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace keys that have another value or other flags.")]
-NonAtomic = Annotated[
-    bool, typer.Option("--non-atomic", help="Use several transactions if the changes don't fit in one.")
-]
+from coordd_cli.sync import cluster
+from coordd_cli.sync import transfer_reads as reads
+from coordd_cli.sync.diff import change_document, change_lines, summary
+from coordd_cli.sync.plan import Change, Plan, atomicity_obstacle, split_into_transactions
+from coordd_cli.sync.transfer import Transfer, is_reversible, plan_transfer, select_sources
+from coordd_cli.sync.transfer_reads import resolve
+from coordd_cli.updates.losses import connection_options
 
 
-@app.command("copy")
-@command
-def copy(
-    call: Call,
-    source: Source,
-    dest: Destination,
-    apply: Apply = False,
-    overwrite: Overwrite = False,
-    prune: Annotated[bool, typer.Option("--prune", help="Also delete keys under DEST that SOURCE lacks.")] = False,
-    non_atomic: NonAtomic = False,
-) -> None:
-    """Copy a key, or the keys under a prefix, with values and flags.
-
-    Without --apply, only print the difference; the exit code is 8 if there is one. Keys of a session, lease or lock
-    are skipped.
-    """
-    from coordd_cli.sync.transfer import Transfer
-
-    _run(call, Transfer(source, dest, False, overwrite, prune), apply=apply, non_atomic=non_atomic)
-
-
-@app.command("move")
-@command
-def move(
-    call: Call,
-    source: Source,
-    dest: Destination,
-    apply: Apply = False,
-    overwrite: Overwrite = False,
-    non_atomic: NonAtomic = False,
-) -> None:
-    """Rename a key, or the keys under a prefix.
-
-    Without --apply, only print the difference, and exit with 8. To resume an interrupted --non-atomic, repeat it.
-    """
-    from coordd_cli.sync.transfer import Transfer
-
-    _run(call, Transfer(source, dest, True, overwrite), apply=apply, non_atomic=non_atomic)
-
-
-def _run(call: Call, requested: "Transfer", *, apply: bool, non_atomic: bool) -> None:
-    from coordd_cli.sync import transfer_reads as reads
-    from coordd_cli.sync.plan import atomicity_obstacle, split_into_transactions
-    from coordd_cli.sync.transfer import is_reversible, plan_transfer, select_sources
-
+def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bool) -> None:
     transfer = _resolve(call, requested)
     link, connection = call.link, _connection_options(call)
     sources, skipped = select_sources(transfer, reads.read_source(link, transfer))
@@ -104,16 +49,12 @@ def _run(call: Call, requested: "Transfer", *, apply: bool, non_atomic: bool) ->
 
 def _connection_options(call: Call) -> list[str]:
     """Return the options for a printed command. In another cluster, an undo would change unrelated keys."""
-    from coordd_cli.updates.losses import connection_options
-
     options, datacenter = connection_options(call), call.settings.datacenter
     return list(dict.fromkeys([*options, f"--datacenter={datacenter}"])) if datacenter else options
 
 
-def _resolve(call: Call, requested: "Transfer") -> "Transfer":
+def _resolve(call: Call, requested: Transfer) -> Transfer:
     """Validate the names, and return them as the keyspace spells them. Raises: UsageError."""
-    from coordd_cli.sync.transfer_reads import resolve
-
     # An empty argument is usually an unset shell variable.
     if not requested.source.strip("/") or not requested.destination.strip("/"):
         raise UsageError("SOURCE and DEST must not be empty, or only slashes")
@@ -133,10 +74,8 @@ def _resolve(call: Call, requested: "Transfer") -> "Transfer":
     return transfer
 
 
-def _apply(call: Call, transactions: "list[list[Change]]") -> int:
+def _apply(call: Call, transactions: list[list[Change]]) -> int:
     """Commit the transactions, and return the last index. Raises: the first error, with how to continue."""
-    from coordd_cli.sync import cluster
-
     indexes: list[int] = []
     try:
         cluster.apply(call.link, transactions, indexes.append)
@@ -151,7 +90,7 @@ def _apply(call: Call, transactions: "list[list[Change]]") -> int:
     return indexes[-1]
 
 
-def _note_left_out(call: Call, transfer: "Transfer", plan: "Plan", skipped: list[str]) -> None:
+def _note_left_out(call: Call, transfer: Transfer, plan: Plan, skipped: list[str]) -> None:
     if skipped:
         call.render.note(f"keys of a session, lease or lock are skipped: {shortened(', '.join(skipped))}")
     if plan.kept and not transfer.is_move:
@@ -159,9 +98,7 @@ def _note_left_out(call: Call, transfer: "Transfer", plan: "Plan", skipped: list
         call.render.note(f"other keys under DEST are kept ({reason}): {shortened(', '.join(plan.kept))}")
 
 
-def _show(call: Call, transfer: "Transfer", plan: "Plan", details: dict[str, object], applied: bool) -> None:
-    from coordd_cli.sync.diff import change_document, change_lines, summary
-
+def _show(call: Call, transfer: Transfer, plan: Plan, details: dict[str, object], applied: bool) -> None:
     if call.render.json:
         names = {"source": transfer.source, "destination": transfer.destination}
         changes = [{**change_document(change), "flags": change.flags} for change in plan.changes]
