@@ -32,7 +32,7 @@ export function node(main, [name], report, signal) {
   const checks = checkRows();
   const services = instances("Service", ({ Service }) => link(Service.Service, "services", Service.Service), "No service is registered on this node.");
   const restarts = restartList();
-  const parts = h("section", { hidden: true }, restarts.element, checks.element, h("h2", {}, "Services"), services.element);
+  const parts = h("section", { hidden: true }, checks.element, restarts.element, h("h2", {}, "Services"), services.element);
   main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name)), parts);
   let found = null;
   let states = null;
