@@ -58,6 +58,7 @@ WRONG: dict[str, tuple[object, ...]] = {
     "Sequence[str]": ("abc", None, [5]),
     "Sequence[str | WantedLock]": ("abc", None, [b"a"], WantedLock("a"), [WantedLock(5)]),
     "Mapping[str, str]": ("abc", None, {"a": 5}),
+    "Mapping[str, int]": ("abc", None, {"a": "5"}),
     "tuple[Step, ...]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),
     "Command": ("put", None, KvGet("a"), KvPut("a", "text"), KvPut("a", object())),
     "Query": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),

@@ -345,6 +345,7 @@ LEADER: dict[str, Lookup] = {
     "may_need_space": Lookup(lambda machine: machine.may_need_space(c.DestroySession("session-7"))),
     "space_for": Lookup(lambda machine: machine.space_for(c.KvDeleteTree("keys/7/", in_parts=True)).total),
     "smaller_step": Lookup(lambda machine: machine.smaller_step(c.KvDeleteTree("keys/7/", in_parts=True), 1)),
+    "count_small_tree": Lookup(lambda machine: machine.count_small_tree("keys/7/", lambda: False)),
     "sessions_alive": Lookup(lambda machine: machine.sessions_alive(("session-7",))),
     "has_session": Lookup(lambda machine: machine.has_session("session-7")),
     "held_key_count": Lookup(lambda machine: machine.held_key_count("session-7")),
