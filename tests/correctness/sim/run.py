@@ -13,6 +13,7 @@ from tests.correctness.sim.gc_pause import gc_disabled
 from tests.correctness.sim.simulation import Simulation, memory_directory
 from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
+from tests.correctness.sim.virtual.free_space import constant_free_space
 
 
 @dataclass
@@ -36,7 +37,12 @@ def run(options: Options, trace_file: TextIO | None = None, simulation_class: ty
     started = time.process_time()
     failure = report = ""
     silent = SILENT_S if options.admit else auto_join.SILENT_S
-    with memory_directory() as directory, gc_disabled(), mock.patch.object(auto_join, "SILENT_S", silent):
+    with (
+        memory_directory() as directory,
+        gc_disabled(),
+        constant_free_space(),
+        mock.patch.object(auto_join, "SILENT_S", silent),
+    ):
         sim = simulation_class(options, directory, trace_file)
         try:
             sim.run()

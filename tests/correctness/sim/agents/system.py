@@ -14,6 +14,7 @@ from unittest import mock
 
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.randomness import SeededRandom
+from tests.correctness.sim.virtual.free_space import constant_free_space
 
 EPOCH = 1_800_000_000.0
 """The Unix time at which the monotonic clock shows 0."""
@@ -30,7 +31,8 @@ def fix_hash_seed() -> None:
 
 @contextlib.contextmanager
 def virtual_system(loop: VirtualLoop, rng: SeededRandom) -> Iterator[None]:
-    """Make `time` follow the loop's clock, and derive `random`, `secrets` and `uuid` from `rng`."""
+    """Make `time` follow the loop's clock, and derive `random`, `secrets` and `uuid` from `rng`. Disks
+    have a constant free space."""
     entropy, state = rng.branch("entropy"), random.getstate()
     random.seed(rng.branch("random").getrandbits(64))
     clocks = mock.patch.multiple(
@@ -40,7 +42,12 @@ def virtual_system(loop: VirtualLoop, rng: SeededRandom) -> Iterator[None]:
         time=lambda: EPOCH + loop.time(),
         time_ns=lambda: int(EPOCH) * 10**9 + int(loop.time() * 1e9),
     )
-    with clocks, mock.patch.object(os, "urandom", entropy.randbytes), mock.patch("random._urandom", entropy.randbytes):
+    with (
+        clocks,
+        constant_free_space(),
+        mock.patch.object(os, "urandom", entropy.randbytes),
+        mock.patch("random._urandom", entropy.randbytes),
+    ):
         try:
             yield
         finally:
