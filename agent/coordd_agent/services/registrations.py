@@ -87,7 +87,7 @@ class Restart(msgspec.Struct, frozen=True):
 
     @property
     def has_run_command(self) -> bool:
-        """Whether a command may have run, so that the instance's state is unknown."""
+        """Return whether a restart command may have run, so that the instance's state is unknown."""
         return self.phase == "running" or bool(self.failure)
 
 

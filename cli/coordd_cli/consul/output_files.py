@@ -96,7 +96,7 @@ class Step(NamedTuple):
 
 
 def drop_in_path(unit: str) -> Path:
-    """The name sorts last, so that its `Restart=` overrides that of other drop-ins."""
+    """Return the drop-in's path. It sorts last, so that its `Restart=` overrides that of other drop-ins."""
     return Path("/etc/systemd/system", f"{unit}.d", "zz-coordd.conf")
 
 

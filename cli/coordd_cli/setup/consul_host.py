@@ -102,7 +102,7 @@ def _unit_of(pid: int) -> str:
 
 
 def _require_version(process: psutil.Process) -> None:
-    """The program runs as its own user, who may be able to replace it."""
+    """Refuse an unsupported Consul. Its program runs as Consul's user, who may be able to replace it."""
     try:
         printed = run_as([process.exe(), "version"], pwd.getpwuid(process.uids().real)).stdout.partition("\n")[0]
     except (OSError, KeyError, psutil.Error) as error:
