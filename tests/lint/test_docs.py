@@ -189,6 +189,8 @@ def test_reference_index_lists_every_page() -> None:
 
 def test_measurements_of_the_readme_occur_in_the_benchmarks() -> None:
     cell = re.compile(r"\| \**(\d[^ *]*)(?: %| m?s)?\** (?=\|)")
-    cited, measured = (set(cell.findall(text_of(ROOT / page))) for page in ("README.md", "docs/benchmarks.md"))
+    cited, measured = (
+        set(cell.findall(text_of(ROOT / page))) for page in ("README.md", "docs/reference/benchmarks.md")
+    )
     assert cited
     assert cited - measured == set()
