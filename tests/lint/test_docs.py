@@ -4,13 +4,16 @@ import ast
 import builtins
 import functools
 import re
+import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from package_version import RELEASES
 from tests.e2e.matrix.accepted import ACCEPTED, REFUSALS
 from tests.lint.definitions import ROOT, is_test, modules, names_in
+from tests.support.released import is_in_history
 
 SCENARIOS = ROOT / "tests" / "correctness" / "scenarios"
 PAGES = [SCENARIOS / "README.md", ROOT / "docs" / "dev" / "tests.md"]
@@ -141,11 +144,14 @@ def text_of(page: Path) -> str:
     return re.sub(r"^ *```.*?^ *```", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
 
 
+def anchor_of(heading: str) -> str:
+    """Return the anchor that GitHub generates for a heading."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
 @functools.cache
 def anchors(page: Path) -> frozenset[str]:
-    """Return the anchors of a page's headings, as GitHub generates them."""
-    headings = re.findall(r"^#+ (.+)$", text_of(page), re.MULTILINE)
-    return frozenset(re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings)
+    return frozenset(map(anchor_of, re.findall(r"^#+ (.+)$", text_of(page), re.MULTILINE)))
 
 
 def test_links_between_pages_resolve() -> None:
@@ -159,6 +165,34 @@ def test_links_between_pages_resolve() -> None:
         if not target.exists() or (anchor and anchor not in anchors(target.resolve())):
             dead.append(f"{page.relative_to(ROOT)}: {path}#{anchor}")
     assert dead == []
+
+
+PRODUCT = ("coordd", "agent", "cli", "configs", "systemd", "release")
+REFERENCE = re.compile(
+    r"(?:`(?P<heading>[A-Z][^`\n]+)` (?:in|of)[\s\"f]+)?(?<![\w/.-])(?:[\w:/{}]*docs/)?"
+    r"(?P<page>(?:reference/|dev/)?[a-z][a-z0-9-]*\.md)\b(?:#(?P<anchor>[\w-]+))?"
+)
+"""A page of the manual, with a heading before it or an anchor after it."""
+
+
+@pytest.mark.parametrize("release", ["", "0.7.0"], ids=["checkout", "0.7.0"])
+def test_pages_that_messages_alerts_and_units_name_exist(release: str) -> None:
+    """Installed alert rules and running daemons of an earlier release send their users to today's manual."""
+    if not is_in_history():
+        pytest.skip("this is no full clone")
+    revision = [RELEASES[release]] if release else []
+    command = ["git", "grep", "-hI", "-B1", r"\.md\b", *revision, "--", *PRODUCT, ":!*.md"]
+    text = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    named = {
+        (match["page"], match["anchor"] or anchor_of(match["heading"] or "")) for match in REFERENCE.finditer(text)
+    }
+    assert {("backup.md", "off-site-copies"), ("troubleshooting.md", "no-leader"), ("cluster.md", "")} <= named
+    docs = ROOT / "docs"
+    assert [
+        (page, anchor)
+        for page, anchor in sorted(named)
+        if not (docs / page).exists() or (anchor and anchor not in anchors(docs / page))
+    ] == []
 
 
 SECRET_ARGUMENT = re.compile(
