@@ -349,8 +349,8 @@ def _require_http(resolved: Resolved, path: Path) -> None:
         client.ask(replace(request_types.info(""), token="", timeout=SERVER_TIMEOUT_S))
     except TransportError as error:
         raise TransportError(
-            f"only root and the agent's user may use {path}. To ask over HTTP, switch on [http] in the agent's file, "
-            f"or name its address with COORD_HTTP=http://HOST:PORT: {error}"
+            f"only root and the agent's user may use {path}. Others use HTTP, but the agent did not answer there."
+            f" Check its setting http.address, or set COORD_HTTP=http://HOST:PORT: {error}"
         ) from error
     except CoorddError:
         pass  # it has answered

@@ -1,7 +1,8 @@
 """Decide whether an argument such as /app/a names the key /app/a or the key app/a.
 
 Consul's CLI strips a leading slash, and etcd's clients keep it, so a keyspace may have both kinds of key. The rule
-depends on the command, and docs/kv.md has the table. Commands without a function here use their argument literally.
+depends on the command, and docs/reference/keys.md has the table. Commands without a function here use their argument
+literally.
 """
 
 from collections.abc import Callable, Iterable

@@ -338,10 +338,12 @@ def _finish_first_host(
             run.changed(f"created the token in {plan.BACKUP_TOKEN}")
         for_agents = cluster.agent_ticket(link, ticket, cluster.first_join_secret(secret))
     backups.ensure_backups(run, local, members.cluster_id, copy_to)
-    run.say(f"Store copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
+    may_be_drill = ticket.restored and not ticket.origin
+    store = "Unless this is a drill, store" if may_be_drill else "Store"
+    run.say(f"{store} copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
     has_copies = exists(backups.COPY_ENV)
-    if ticket.restored and not ticket.origin and not has_copies:
-        run.warn("off-site copies are off: `coordctl setup backups --copy-to REMOTE` turns them on")
+    if may_be_drill and not has_copies:
+        run.warn("off-site copies are off: unless this is a drill, run `coordctl setup backups --copy-to REMOTE`")
     copies = "" if has_copies else f"a copy of {plan.BACKUPS} on another site, "
     run.say(f"production.md still asks for {copies}a firewall, HTTPS and alerts.")
     return for_agents

@@ -66,8 +66,8 @@ def hold_summary(statuses: Sequence[Status], held_by: Sequence[str]) -> str:
     if not _is_final(statuses):
         return f"The feature level is held by {', '.join(held_by)}.{oldest}"
     return (
-        f"The upgrade to feature level {level} is final, and can't be rolled back."
-        f" The next upgrade will be held by {', '.join(held_by)}.{oldest}"
+        f"The next upgrade will be held by {', '.join(held_by)}."
+        f" The current feature level, {level}, is final, and can't be rolled back to a lower one.{oldest}"
     )
 
 
