@@ -19,7 +19,8 @@ from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import COORDCTL
 
 README = Path(__file__).parents[4] / "README.md"
-INDEX = re.compile(r"index \d+")
+VARIABLE = re.compile(r"(?<=index )\d+|(?<=127.0.0.1:)\d+|(?<=  )\d+\.\d+\.\d+\S*$", re.MULTILINE)
+"""Raft indexes, ports and versions."""
 
 
 @contextmanager
@@ -53,16 +54,19 @@ def readme_examples(heading: str) -> list[tuple[str, str]]:
 
 
 def assert_prints(command: str, shown: str, shell: dict[str, str]) -> None:
-    """Run a command in a shell, and compare its output apart from Raft indexes."""
+    """Run a command in a shell, and compare its output apart from what differs between runs."""
 
-    def output() -> str:
+    def words(text: str) -> list[list[str]]:
+        return [line.split() for line in VARIABLE.sub("N", text).strip().splitlines()]
+
+    def output() -> list[list[str]]:
         done = subprocess.run(
             command, shell=True, env=shell, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=TIMEOUT_S
         )
-        return INDEX.sub("index N", done.stdout.decode()).strip()
+        return words(done.stdout.decode())
 
-    expected = INDEX.sub("index N", shown).strip()
-    if command.startswith("coordctl sql"):  # it reads the file of one server, which may lag
+    expected = words(shown)
+    if command.startswith(("coordctl sql", "coordctl members")):  # they show one server's view, which may lag
         wait_for(lambda: output() == expected, command)
     else:
         assert output() == expected, command
@@ -70,13 +74,14 @@ def assert_prints(command: str, shown: str, shell: dict[str, str]) -> None:
 
 @pytest.mark.processes
 def test_examples_of_the_readme_print_what_it_shows(environment: dict[str, str], short_dir: Path) -> None:
-    jobs = [job for job in readme_examples("The main jobs") if job[0].startswith(("coordctl kv", "coordctl lock"))]
+    jobs = [job for job in readme_examples("The main jobs") if re.match("coordctl (kv|lock|members|operator)", job[0])]
     reasons = readme_examples("Why coordd")
     assert jobs
     assert any("$COORD_LOCK_TOKEN" in command for command, _ in reasons)
     path = {"PATH": f"{Path(sys.executable).parent}:{environment['PATH']}"}
     with running(environment, "--servers", "3", "--data-dir", str(short_dir), *dev_ports()) as process:
         shell = environment | path | exported(read_instructions(process))
+        coordctl("operator", "raft", "transfer-leader", "s1", environment=shell)  # it fails if s1 leads, as shown
         for command, shown in (*jobs, *reasons):
             assert_prints(command, shown, shell)
 
