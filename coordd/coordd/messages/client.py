@@ -452,7 +452,7 @@ class ServerInfo(Row, frozen=True):
     join_port: int = 0
     """The number of its join port as the answering server last heard it, or 0."""
     standby: bool = False
-    """Whether it is a standby, and is not being promoted. Servers up to 0.6 don't report this."""
+    """Whether it is a standby, and is not being promoted. An older server may not report this."""
 
 
 class ServerState(Row, frozen=True):
