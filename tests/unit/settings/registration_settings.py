@@ -1,4 +1,4 @@
-"""Generates the files in configs/, and the tables of services and checks in docs/agents.md.
+"""Generates the files in configs/, and the tables of services and checks in docs/reference/services.md.
 
 `python -m tests.unit.settings.registration_settings` rewrites them, and a test checks that they are current.
 """
@@ -14,7 +14,7 @@ from tests.support.runner.installed_copy import find_difference
 from tests.unit.settings import example_files
 from tests.unit.settings.examples import CONFIGS
 
-PAGE = CONFIGS.parent / "docs" / "agents.md"
+PAGE = CONFIGS.parent / "docs" / "reference" / "services.md"
 
 
 def main() -> None:

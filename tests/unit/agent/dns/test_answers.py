@@ -1,4 +1,4 @@
-"""DNS responses for each kind of name. The expected values are Consul's, but for docs/dns.md's differences."""
+"""DNS responses for each kind of name: Consul's, apart from the differences in docs/reference/dns.md."""
 
 import dns.flags
 import dns.message

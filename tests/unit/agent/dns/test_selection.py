@@ -274,10 +274,10 @@ def test_trace_of_a_node_name_has_no_instances(catalog: HandmadeCatalog) -> None
         asyncio.run(DnsClient(catalog).resolver.trace(b"no question"))
 
 
-# --- docs/dns.md ---
+# --- docs/reference/dns.md ---
 
 
-PAGE = (Path(__file__).parents[4] / "docs" / "dns.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[4] / "docs" / "reference" / "dns.md").read_text(encoding="utf-8")
 
 
 def chapter(title: str) -> str:
