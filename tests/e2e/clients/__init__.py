@@ -9,5 +9,5 @@ a fault (`faults.py`), on three servers with access control (`deployment.py`). E
 
 `test_conditions.py` takes each view and recipe (`subjects.py`) through a missing permission, a lost one and a fork.
 
-The errors that a client may raise are read from the table in docs/python.md (`differences.py`).
+The errors that a client may raise are read from the table in docs/reference/python-clients.md (`differences.py`).
 """

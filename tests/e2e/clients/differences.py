@@ -1,4 +1,4 @@
-"""Reads the table of differences in docs/python.md, which decides what each client may raise.
+"""Reads the table of differences in docs/reference/python-clients.md, which decides what a client may raise.
 
 A cell permits the errors that it names. It may have several clauses, separated by semicolons. A clause that names a
 client applies only to that client, and one with "after `timeout`" only if the situation lasts that long.
@@ -9,7 +9,7 @@ from enum import Enum
 from functools import cache
 from pathlib import Path
 
-_MANUAL = Path(__file__).parents[3] / "docs" / "python.md"
+_MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "python-clients.md"
 _HEADER = "| Situation | Over HTTP | On the socket |"
 WITHOUT_QUORUM = frozenset({"NoAnswerError", "NoLeaderError", "OutcomeUnknownError"})
 """The errors of all clients while the cluster has no quorum."""

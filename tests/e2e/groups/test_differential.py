@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.e2e.groups import differential
 
-MANUAL = Path(__file__).parents[3] / "docs" / "groups.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "groups.md"
 
 
 def test_responses_are_equal_with_and_without_groups() -> None:
