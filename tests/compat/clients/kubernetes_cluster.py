@@ -2,7 +2,7 @@
 tests.compat.clients.kubernetes_cluster
 
 The API server authenticates to two agents with a certificate. The single node runs the image and
-configs/containers/kubernetes.yaml, with the unchanged commands of docs/kubernetes.md. Services and keys must survive
+configs/containers/kubernetes.yaml, with the unchanged commands of the manual. Services and keys must survive
 the step from the released manifest to this one, replaced pods and a new image. The API server must log no storage error.
 
 Everything runs in its own network, process and mount namespaces. The test needs root and the programs in `NEEDS`.
@@ -279,13 +279,14 @@ CAN_STOP = "ctl operator raft can-stop coordd-2 --wait 5m"
 
 def documented_commands() -> dict[str, list[str]]:
     """Return the blocks of commands below each heading of the pages about Kubernetes."""
-    text = "".join((ROOT / "docs" / page).read_text() for page in ("kubernetes.md", "kubernetes-recovery.md"))
+    pages = "kubernetes.md", "kubernetes-recovery.md", "reference/helm.md"
+    text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     sections = re.findall(r"^##+ (.+)\n((?:(?!##).*\n)*)", text, re.MULTILINE)
     return {heading: re.findall(r"```sh\n(.+?)```", body, re.DOTALL) for heading, body in sections}
 
 
 class Operator:
-    """Runs the commands of docs/kubernetes.md, and checks that services and keys survive them."""
+    """Runs the commands of the pages about Kubernetes, and checks that services and keys survive them."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
