@@ -8,7 +8,7 @@ from tests.e2e.manual.pages import snippet
 from tests.support.cluster import wait_for_log
 from tests.support.waiting import wait_for
 
-MOVE = "cluster.md", "Move a server to another host"
+MOVE = "reference/members.md", "Move a server to another host"
 
 
 def advice(manual: ManualCluster) -> str:

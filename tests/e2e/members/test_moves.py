@@ -41,7 +41,9 @@ def test_rule_78_cluster_reconnects_after_all_addresses_change(manual: ManualClu
     manual.export_servers(*manual.servers)
     put(manual, "by the file")
     wait_for_new_addresses(manual)
-    move = snippet("cluster.md", "Change addresses", "move-peer NAME").replace("NAME", "{}").replace("…", "{}")
+    move = (
+        snippet("reference/members.md", "Change addresses", "move-peer NAME").replace("NAME", "{}").replace("…", "{}")
+    )
     for server in manual.servers:
         steps.change_members(manual, move.format(server.name, server.raft_address, server.client_address))
 
@@ -67,7 +69,7 @@ def test_servers_change_their_addresses_one_at_a_time(manual: ManualCluster) -> 
             wait_for_new_addresses(manual)
             manual.assert_works()
     manual.export_servers(*manual.servers)
-    listed = manual.shell(snippet("cluster.md", "Change addresses", "list-peers"))
+    listed = manual.shell(snippet("reference/members.md", "Change addresses", "list-peers"))
     assert all(server.raft_address in listed for server in manual.servers), listed
     manual.agents[0].restart()
     manual.assert_works()

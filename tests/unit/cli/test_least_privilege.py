@@ -1,4 +1,4 @@
-"""A command that reads gives the whole answer with the permissions that docs/access.md lists for it. With one
+"""A command that reads gives the whole answer with the permissions that docs/reference/access.md lists for it. With one
 permission less, it is denied or notes that it is filtered, and states nothing false."""
 
 import json
@@ -34,7 +34,7 @@ from tests.unit.cli.support import Cli
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("least_privilege")]
 
-PAGE = (Path(__file__).parents[3] / "docs" / "access.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "access.md").read_text(encoding="utf-8")
 ROOT = "management-secret"
 NOT_FOUND, DENIED = 3, 4
 
