@@ -32,7 +32,7 @@ lock:
 	{ head -n 1 requirements.lock && build/lock/bin/pip freeze --all --exclude coordd --exclude setuptools; } >build/lock/new
 	mv build/lock/new requirements.lock
 
-# Both write to dist/ (docs/packages.md). The Debian package runs on the distribution's Python, so that one builds it.
+# Both write to dist/ (docs/dev/change.md). The Debian package runs on the distribution's Python, so that one builds it.
 deb release:
 	@/usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "coordd needs Python 3.11: Debian 12 or Ubuntu 24.04, or later")'
 	/usr/bin/python3 -m release $@

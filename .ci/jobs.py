@@ -140,7 +140,8 @@ ACCESS = core("access state/access") + agent("access")
 IDENTITY = core("access/host_proofs.py state/access/enrolment.py") + agent(
     "agent.py access catalog cluster/guard.py cluster/join_check.py services/identity.py services/persistence.py"
 )
-MANUAL = tests("e2e/manual") + below("docs", "access.md agents.md cluster.md install.md troubleshooting.md")
+MANUAL = tests("e2e/manual") + below("docs", "access.md agents.md cluster.md services.md troubleshooting.md")
+MANUAL += below("docs/reference", "manual-installation.md members.md recovery.md")
 CONSUL = agent("consul httpserver")
 ETCD = agent("etcd") + core("state/keys")
 STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_settings.py") + agent("main.py")
@@ -199,7 +200,8 @@ SUBJECTS = (
         (
             "systemd",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
-            *below("docs", "static-keys.md upgrade.md python.md agents.md dns.md cron.md"),
+            *below("docs", "upgrade.md python.md agents.md dns.md cron.md"),
+            *below("docs/reference", "manual-installation.md setup.md"),
             *cli("commands/host setup"),
             *STARTUP,
         ),
@@ -483,7 +485,7 @@ JOBS = (
         minutes=20,
         paths=(
             "systemd",
-            *below("docs", "backup.md production.md troubleshooting.md"),
+            *below("docs", "backup.md production.md recovery.md"),
             *cli("backups setup"),
             *core("backups"),
             *tests("e2e/systemd"),

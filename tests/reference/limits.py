@@ -12,7 +12,7 @@ _INTRODUCTION = """\
 Input that exceeds a limit is refused with an error, and changes nothing. Agents and servers check a
 request's size first, then its token, and only then compile or render what it contains. Most limits are
 fixed. [Quotas](../../SECURITY.md#quotas) divide concurrent requests and memory among callers, and
-[etcd's API](etcd.md#limits) and [Raft groups](../groups.md#what-lives-where) have further limits."""
+[etcd's API](etcd.md#limits) and [Raft groups](groups.md#differences-for-clients) have further limits."""
 _HEADING = re.compile(r"^# --- (.+?) -+$", re.MULTILINE)
 _ROW = re.compile(r"^(\w+) = Limit\(", re.MULTILINE)
 

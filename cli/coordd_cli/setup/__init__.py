@@ -1,4 +1,4 @@
-"""`coordctl setup`: write the files of docs/install.md, start the units, and bootstrap the cluster.
+"""`coordctl setup`: write the daemons' files, start the units, and bootstrap the cluster.
 
 - **A plan, then its execution.** `plan.py` turns a ticket and the host's facts into the missing files, or
   refuses. Nothing is written before the plan, the ports and the daemon's own reader agree.

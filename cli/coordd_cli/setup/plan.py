@@ -253,7 +253,7 @@ def _describes(settings: Mapping[str, Any], cluster: str, servers: Sequence[str]
 def _has_other_data(facts: Facts, origin: str = "") -> ConfigError:
     return ConfigError(
         f"this server has data of the cluster {facts.joined}{origin}, which a restore never replaces: to keep that data,"
-        " see `Recover from quorum loss` in troubleshooting.md; otherwise stop coordd, and empty"
+        " see `Recover from quorum loss` in recovery.md; otherwise stop coordd, and empty"
         f" {facts.settings.get('data_dir', SERVER.data_dir)}"
     )
 
@@ -269,7 +269,7 @@ def lost_data(facts: Facts) -> ConfigError:
     return ConfigError(
         f"this host has lost its data of the cluster {facts.files[CLUSTER_ID].strip()}, and does not bootstrap another:"
         " if other servers have theirs, run `coordctl setup server`; otherwise see `Restore after a total loss` in"
-        " troubleshooting.md"
+        " recovery.md"
     )
 
 

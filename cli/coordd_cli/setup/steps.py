@@ -468,7 +468,7 @@ def _await_bootstrap(run: Run, ticket: ServerTicket, facts: Facts) -> Servers | 
         run.changed(f"started coordd-setup, which deletes {plan.MANAGEMENT_TOKEN} after the bootstrap")
     run.say("Next: `coordctl setup server` on the remaining servers. `coordctl setup cluster` then bootstraps them.")
     run.say(
-        "If this cluster has run before, get a new ticket, or see `Restore after a total loss` in troubleshooting.md."
+        "If this cluster has run before, get a new ticket, or see `Restore after a total loss` in recovery.md."
     )
     return None
 

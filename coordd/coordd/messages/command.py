@@ -88,7 +88,7 @@ class KvDelete(CommandOfLevel1, frozen=True, tag="kd"):
 
 
 class KvDeleteTree(CommandOfLevel1, frozen=True, tag="kt"):
-    """Delete all keys with this prefix. The leader deletes more than 256 keys in several steps. In a
+    """Delete all keys with this prefix. The leader may delete a large prefix in several steps. In a
     transaction the deletion is atomic, and fails with `invalid` if there are too many keys."""
 
     prefix: str

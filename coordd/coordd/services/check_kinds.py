@@ -2,7 +2,7 @@
 
 These tables drive the agent's validation, the keys of service files, the options of `coordctl
 services register`, the accepted fields of Consul check definitions, and the table in
-docs/agents.md. `docs/dev/change.md` explains how to add a kind.
+docs/reference/services.md. `docs/dev/change.md` explains how to add a kind.
 """
 
 import re

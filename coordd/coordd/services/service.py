@@ -1,5 +1,5 @@
 """The field schemas of services, nodes and checks. They drive service files, Consul requests and
-responses, `coordctl` options and JSON, the example file and the tables in docs/agents.md."""
+responses, `coordctl` options and JSON, the example file and the tables in docs/reference/services.md."""
 
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, TypeAlias

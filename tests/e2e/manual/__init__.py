@@ -1,1 +1,1 @@
-"""The cluster that docs/install.md sets up, and a shell that runs the manual's commands on it."""
+"""The cluster that docs/reference/manual-installation.md sets up, and a shell that runs the manual's commands on it."""

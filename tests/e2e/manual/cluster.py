@@ -1,4 +1,4 @@
-"""The cluster of docs/install.md as real processes, set up by that page's own commands.
+"""The cluster of docs/reference/manual-installation.md as real processes, set up by that page's own commands.
 
     manual.shell(snippet("cluster.md", "Restart a server"), manual.named("beta"))
     manual.assert_works()
@@ -19,7 +19,7 @@ from coordd.client import Client, HttpClient
 from coordd.errors import DeniedError
 from coordd.processes.children import clean_environment
 from tests.e2e.manual.hosts import JOIN_PORT, AgentHost, Host, ServerHost
-from tests.e2e.manual.pages import public_key_in, secret_in, snippet
+from tests.e2e.manual.pages import BY_HAND, public_key_in, secret_in, snippet
 from tests.e2e.manual.shell import Result, run_script
 from tests.support import fork_server
 from tests.support.cluster import ServerCluster, ServerProcess, retry
@@ -61,7 +61,7 @@ class ManualCluster(ServerCluster):
 
     def install(self) -> None:
         """Set up alpha, beta and gamma, the agent h1 with the service `web`, and the restricted token."""
-        printed = self.shell(snippet("install.md", "2. Generate the secrets"))
+        printed = self.shell(snippet(BY_HAND, "2. Generate the secrets"))
         self.use_secret(printed)
         self.placeholders["MANAGEMENT TOKEN"] = self.token
         for name in ("alpha", "beta", "gamma"):
@@ -80,13 +80,13 @@ class ManualCluster(ServerCluster):
 
     def bootstrap(self) -> None:
         self.start()
-        export, _, _ = snippet("install.md", "4. Bootstrap the cluster").partition("coordctl operator raft list-peers")
+        export, _, _ = snippet(BY_HAND, "4. Bootstrap the cluster").partition("coordctl operator raft list-peers")
         self.shell(export)
         wait_until_ready(lambda: [self.info(server) or {} for server in self.servers])
 
     def create_join_token(self) -> str:
         """Create the join token for later agents, and return its secret."""
-        secret = secret_in(self.shell(snippet("install.md", "5. Create a join token")))
+        secret = secret_in(self.shell(snippet(BY_HAND, "5. Create a join token")))
         self.placeholders["SECRET OF THE JOIN TOKEN"] = secret
         return secret
 
@@ -114,7 +114,7 @@ class ManualCluster(ServerCluster):
         self._write_files("7. Register a service", agent)
 
     def _write_files(self, heading: str, host: Host) -> None:
-        self.shell(snippet("install.md", heading).partition("systemctl")[0].partition("coordctl reload")[0], host)
+        self.shell(snippet(BY_HAND, heading).partition("systemctl")[0].partition("coordctl reload")[0], host)
 
     # --- the operator's shell ---
 

@@ -5,6 +5,7 @@ import textwrap
 from pathlib import Path
 
 DOCS = Path(__file__).parents[3] / "docs"
+BY_HAND = "reference/manual-installation.md"
 _CODE = re.compile(r"^ *```[^\n]*\n(.*?)^ *```$|`([^`]+)`", re.MULTILINE | re.DOTALL)
 
 

@@ -47,7 +47,7 @@ def wait_for_new_incarnation(cluster: ServerCluster, server: ServerProcess, old_
 
 
 def enable_admit(manual: ManualCluster) -> None:
-    assert manual.shell(snippet("cluster.md", "Admit servers automatically")).strip().endswith("true")
+    assert manual.shell(snippet("reference/members.md", "Admit servers automatically")).strip().endswith("true")
 
 
 @pytest.mark.needs("curl")
@@ -62,7 +62,7 @@ def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(manual: ManualClu
 
 
 def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
-    with ManualCluster(tmp_path, snippet("cluster.md", "Admit servers automatically", "admit =")) as manual:
+    with ManualCluster(tmp_path, snippet("reference/members.md", "Admit servers automatically", "admit =")) as manual:
         manual.install()
         manual.new_server("delta").start()
         wait_for(lambda: "delta" in manual.members(), "the new server to be a member")
@@ -78,7 +78,7 @@ def test_new_server_replaces_the_lost_member_at_its_address(manual: ManualCluste
         enable_admit(manual)
     else:
         wait_for_log(delta, "add-peer delta --replaces gamma")
-        steps.change_members(manual, snippet("cluster.md", "Reuse an address"))
+        steps.change_members(manual, snippet("reference/members.md", "Reuse an address"))
     steps.wait_for_voter(manual, delta)
     wait_for(lambda: "gamma" not in manual.members(), "the removal of the lost member")
     manual.make_leader(delta)
@@ -116,7 +116,7 @@ def test_rejoin_without_admit_needs_the_add_peer_command(manual: ManualCluster) 
         # The leader may change on a busy machine.
         wait_for(lambda text=text: any(text in server.log for server in others), f"the leader to log {text!r}")
         wait_for_log(lost, text)
-    steps.change_members(manual, snippet("troubleshooting.md", "Replace a server by hand"))
+    steps.change_members(manual, snippet("reference/recovery.md", "Replace a server by hand"))
     steps.wait_for_voter(manual, lost)
     manual.make_leader(lost)
     others[0].kill()

@@ -1,4 +1,4 @@
-"""Tests the procedures of docs/troubleshooting.md for servers that have all lost their data."""
+"""Tests the procedures of docs/reference/recovery.md for servers that have all lost their data."""
 
 import shutil
 import time
@@ -20,7 +20,7 @@ from tests.support import fork_server
 from tests.support.cluster import retry, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-SECTION = "troubleshooting.md", "Restore by hand"
+SECTION = "reference/recovery.md", "Restore by hand"
 SWITCHED = "the cluster was bootstrapped again"
 DATABASE = "192.0.2.7"
 TEMPLATE = '{% for instance in service("db") + service("web") %}{{ instance.address }} {% endfor %}end\n'

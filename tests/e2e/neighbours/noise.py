@@ -473,12 +473,9 @@ LIMITS = {
         "Value": _limit((512,), put_largest_keys_and_values),
         "Steps of a transaction": _limit((256,), run_longest_transactions),
         "Keys that one session holds": _limit((1024,), destroy_largest_session),
-        "Keys of a prefix that are deleted atomically": _limit(
-            (10_000,), delete_large_prefix, delete_prefixes_in_parallel
-        ),
     },
     "reference/keys.md": {
-        "Number of keys": _limit((10_000,), delete_prefixes_in_parallel),
+        "Number of keys": _limit((10_000,), delete_large_prefix, delete_prefixes_in_parallel),
         # The watch history is on, so the limit is 3 MiB. `delete_max_bytes` deletes more than 32 MiB at once.
         "Total size, counting each key's value, twice its name, and 64 bytes": _limit(
             (32,), delete_prefixes_in_parallel, delete_max_bytes

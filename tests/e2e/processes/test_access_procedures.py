@@ -55,7 +55,7 @@ def test_each_kind_of_token_finds_a_service_over_http(manual: ManualCluster) -> 
 def test_root_takes_a_service_and_its_host_out_of_dns_without_a_token(manual: ManualCluster) -> None:
     host, observer = manual.agents[0], manual.new_agent("h2")
     observer.start()
-    section = "agents.md", "Take a service or host out of DNS"
+    section = "services.md", "Take a service or host out of DNS"
     on, off = snippet(*section).splitlines()
     start = "systemctl start coordd-agent"
     for out, back in [

@@ -1,8 +1,8 @@
-"""Runs the commands of docs/install.md on its four hosts."""
+"""Runs the commands of docs/reference/manual-installation.md on its four hosts."""
 
 import re
 
-from tests.e2e.manual.pages import DOCS, public_key_in, secret_in, snippet
+from tests.e2e.manual.pages import BY_HAND, DOCS, public_key_in, secret_in, snippet
 from tests.e2e.systemd import anonymous
 from tests.e2e.systemd.hosts import Container
 
@@ -28,7 +28,8 @@ def first_block(page: str, heading: str) -> str:
 
 def set_up_cluster(hosts: dict[str, Container]) -> None:
     """Run the steps of the installation by hand. Fail if a request without a token ever succeeds."""
-    (everywhere, _), other_users, ([first], generate), *rest = blocks()
+    (everywhere, _), other_users = blocks()
+    ([first], generate), *rest = blocks(BY_HAND)
     assert everywhere == list(NUMBERS)
     printed = hosts[first].shell(generate)
     replaced = {
@@ -51,6 +52,6 @@ def set_up_cluster(hosts: dict[str, Container]) -> None:
     for name in SERVERS:
         hosts[name].shell("rm /etc/coordd/management.token")  # the guide allows it, so later tests run without it
         if name != first:  # as docs/upgrade.md requires
-            exports = snippet("install.md", "4. Bootstrap the cluster").partition("coordctl")[0]
+            exports = snippet(BY_HAND, "4. Bootstrap the cluster").partition("coordctl")[0]
             hosts[name].shell(exports.replace("PUBLIC KEY OF THE SECRET", replaced["PUBLIC KEY OF THE SECRET"]))
             hosts[name].shell(f"(umask 077; echo {replaced['MANAGEMENT TOKEN']} > ~/root.token)")

@@ -257,7 +257,7 @@ def test_off_site_copies_work_with_static_keys(migration: Migration) -> None:
         "(umask 077; printf '[offsite]\\ntype = alias\\nremote = /srv/offsite\\n' > /etc/coordd/rclone.conf)\n"
         "systemctl daemon-reload"
     )
-    alpha.shell(snippet("static-keys.md", "Backups"))
+    alpha.shell(snippet("reference/manual-installation.md", "Backups"))
     alpha.shell("systemctl is-active coordd-backup-copy.timer; coordctl backup check /srv/offsite/prod/*/")
 
 

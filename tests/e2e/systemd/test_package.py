@@ -209,7 +209,7 @@ def test_switch_from_pip_keeps_the_server_and_its_data(debian: Path, programs: P
         apt(host, "apt purge --yes coordd")
         assert main_pid(host) == pid, "the package leaves another installation's units alone"
         host.shell("systemctl is-enabled coordd")
-        assert "overrides" not in apt(host, f"set -e\n{first_block('packages.md', 'Switch from pip')}")
+        assert "overrides" not in apt(host, f"set -e\n{first_block('reference/setup.md', 'Switch from pip')}")
         assert main_pid(host) == pid
         host.shell("hash -r; systemctl restart coordd; rm -r /opt/coordd; systemctl is-enabled coordd")
         assert running(host) == [NEW]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.manual.pages import BY_HAND, snippet
 from tests.e2e.state_files import corrupt
 from tests.e2e.systemd import cron_guide, setup_guide
 from tests.e2e.systemd.guide import NUMBERS, SERVERS, blocks, secret_in, set_up_cluster
@@ -23,10 +24,13 @@ pytestmark = [
 def follow_checklist(hosts: dict[str, Container], *, by_hand: bool) -> str:
     """Run the blocks, and return their output."""
     printed = ""
+    if by_hand:
+        for name in SERVERS:
+            hosts[name].shell(snippet(BY_HAND, "8. Hold upgrades and enable backups"))
     pages = ("production.md", "backup.md", "agents.md", "monitoring.md")
     for names, lines in (block for page in pages for block in blocks(page)):
-        if not by_hand and re.search("upgrade_hold|backup(?!s: hourly)", lines):
-            continue  # steps 2 and 3
+        if not by_hand and re.search("backup(?!s: hourly)", lines):
+            continue  # the setup has enabled backups
         lines = lines.replace("/usr/share/coordd", "/opt/coordd/share/coordd")  # as the page says for pip
         if placeholder := re.search(r"SECRET OF THE \w+ TOKEN", lines):
             lines = lines.replace(placeholder[0], secret_in(printed))

@@ -31,9 +31,9 @@ pytestmark = [
     pytest.mark.xdist_group("hosts"),
 ]
 
-TOTAL_LOSS = "troubleshooting.md", "Restore after a total loss"
-LOST_AGENTS = "troubleshooting.md", "Set up the agents of lost hosts"
-REPLACE = "troubleshooting.md", "Replace a server whose disk was lost"
+TOTAL_LOSS = "recovery.md", "Restore after a total loss"
+LOST_AGENTS = "recovery.md", "Set up the agents of lost hosts"
+REPLACE = "recovery.md", "Replace a lost server"
 BACKUP_UNITS = ("coordd-backup.timer", "coordd-backup-log", "coordd-backup-copy.timer")
 RCLONE = "rclone --config /etc/coordd/rclone.conf"
 KEY = re.compile(r"report/w\d{6}")

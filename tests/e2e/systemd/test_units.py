@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.manual.pages import snippet
+from tests.e2e.manual.pages import BY_HAND, snippet
 from tests.e2e.systemd.hosts import Container, run
 from tests.e2e.systemd.installed import installed_hosts
 from tests.e2e.systemd.setup_guide import wait_for_web
@@ -32,7 +32,7 @@ def host(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         reboot(alpha)
         alpha.shell("mountpoint /var/lib/coordd; coordctl setup cluster prod alpha=10.0.0.1 < /dev/null")
         alpha.shell("coordctl setup ticket agent 2> /dev/null | coordctl setup agent")
-        alpha.shell(f"(umask 077; set -e\n{snippet('install.md', '7. Register a service')})")
+        alpha.shell(f"(umask 077; set -e\n{snippet(BY_HAND, '7. Register a service')})")
         wait_for_web(alpha)
         yield alpha
 
@@ -111,7 +111,7 @@ def test_unit_after_nss_lookup_resolves_a_service_at_boot(host: Container) -> No
 
 def test_server_runs_with_another_data_directory(host: Container) -> None:
     host.shell("systemctl stop coordd")
-    host.shell(snippet("install.md", "A volume for the data", "ReadWritePaths"))
+    host.shell(snippet("reference/setup.md", "Another data directory", "ReadWritePaths"))
     host.shell("mv /var/lib/coordd/* /data/coordd; sed -i '1i data_dir = \"/data/coordd\"' /etc/coordd/server.toml")
     host.shell("systemctl start coordd; coordctl kv put moved yes; systemctl stop coordd")
     host.shell("mv /data/coordd/* /var/lib/coordd; sed -i 1d /etc/coordd/server.toml; systemctl start coordd")

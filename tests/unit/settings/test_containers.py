@@ -13,7 +13,7 @@ from package_version import PACKAGED
 from tests.support.helm import server_settings
 from tests.unit.settings.examples import CONFIGS
 
-PAGES = [CONFIGS.parent / "docs" / name for name in ("containers.md", "kubernetes.md")]
+PAGES = [CONFIGS.parent / "docs" / name for name in ("containers.md", "kubernetes.md", "reference/helm.md")]
 FILES = [*sorted((CONFIGS / "containers").iterdir()), *PAGES]
 OF_COMPOSE = {"COORDD_IMAGE"}
 

@@ -220,7 +220,7 @@ def restore(admin: Admin) -> None:
     admin.is_restore_pending = False
 
 
-# --- accidents, and docs/troubleshooting.md ---------------------------------------------------------------------------
+# --- accidents, and docs/recovery.md ----------------------------------------------------------------------------------
 
 
 def cut_power(admin: Admin) -> None:

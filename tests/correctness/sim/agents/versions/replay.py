@@ -1,7 +1,7 @@
 """Applies the committed log to the model.
 
 Only whether a command succeeded is taken from the servers' results: other tests check conditions and locks.
-A recursive deletion follows docs/kv.md: the model ignores the command's `until`, and spares the keys that
+A recursive deletion follows docs/reference/keys.md: the model ignores the command's `until`, and spares the keys that
 changed after the first step.
 """
 
