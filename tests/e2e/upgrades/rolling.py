@@ -108,7 +108,7 @@ class VersionedAgent:
         self._process.start()
 
     def prepare_rollback(self) -> None:
-        command = snippet("reference/upgrade-notes.md", "Back to 0.7", "literal_deletions")
+        command = snippet("reference/upgrade-notes.md", "Back to 0.7 or 0.6", "literal_deletions")
         subprocess.run(command.replace("/etc/coordd/agent.toml", str(self._process.config)), shell=True, check=True)
 
     def restart(self, source: str) -> None:
