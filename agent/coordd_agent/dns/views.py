@@ -177,7 +177,8 @@ class Views:
             return self.server_instances() if name == SERVERS and not mesh else ()
         if mesh:
             return self._conversions.get(query, result, lambda: service_view(result, name))
-        return self._conversions.get(query, result, lambda: self._conversions.each(query, result.entries, _instance))
+        convert = _uncached_instance if query in self._partial else _instance
+        return self._conversions.get(query, result, lambda: self._conversions.each(query, result.entries, convert))
 
     def is_partial(self, name: str, mesh: bool = False) -> bool:
         """Return whether `service` has returned only this host's instances."""
@@ -256,7 +257,8 @@ class Views:
             result, is_incomplete = self._candidates(query, prepared.may_hide_filters)
         if not isinstance(result, Health):
             return None
-        reason = (_TagSelector if prepared.query.tags else Selector)(prepared.query).exclusion_reason
+        may_lack_tags = prepared.query.tags and (is_incomplete or query.prepared)
+        reason = (_TagSelector if may_lack_tags else Selector)(prepared.query).exclusion_reason
         selected = self._cached(query) if query.prepared and not self.datacenter else None  # without the overlay
         is_inconsistent = lacks_filters(prepared, result) or has_other_filters(prepared, selected)
         if is_inconsistent or (is_incomplete and all(map(reason, result.entries))):
@@ -444,8 +446,17 @@ def service_view(health: Health, mesh_for: str = "") -> tuple[Instance, ...]:
 
 def _has_unknown_tags(entry: HealthEntry) -> bool:
     """Return whether the catalog may have overridden the entry's tags. Only an entry that the overlay
-    has built from a registration has no index."""
+    has built from a registration has no index.
+
+    Call this only for a partial result or a prepared query's selection. If a cached list of all
+    instances lacks the entry, the instance is new to the catalog, and has its registered tags.
+    """
     return entry.service.service.enable_tag_override and not entry.service.create_index
+
+
+def _uncached_instance(entry: HealthEntry) -> Instance:
+    instance = _instance(entry)
+    return msgspec.structs.replace(instance, tags=frozenset()) if _has_unknown_tags(entry) else instance
 
 
 def _instance(entry: HealthEntry) -> Instance:
@@ -459,7 +470,7 @@ def _instance(entry: HealthEntry) -> Instance:
         id=service.id,
         address=service.address,
         port=service.port,
-        tags=frozenset(() if _has_unknown_tags(entry) else map(str.lower, service.tags)),
+        tags=frozenset(tag.lower() for tag in service.tags),
         tagged_addresses=service.tagged_addresses,
         status=status,
         worst_check="" if worst is None else worst.id,

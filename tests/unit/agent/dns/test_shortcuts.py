@@ -276,6 +276,18 @@ async def test_uncached_name_without_a_local_match_gets_servfail(
         assert await addresses(host, name) == "SERVFAIL", name
 
 
+async def test_instance_registered_in_an_outage_has_its_registered_tags(cluster: UnitCluster) -> None:
+    host = await cluster.start_agent()
+    await register(cluster, host, ID="old", Tags=["v1"], EnableTagOverride=True)
+    put_query(cluster, PreparedQuery("db", "tagged", tags=("v1",)))
+    names = ("v1.db.service", "tagged.query")
+    assert [await addresses(host, name) for name in names] == [[LOCAL], [LOCAL]]
+    await cluster.disconnect()
+    await host.http("PUT", "/v1/agent/service/deregister/old")
+    await register(cluster, host, ID="new", Address="10.1.0.9", Tags=["v1"], EnableTagOverride=True)
+    assert [await addresses(host, name) for name in names] == [["10.1.0.9"], ["10.1.0.9"]]
+
+
 async def test_cached_http_reads_keep_overridden_tags_in_an_outage(cluster: UnitCluster) -> None:
     host = await cluster.start_agent()
     await register_overridden(cluster, host, "primary", "replica")
