@@ -30,7 +30,7 @@ from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
-from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION
+from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION, backup_policy
 from coordd_cli.connect import Link
 from coordd_cli.settings import CliSettings, Resolved
 from coordd_cli.setup import migration, plan
@@ -212,10 +212,18 @@ def _accessor(secret: str) -> str:
     return str(uuid.uuid5(uuid.NAMESPACE_OID, hash_of(secret).hex()))
 
 
+def _is_policy_renamed(link: Link) -> bool:
+    """Return whether an import has renamed the backup policy. An operator's own policy may have that name too."""
+    return any(
+        policy.text == RULES or backup_policy([policy], link.read(ListTokens(), Tokens).tokens)
+        for policy in link.read(ListPolicies(RENAMED_POLICY, brief=True), Policies).policies
+    )
+
+
 def create_backup_token(link: Link, secret: str) -> None:
-    names = (name for name in (RENAMED_POLICY, POLICY) if link.read(ListPolicies(name, brief=True), Policies).policies)
-    if (policy := next(names, None)) is None:
-        link.write(AclSetPolicy(str(uuid.uuid4()), policy := POLICY, read_rules(RULES)[0], RULES), Done)
+    policy = RENAMED_POLICY if _is_policy_renamed(link) else POLICY
+    if not link.read(ListPolicies(policy, brief=True), Policies).policies:
+        link.write(AclSetPolicy(str(uuid.uuid4()), policy, read_rules(RULES)[0], RULES), Done)
     if find_token(link, secret) is None:
         link.write(AclSetToken(_accessor(secret), hash_of(secret), TOKEN_DESCRIPTION, grants=Grants((policy,))), Done)
 

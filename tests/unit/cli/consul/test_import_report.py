@@ -11,8 +11,11 @@ from typing import Any
 
 import pytest
 
+from coordd.access.consul_rules import rules_of
 from coordd.access.sealing import first_token
 from coordd.errors import ConfigError
+from coordd.messages.acl import AclSetPolicy
+from coordd.messages.command import Done
 from coordd_cli.connect import Link
 from coordd_cli.consul.conversion import DIFFERS, MISSING, Converted, Host, convert
 from coordd_cli.consul.losses import Loss
@@ -415,6 +418,17 @@ def test_objects_of_a_setup_are_no_obstacle(server: SmallCluster, environment: d
             assert not [loss for loss in extra if loss.name.startswith("root ")]
         create_backup_token(link, "second")
         assert {find_token(link, secret).policies for secret in ("first", "second")} == {("coordd-backup",)}
+
+
+@pytest.mark.processes
+def test_backup_token_does_not_get_an_operators_policy(server: SmallCluster, environment: dict[str, str]) -> None:
+    server.seed(first_token("root", "secret-of-root", "Initial Management Token"))
+    options = {"servers": [server.option[1]], "token": "secret-of-root"}
+    text = 'key_prefix "backups/" { policy = "write" }'
+    with closing(Link(resolve(options, environment, Path("/none"), Path("/none")))) as link:
+        link.write(AclSetPolicy("p", "coordd-backup", rules_of(text), text), Done)
+        create_backup_token(link, "secret")
+        assert find_token(link, "secret").policies == ("backup",)
 
 
 def test_server_file_with_a_shared_secret_names_no_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
