@@ -224,9 +224,6 @@ class Client(AnyClient):
         self._views_thread: threading.Thread | None = None
         self._caches_thread: threading.Thread | None = None
         self._closing = False
-        self._closing_error: TransportError | None = None
-        self._results_drained, self._views_drained = threading.Event(), threading.Event()
-        """Set when the callbacks of futures, or of subscriptions, have only the closing error left to handle."""
         self._lock = threading.Lock()
         self.renewer = Renewer(self.start)
         self._thread = threading.Thread(target=self._run, name="coordd-client", daemon=True)
@@ -254,8 +251,8 @@ class Client(AnyClient):
         """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
         write may still take effect.
 
-        This waits for callbacks that are running or queued, and logs a warning after 5 s. It waits at
-        most 5 s for the callbacks that receive the TransportError."""
+        This waits for all callbacks, including those that receive that error, and logs a warning
+        after 5 s."""
         if self._process != os.getpid():  # the connections and threads are the parent's
             self._closing = True
             return
@@ -269,13 +266,11 @@ class Client(AnyClient):
             self._wakeup.wake()  # under the lock, since the thread may see `_closing` and close the wakeup
         if self._thread is threading.current_thread():  # in a future's callback
             return
-        _join_callbacks(self._thread, self._results_drained)
-        if self._caches_thread is threading.current_thread():  # the next thread waits for this one
-            return
-        if self._caches_thread is not None:
-            self._caches_thread.join()
-        if self._views_thread is not None and self._views_thread is not threading.current_thread():
-            _join_callbacks(self._views_thread, self._views_drained)
+        for thread in (self._thread, self._caches_thread, self._views_thread):
+            if thread is threading.current_thread():
+                break  # the next thread waits for this one
+            if thread is not None:
+                _join_callbacks(thread)
 
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
@@ -414,12 +409,9 @@ class Client(AnyClient):
     def _shut_down(self, failure: TransportError) -> None:
         """Fail all pending calls and subscriptions. Work still in the inbox is started first, so
         that it fails the same way."""
-        try:
-            self._run_inbox(settings.clock())
-            self._deliver()  # results that were ready when an iteration failed
-        finally:
-            self._results_drained.set()
-        self._closing_error, calls = failure, self._core.abandon()
+        self._run_inbox(settings.clock())
+        self._deliver()  # results that were ready when an iteration failed
+        calls = self._core.abandon()
         for subscription in self._core.abandon_subscriptions():
             if isinstance(subscription.context, Subscribed):
                 self._enqueue((subscription.context, failure))
@@ -467,27 +459,16 @@ class Client(AnyClient):
         self._views.put(None)
 
     def _run_callbacks(self) -> None:
-        try:
-            while (item := self._views.get()) is not None:
-                if item[1] is self._closing_error:
-                    self._views_drained.set()
-                item[0]._show(item[1])
-        finally:
-            self._views_drained.set()
+        while (item := self._views.get()) is not None:
+            item[0]._show(item[1])
 
 
-def _join_callbacks(thread: threading.Thread, drained: threading.Event) -> None:
-    """Wait for a thread that runs callbacks. The wait after `drained` is limited: `close` itself causes
-    those callbacks, and its caller may hold a mutex that they need."""
-    if not drained.wait(_CALLBACK_WAIT_S):
-        _log.warning("close() is still waiting for a callback: don't hold a mutex that a callback needs")
-        drained.wait()
+def _join_callbacks(thread: threading.Thread) -> None:
+    """Wait for a thread that runs callbacks. There is no limit, because a program may exit after `close`."""
     thread.join(_CALLBACK_WAIT_S)
     if thread.is_alive():
-        _log.warning(
-            "close() has stopped waiting for a callback that handles the closing error: "
-            "don't hold a mutex that a callback needs"
-        )
+        _log.warning("close() is still waiting for a callback: don't hold a mutex that a callback needs")
+        thread.join()
 
 
 def _start_thread(work: Callable[[], None], name: str) -> threading.Thread:

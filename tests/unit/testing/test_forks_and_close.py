@@ -102,8 +102,8 @@ async def test_close_ends_subscriptions_and_calls(agent: LocalAgent, kind: str) 
     ("kind", "callback_of", "waits", "warning"),
     [
         ("Client", "view", True, "still waiting"),
-        ("Client", "closing error", False, "stopped waiting"),
-        ("Client", "future", False, "stopped waiting"),
+        ("Client", "closing error", True, "still waiting"),
+        ("Client", "future", True, "still waiting"),
         ("HttpClient", "view", False, ""),
         ("HttpClient", "closing error", False, ""),
     ],
