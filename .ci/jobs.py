@@ -496,7 +496,7 @@ JOBS = (
         "migration",
         "both procedures for leaving a real Consul, on hosts with systemd",
         f"pytest -q -s -m extended {' '.join(MIGRATION_TESTS)}",
-        minutes=20,
+        minutes=16,
         paths=(
             *below("docs", "from-consul.md reference/consul-migration.md"),
             *cli("commands/imports.py consul setup"),
