@@ -35,6 +35,7 @@ ALLOWED = {
     "services_files.read_all": "removes the file's name",
     # These read no error.
     "agent.monitor": "the log lines in an Ok",
+    "cluster._is_policy_renamed": "the rules of a policy",
     "go_evaluation._range": "the exception for break and continue",
     "operator.remove_peer": "the servers' names in an Ok",
     "operator.transfer_leader": "the server's name in an Ok",

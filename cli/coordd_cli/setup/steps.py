@@ -467,9 +467,7 @@ def _await_bootstrap(run: Run, ticket: ServerTicket, facts: Facts) -> Servers | 
     elif host.finish_in_background():
         run.changed(f"started coordd-setup, which deletes {plan.MANAGEMENT_TOKEN} after the bootstrap")
     run.say("Next: `coordctl setup server` on the remaining servers. `coordctl setup cluster` then bootstraps them.")
-    run.say(
-        "If this cluster has run before, get a new ticket, or see `Restore after a total loss` in recovery.md."
-    )
+    run.say("If this cluster has run before, get a new ticket, or see `Restore after a total loss` in recovery.md.")
     return None
 
 

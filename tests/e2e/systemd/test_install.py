@@ -1,4 +1,4 @@
-"""Runs the installation by hand verbatim on four hosts with systemd, after an installation with pip, and tests the installed units."""
+"""Runs the manual installation verbatim on four hosts with systemd and pip, and tests the installed units."""
 
 import re
 import shlex
