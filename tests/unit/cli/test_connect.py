@@ -81,7 +81,7 @@ def test_missing_agent_error_names_both_ways_to_connect(listening: str, monkeypa
         unused.bind(("127.0.0.1", 0))  # bound but not listening
         closed = f"127.0.0.1:{unused.getsockname()[1]}"
         for address, reason in ((closed, "Connection refused"), (listening, "answered 501")):
-            both = rf"use /default.sock. .* \[http\] .* COORD_HTTP=.*{address}.*{reason}"
+            both = rf"use /default.sock. .* http\.address, .* COORD_HTTP=.*{address}.*{reason}"
             with pytest.raises(TransportError, match=both):
                 link(monkeypatch, address, {})
 
