@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
+from jwt.utils import base64url_encode
 
 from tests.support.certificates import self_sign
 
@@ -19,6 +20,14 @@ _YEAR_2100 = 4_102_444_800
 
 Route: TypeAlias = dict[str, Any] | bytes | Callable[[], Iterator[bytes]]
 """A JSON document, a raw HTTP response, or a generator of a raw response's parts."""
+
+
+def sign(claims: dict[str, Any], key: Any, algorithm: str, headers: dict[str, Any] | None = None) -> str:
+    """Return a JWT. `jwt.encode` deprecates plain keys from PyJWT 2.16 on, and 2.15 lacks `jwt.Key`."""
+    header = {"typ": "JWT", "alg": algorithm, **(headers or {})}
+    signed = b".".join(base64url_encode(json.dumps(part, separators=(",", ":")).encode()) for part in (header, claims))
+    scheme = jwt.get_algorithm_by_name(algorithm)
+    return (signed + b"." + base64url_encode(scheme.sign(signed, scheme.prepare_key(key)))).decode()
 
 
 class Signer:
@@ -33,7 +42,7 @@ class Signer:
 
     def token(self, headers: dict[str, Any] | None = None, **claims: Any) -> str:
         headers = {"kid": self.key_id} if headers is None else headers
-        return jwt.encode({"exp": _YEAR_2100, **claims}, self.key, self.algorithm, headers)
+        return sign({"exp": _YEAR_2100, **claims}, self.key, self.algorithm, headers)
 
 
 def jwks(*signers: Signer) -> dict[str, Any]:

@@ -214,10 +214,12 @@ def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[Signin
     check_length(bearer)
     bearer = "".join(bearer.split())  # as in Consul: a JWT from a file often ends with a newline
     static = config.get("JWTValidationPubKeys")
+    algorithm, key_id = _read_header(config, bearer)
+    candidates = [key.public_key for key in fetched if algorithm in key.algorithms and (not key_id or key.id == key_id)]
     reason = ""
-    for key in static or _candidates(config, bearer, fetched):
+    for key in static or candidates:
         try:
-            claims = _decode(config, bearer, public_key(key) if static else key)
+            claims = _decode(config, bearer, public_key(key) if static else key, algorithm)
         except Exception as error:  # anyone may send a token, so any error is possible
             if not isinstance(error, jwt.InvalidSignatureError):
                 reason = str(error) or type(error).__name__
@@ -236,8 +238,8 @@ def refusal(reason: str, kind: type[DeniedError] = DeniedError) -> DeniedError:
     return kind(f"permission denied: the login is refused: {reason[:200]}")
 
 
-def _candidates(config: Mapping[str, Any], bearer: str, keys: Sequence[SigningKey]) -> list[Any]:
-    """Return the public keys that match the token's algorithm, and its key id if it has one. Keys
+def _read_header(config: Mapping[str, Any], bearer: str) -> tuple[str, str | None]:
+    """Return the token's algorithm, which the method must allow, and its key id if it has one. Keys
     and URLs in the token's header (`jwk`, `jku`, `x5u`) are ignored. Raises: DeniedError."""
     import jwt
 
@@ -245,20 +247,22 @@ def _candidates(config: Mapping[str, Any], bearer: str, keys: Sequence[SigningKe
         header = jwt.get_unverified_header(bearer)
     except Exception as error:
         raise refusal(str(error)) from error
-    algorithm, key_id = header.get("alg"), header.get("kid")
-    if algorithm not in (config.get("JWTSupportedAlgs") or _ASYMMETRIC):
+    if header.get("alg") not in (config.get("JWTSupportedAlgs") or _ASYMMETRIC):
         raise refusal("the token's algorithm (alg) is not allowed")
-    return [key.public_key for key in keys if algorithm in key.algorithms and (not key_id or key.id == key_id)]
+    return header["alg"], header.get("kid")
 
 
-def _decode(config: Mapping[str, Any], bearer: str, key: Any) -> dict[str, Any]:
+def _decode(config: Mapping[str, Any], bearer: str, key: Any, algorithm: str) -> dict[str, Any]:
     import jwt
 
+    # PyJWT 2.16 deprecates plain keys, and 2.15 lacks `jwt.Key`. Both accept a PyJWK.
+    scheme = jwt.get_algorithm_by_name(algorithm)
+    jwk = scheme.to_jwk(scheme.prepare_key(key), as_dict=True)  # raises for a key of another type or curve
     audiences = config.get("BoundAudiences") or None
     return jwt.decode(
         bearer,
-        key,
-        algorithms=config.get("JWTSupportedAlgs") or _ASYMMETRIC,
+        jwt.PyJWK(jwk, algorithm),
+        algorithms=[algorithm],
         audience=audiences,
         issuer=config.get("BoundIssuer") or None,
         leeway=_seconds(config[_LEEWAY]) or 0.0 if config.get(_LEEWAY) else _DEFAULT_LEEWAY_S,

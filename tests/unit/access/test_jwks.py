@@ -10,7 +10,7 @@ from typing import Any
 import jwt
 import pytest
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from jwt.utils import base64url_encode
 
 from coordd import limits
@@ -182,6 +182,22 @@ def test_token_is_verified_with_or_without_a_key_id() -> None:
     for signer in signers:
         for headers in (None, {}):
             assert identity_of(CONFIG, signer.token(headers, sub="ann"), keys).value == {"sub": "ann"}
+
+
+def test_each_algorithm_is_verified_among_static_keys_of_other_types() -> None:
+    signers = [Signer("", RSA.key, f"{padding}{bits}") for padding in ("RS", "PS") for bits in (256, 384, 512)]
+    curves = {"ES256": ec.SECP256R1(), "ES384": ec.SECP384R1(), "ES512": ec.SECP521R1()}
+    signers += [Signer("", ec.generate_private_key(curve), algorithm) for algorithm, curve in curves.items()]
+    signers += [Signer("", kind.generate(), "EdDSA") for kind in (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)]
+    form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    pems = [signer.key.public_key().public_bytes(*form).decode() for signer in signers]
+    for signer, own in zip(signers, pems, strict=True):
+        config, token = {"JWTValidationPubKeys": pems, "ClaimMappings": {"sub": "sub"}}, signer.token(sub="ann")
+        assert identity_of(config, token).value == {"sub": "ann"}
+        with pytest.raises(DeniedError):
+            identity_of(config | {"JWTValidationPubKeys": [pem for pem in pems if pem != own]}, token)
+        with pytest.raises(DeniedError, match="alg"):
+            identity_of(config | {"JWTSupportedAlgs": ["RS256" if signer.algorithm != "RS256" else "PS256"]}, token)
 
 
 REAL_PROVIDERS = json.loads(Path(__file__).with_name("real_providers.json").read_bytes())

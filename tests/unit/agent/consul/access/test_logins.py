@@ -4,6 +4,7 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import jwt
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -15,13 +16,12 @@ from coordd.errors import ConflictError, InvalidError
 from coordd.messages.acl_query import Login
 from coordd.messages.command import CreateSession, KvPut
 from coordd_agent.consul.caller import Caller
+from tests.support.identity_provider import sign
 from tests.unit.agent.consul.served import AclApi, Response
 from tests.unit.agent.support.cases import for_each
 
 pytestmark = pytest.mark.slow
 
-
-jwt = pytest.importorskip("jwt")
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
 OTHER = rsa.generate_private_key(public_exponent=65537, key_size=2048)
 
@@ -38,7 +38,7 @@ def real_time() -> float:
 
 def bearer(key: Any = KEY, algorithm: str = "RS256", **claims: Any) -> str:
     given = {"iss": "sso", "aud": "coordd", "exp": real_time() + 86_400, "sub": "ann", "team": "web", "groups": ["dev"]}
-    return str(jwt.encode(given | claims, key, algorithm))
+    return sign(given | claims, key, algorithm)
 
 
 @pytest.fixture
@@ -91,8 +91,8 @@ async def test_login_grants_the_bound_policies_until_logout(sso: AclApi) -> None
         bearer(team="none"),  # no such policy
         bearer(team="web/../root"),
         bearer(team=["web"]),
-        jwt.encode({"iss": "sso", "aud": "coordd", "team": "web", "groups": ["dev"]}, KEY, "RS256"),  # no expiry
-        jwt.encode({"exp": real_time() + 86_400}, "", "none"),
+        sign({"iss": "sso", "aud": "coordd", "team": "web", "groups": ["dev"]}, KEY, "RS256"),  # no expiry
+        sign({"exp": real_time() + 86_400}, "", "none"),
         "no token",
     ],
 )
