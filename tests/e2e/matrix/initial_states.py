@@ -38,7 +38,7 @@ INITIAL_STATES = {
     "shrunk": InitialState("remove s2 \n remove s3 \n grow", servers=3),
     "restored": InitialState(f"{SAVE} stop agent \n bootstrap \n servers: {RESTORE} \n start agent \n delete all.snap"),
     "held": InitialState(
-        "can-stop s1 \n upgrade s1 \n coordctl operator upgrade hold \n upgrade-all",
+        "can-stop s1 \n upgrade s1 \n coordctl operator upgrade hold \n upgrade-all \n can-stop s1",
         servers=3,
         old=True,
         check="until finalize coordctl operator upgrade status",
