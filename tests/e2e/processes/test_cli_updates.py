@@ -16,6 +16,7 @@ from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, S
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.deletions import fill
+from tests.support.waiting import wait_for
 from tests.unit.cli.screen import on_screen
 from tests.unit.cli.support import Cli
 
@@ -64,6 +65,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
                 client.write(AclSetPolicy(f"policy-{name}", name, "{}"))
                 client.write(AclSetRole(f"role-{name}", name))
             client.write(AclSetToken("t", b"t" * 32))
+            cli("datacenter", "join", str(directory / "invitation"))
+            # A server lists a datacenter from its next tick on, and a repeated join relies on that list.
+            wait_for(lambda: json.loads(run_coordctl(remote, "-o", "json", "datacenter", "list")), "far to list it")
             yield Site(cli, client, directory)
 
 
