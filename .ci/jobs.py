@@ -390,6 +390,7 @@ JOBS = (
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",
         f"{SIM}.agents.versions --seeds 1..40 --jobs 2",
+        minutes=23,
         paths=CONSENSUS + PROTOCOL + core("state") + agent("containers dns etcd services") + tests("correctness/sim"),
     ),
     extended(
