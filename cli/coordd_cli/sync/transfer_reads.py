@@ -5,7 +5,6 @@ No read is stale, whatever the settings say. A read for advice never fails the c
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from os.path import commonprefix
 
 from coordd.client.request_types import expect
 from coordd.errors import CoorddError, DeniedError, NotFoundError
@@ -62,12 +61,17 @@ def will_have_versions(link: Link, transfer: Transfer, changes: Sequence[Change]
     """Return whether `kv undo` is expected to restore every change."""
     written = {change.key for change in changes if change.new is not None or not transfer.is_move}
     sides = written, {change.key for change in changes} - written
-    prefixes = [commonprefix(list(keys)) for keys in sides if keys]  # noqa: RUF071  a prefix of keys is no path
+    prefixes = [_shared_prefix(keys) for keys in sides if keys]
     with suppress(CoorddError):  # a Raft group refuses the query
         return fits_one_undo(changes) and all(
             versions.read_for_advice(link, ListVersions(prefix, limit=1), KeyVersions).is_enabled for prefix in prefixes
         )
     return False
+
+
+def _shared_prefix(keys: Collection[str]) -> str:
+    first, last = min(keys), max(keys)
+    return next((first[:index] for index, character in enumerate(first) if character != last[index]), first)
 
 
 def undo_by_versions(link: Link, connection: Sequence[str], index: int, changes: Sequence[Change]) -> str:
