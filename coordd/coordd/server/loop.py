@@ -12,7 +12,8 @@ Raft's timers and small log writes (`runtime/small_writes.py`) precede step 4, b
 entries. Background work comes last.
 
 Each step is bounded, so that busy clients can't delay a heartbeat. A query or entry that exceeds its
-budget continues in later iterations (`runtime/tasks.py`).
+budget continues in later iterations (`runtime/tasks.py`). An iteration that still takes half of the
+election timeout is logged with its longest stage.
 
 The caller does the waiting, on a poller (`daemon.py`) or in virtual time (the simulators):
 
@@ -28,6 +29,7 @@ from coordd.server.assembly import Parts
 from coordd.server.consensus.apply_schedule import ApplySchedule
 from coordd.server.deps import Deps
 from coordd.server.peer_handler import PeerHandler
+from coordd.server.runtime.slow_iterations import SlowIterations
 from coordd.storage.writer import ChainFound, LogRead
 
 _APPLY_ENTRIES = 512
@@ -71,6 +73,7 @@ class Loop:
         self._apply_schedule = ApplySchedule(parts.node, self._is_state_awaited)
         self._sources_without_requests = frozenset((process.peer_sockets, process.wakeup))
         self._own_sources = self._sources_without_requests | {deps.requests}
+        self._slow = SlowIterations(deps.settings.raft.election_ms, lambda event: parts.node.on_event(event))
         self._tick_at = 0.0
         self.tick_s = _TICK_S
         self.max_apply_entries = _APPLY_ENTRIES
@@ -106,17 +109,20 @@ class Loop:
         called, because both are a noticeable cost in an iteration with a single message.
         """
         node, clients, clock = self._node, self._clients, self._clock
-        late = clock() - node.next_deadline  # Read now, because handling a message may move the deadline.
+        began = peers_end = threads_end = apply_end = reads_end = maintenance_end = clock()
+        late = began - node.next_deadline  # Read now, because handling a message may move the deadline.
         if late > 0:
             self._metrics.tick_late_ms_max = max(self._metrics.tick_late_ms_max, late * 1000)
 
         # 1. Other servers
         if self._process.peer_sockets in ready:
             self._peers.receive(clock)
+            peers_end = clock()
 
         # 2. Other threads
         if self._process.wakeup in ready:
             self._handle_thread_results()
+            threads_end = clock()
 
         # 3. Requests
         if (clients.inbox.count and clients.has_backlog) or not self._sources_without_requests.issuperset(ready):
@@ -125,7 +131,7 @@ class Loop:
             clients.caught_up = True
 
         # 4. Commit and apply
-        now = clock()
+        now = requests_end = clock()
         if now >= node.next_deadline:
             node.tick(now)
         if self._writer.waiting:
@@ -134,20 +140,31 @@ class Loop:
             now = clock()  # The write may have taken long, and `now` must never go back for the core.
         if node.machine.applied < node.committed and self._apply_schedule.is_due(now):
             self._apply(now)
+            apply_end = clock()
 
         # 5. Reads and watches
         if clients.awake:
             clients.publish(clock)
+            reads_end = clock()
 
         # Background work
-        if self._snapshots.active:
-            self._peers.advance_snapshots(now)
-        if now >= self._maintenance.next_at:
-            self._maintenance.run_once(now)
+        if self._snapshots.active or now >= self._maintenance.next_at:
+            self._maintain(now)
+            maintenance_end = clock()
         if now >= self._tick_at:
             self._tick(now)
         if self._client_socket.unsent:
             self._client_socket.flush()
+        if (end := clock()) - began > self._slow.threshold_s:
+            self._slow.report(
+                began, peers_end, threads_end, requests_end, now, apply_end, reads_end, maintenance_end, end
+            )
+
+    def _maintain(self, now: float) -> None:
+        if self._snapshots.active:
+            self._peers.advance_snapshots(now)
+        if now >= self._maintenance.next_at:
+            self._maintenance.run_once(now)
 
     def _handle_thread_results(self) -> None:
         self._process.on_wakeup()

@@ -14,7 +14,7 @@ from coordd.server.loop import Loop
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings, core_settings
 from coordd.settings.config import load
-from tests.support.server.harness import RequestHarness
+from tests.support.server.harness import MakeServer, RequestHarness
 from tests.unit.settings.examples import CONFIGS
 
 
@@ -49,6 +49,7 @@ def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued() -> 
     loop._node.machine.applied = loop._node.committed = 0
     loop._maintenance.next_at, loop._node.next_deadline = never, 90.0
     loop._peers.receive.side_effect = lambda clock: setattr(loop._node, "next_deadline", never)
+    loop._slow.threshold_s = float("inf")
     loop._clock = lambda: 100.0
     Loop.run_once(loop, {loop._process.peer_sockets})
     assert not loop._node.tick.called
@@ -67,10 +68,51 @@ def test_rule_101_clock_is_read_again_after_a_slow_write() -> None:
     loop._clients.awake = loop._clients.has_backlog = loop._snapshots.active = False
     loop._node.machine.applied, loop._node.committed = 0, 1
     loop._maintenance.next_at = loop._node.next_deadline = float("inf")
+    loop._slow.threshold_s = float("inf")
     loop._clock = lambda: time_now[0]
     Loop.run_once(loop, set())
     loop._apply.assert_called_once_with(105.0)
     loop._tick.assert_called_once_with(105.0)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "stage"),
+    [
+        ("", "_handle_thread_results", "thread results"),
+        ("_clients", "receive", "requests"),
+        ("_writer", "write", "log write"),
+        ("_node", "apply_some", "apply"),
+        ("_clients", "publish", "reads"),
+        ("_clients", "tick", "periodic work"),
+    ],
+)
+def test_rule_101_slow_iteration_is_logged_with_its_stage_once_a_minute(
+    make_server: MakeServer, owner: str, method: str, stage: str
+) -> None:
+    server, logged = make_server(1), []
+    server.node.on_event = logged.append
+    component = getattr(server.loop, owner, server.loop)
+
+    def write_with_delay(seconds: float) -> list[dict[str, object]]:
+        original = getattr(component, method)
+
+        def delayed_once(*args: object) -> object:
+            setattr(component, method, original)
+            server.now += seconds
+            return original(*args)
+
+        setattr(component, method, delayed_once)
+        server.write(KvPut("a", b""))
+        server.advance(0.1)
+        return [event.values for event in logged if event.name == "slow loop iteration"]
+
+    assert server.settings.raft.election_ms == 300
+    assert not write_with_delay(0.14)
+    assert write_with_delay(0.16) == [{"total_ms": 160, "stage": stage, "stage_ms": 160}]
+    server.now += 58
+    assert len(write_with_delay(0.16)) == 1
+    server.now += 2
+    assert len(write_with_delay(0.16)) == 2
 
 
 def test_leader_that_lost_its_state_reports_its_metrics(tmp_path: Path) -> None:

@@ -159,6 +159,7 @@ _LEVELS = {
     "replacing a leader with a bad link": "warning",
     "scrub failed": "warning",
     "server not admitted": "warning",
+    "slow loop iteration": "warning",
     "snapshot failed": "warning",
     "time of the cluster is wrong": "warning",
     "transfer failed": "warning",
