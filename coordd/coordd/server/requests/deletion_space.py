@@ -10,13 +10,15 @@ leader proposes a transaction that deletes the chunk's first keys, and replies t
 Clients of all versions then send their next chunk. `kv undo` sees each such step as its own change.
 
 An expiry has no client that could get a refusal. The leader proposes the sessions that fit, and
-postpones the others (`leader/expiry.py`).
+postpones the others (`leader/expiry.py`). The estimate for a large session is a task, because its scan
+can outlast the election timeout.
 """
 
 import math
+import sys
 from collections.abc import Container
 
-from coordd.errors import BusyError, InvalidError
+from coordd.errors import BusyError, InvalidError, RequestError
 from coordd.messages import reasons
 from coordd.messages.command import Command, DestroySession, ExpireSessions, KvDelete, KvDeleteTree, Transaction
 from coordd.messages.key_versions import EnableVersions
@@ -25,9 +27,10 @@ from coordd.server.consensus.disk_space import Room, pending_bytes, room_to_appl
 from coordd.server.consensus.node import Node
 from coordd.server.leader.expiry import ExpiryAdmission
 from coordd.server.requests.proposals import Proposals
+from coordd.server.runtime.query_runner import SERVER
 from coordd.server.settings import MIB
 from coordd.state.keys.deletion_cost import Cost
-from coordd.types import Index
+from coordd.types import Index, Term
 
 _ALWAYS_ADMITTED_BYTES = 32 * 1024
 """Deleting a small key may release a lock, so it is never refused."""
@@ -37,6 +40,8 @@ _KEYS_PER_TICK = 10_000
 """Once the estimates of expiries have scanned this many keys, the other sessions wait for the next tick."""
 _KEYS_PER_ESTIMATE = 25
 """The fixed cost of one estimate, as a number of keys."""
+_MAX_INLINE_KEYS = 2_000
+"""The estimate for a session with more keys runs as a task."""
 _RETRY_S, _RETRY_S_PER_KEY = 2.0, 2e-4
 """The delay of a postponed expiry. Each retry scans the session's keys, so a large session waits longer."""
 
@@ -50,6 +55,10 @@ class DeletionSpace:
         self._in_flight = 0
         """The bytes that the admitted deletions need, until `_last_admitted` is applied."""
         self._last_admitted: Index = 0
+        self._is_estimating = False
+        self._estimated: dict[tuple[Term, str, Index], tuple[Cost, int]] = {}
+        """The result of the last task with the keys that it has counted, by the term, the session and its
+        creation. Only the next `admit_expiry` may use the result, because the keys can change."""
 
     def admit(self, command: Command, *, is_optional: bool = False) -> Transaction | None:
         """Return None if the command fits. If a chunk of a recursive deletion does not fit, return a
@@ -89,7 +98,8 @@ class DeletionSpace:
     def admit_expiry(self, command: ExpireSessions, postponed: Container[str]) -> ExpiryAdmission:
         """Decide which sessions expire now. Small sessions are examined first, and those that are
         already `postponed` last, so that sessions that don't fit delay no others."""
-        node, machine = self._node, self._node.machine
+        node, machine, created = self._node, self._node.machine, dict(command.sessions)
+        estimated, self._estimated = self._estimated, {}
         if self._has_ample_space():
             return ExpiryAdmission({session for session, _ in command.sessions}, {})
         counts = {
@@ -102,10 +112,16 @@ class DeletionSpace:
         room = min(room_to_apply(node.reserve, machine).now, node.rooms.of_quorum())
         reserve, keys_left = node.reserve.size, _KEYS_PER_TICK
         for session in sorted(counts, key=lambda session: math.inf if session in postponed else counts[session]):
-            if keys_left <= 0:
-                break
-            keys_left -= _KEYS_PER_ESTIMATE + counts[session]
-            cost = machine.space_for(DestroySession(session))
+            if result := estimated.get(key := (command.term, session, created[session])):
+                cost = _scaled(*result, counts[session])
+            elif counts[session] > _MAX_INLINE_KEYS:
+                self._begin_estimate(key)
+                continue
+            elif keys_left > 0:
+                keys_left -= _KEYS_PER_ESTIMATE + counts[session]
+                cost = machine.space_for(DestroySession(session))
+            else:
+                continue
             headroom = _headroom_after_expiry(cost, room, reserve)
             if headroom < 0:
                 admission.retry_after_s[session] = _RETRY_S + counts[session] * _RETRY_S_PER_KEY
@@ -114,6 +130,20 @@ class DeletionSpace:
                 self._in_flight += cost.total
                 self._last_admitted = self._last_proposed() + 1
         return admission
+
+    def _begin_estimate(self, key: tuple[Term, str, Index]) -> None:
+        """Start the task for a large session, unless another is running. If it fails, the expiry is postponed."""
+        session = key[1]
+
+        def done(outcome: tuple[Cost, int] | RequestError) -> None:
+            self._is_estimating = False
+            self._estimated[key] = (Cost(sys.maxsize), 1) if isinstance(outcome, RequestError) else outcome
+
+        if not (self._is_estimating or self._estimated):
+            self._is_estimating = True
+            self._node.queries.run(
+                lambda state: (state.space_for(DestroySession(session)), state.held_key_count(session)), SERVER, done
+            )
 
     def _has_ample_space(self) -> bool:
         ample = _MAX_COST_FACTOR * self._node.machine.database_bytes
@@ -135,6 +165,12 @@ class DeletionSpace:
         node = self._node
         pending = pending_bytes(node.raft.replica, node.machine)
         return not node.lacks_space() and node.reserve.has_free(node.reserve.size // 2 + pending + growth)
+
+
+def _scaled(cost: Cost, counted: int, keys: int) -> Cost:
+    """Return the cost for a session that had `counted` keys at its estimate, and may have gained some."""
+    factor = max(1, keys / max(1, counted))
+    return Cost(int(cost.total * factor), int(cost.growth * factor))
 
 
 def _headroom_after_expiry(cost: Cost, room: int, reserve: int) -> int:

@@ -64,7 +64,8 @@ def record(rows: Rows) -> None:
 def expiring(rows: Rows, after: int, until: int) -> set[Topic]:
     """Return the topics of the tokens whose expiry is in this period, given in Unix nanoseconds.
     Agents are notified later, when the leader deletes the tokens."""
-    tail = "WHERE expires > 0 AND expires > ? AND expires <= ? LIMIT ?"
+    # The partial index requires the last term. SQLite begins its scan at the first lower bound.
+    tail = "WHERE expires > ? AND expires <= ? AND expires > 0 LIMIT ?"
     values = min(after, MAX_TIME), min(until, MAX_TIME), _MAX_TOKENS + 1
     return _topics_of_all(rows, map(str, rows.token_details.column("accessor", tail, values))) - {PERMISSIONS}
 

@@ -241,3 +241,45 @@ def test_tree_that_fits_only_on_the_leader_is_deleted_in_steps(
     leader.write_all(*(c.KvPut(f"mine/k/{number}", b"") for number in range(600)), token=ROOT)
     report_rooms(leader, monkeypatch, [3 * VALUE] * 2)
     assert not send_chunk(leader, 1).ok
+
+
+@pytest.fixture
+def large_session(leader: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> RequestHarness:
+    """Return the leader at the moment when the task for the due session `large` has begun, which has two keys."""
+    monkeypatch.setattr(deletion_space, "_MAX_INLINE_KEYS", 1)
+    add_sessions(leader, {"large": VALUE, "small": 100})
+    leader.write_all(c.KvPut("second", bytes(VALUE), acquire="large"), token=ROOT)
+    leader.budget.query = 0
+    with monkeypatch.context() as stalled:
+        stalled.setattr(type(leader.node.queries), "is_busy", False)
+        leader.advance(10.3)
+        assert (leader.node.machine.has_session("large"), leader.node.machine.has_session("small")) == (True, False)
+        assert code(leader.request(RenewSession("large"), token=ROOT)) == "not-found"
+    return leader
+
+
+@pytest.mark.parametrize(("room", "fits"), [(5.9, True), (1.5, False)])
+def test_large_session_expires_after_its_estimate_if_it_fits(
+    large_session: RequestHarness, monkeypatch: pytest.MonkeyPatch, room: float, fits: bool
+) -> None:
+    set_room(monkeypatch, room, room)
+    large_session.advance(0.3)
+    assert (large_session.node.machine.has_session("large"), large_session.metrics.expiries_postponed) == (
+        (False, 0) if fits else (True, 1)
+    )
+    set_room(monkeypatch, 5.9, 5.9)
+    run_until(large_session, lambda: not large_session.node.machine.has_session("large"), 3)
+
+
+def test_keys_that_a_session_gains_after_its_estimate_count(large_session: RequestHarness) -> None:
+    large_session.run()
+    large_session.write_all(*(c.KvPut(key, bytes(VALUE), acquire="large") for key in "abcd"), token=ROOT)
+    large_session.advance(0.2)
+    assert large_session.metrics.expiries_postponed == 1
+
+
+def test_failed_estimate_postpones_the_expiry(large_session: RequestHarness) -> None:
+    large_session.node.queries.close()
+    large_session.advance(0.2)
+    assert large_session.metrics.expiries_postponed == 1
+    run_until(large_session, lambda: not large_session.node.machine.has_session("large"), 3)

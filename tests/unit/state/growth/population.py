@@ -123,9 +123,7 @@ def _access(i: int) -> Iterator[c.Command]:
     yield PutPreparedQuery(f"template-{i}", PreparedQuery("common", f"template-{i}-", template=True))
 
 
-def populated(
-    size: int, limits: Limits | None = None, history_bytes: int = 64 << 20, order: str = "ascending"
-) -> Machine:
+def populating_commands(size: int, history_bytes: int = 64 << 20, order: str = "ascending") -> list[c.Command]:
     commands: list[c.Command] = [
         c.RaiseFeatureLevel(TERM, levels.SUPPORTED),
         k.SetHistory(keep_bytes=history_bytes),
@@ -139,6 +137,13 @@ def populated(
     ]
     for i in in_order(range(size), order):
         commands += [*_catalog_and_keys(i), *_access(i)]
+    return commands
+
+
+def populated(
+    size: int, limits: Limits | None = None, history_bytes: int = 64 << 20, order: str = "ascending"
+) -> Machine:
+    commands = populating_commands(size, history_bytes, order)
     entries = [(TERM, entry(c.NoteLeader(TERM, "a", i), NOW - size + i)) for i in range(size)]
     first = encode_configuration(Configuration("c1", "dc1", recording.SERVERS)), entry(commands[0])
     entries = [*((TERM, data) for data in first), *entries, *((TERM, entry(command, NOW)) for command in commands[1:])]
