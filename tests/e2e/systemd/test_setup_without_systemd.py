@@ -21,6 +21,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.needs("mounts", "ip"), pytest.mark.timeout(900), pytest.mark.xdist_group("hosts")]
 SERVER, SOLO = "coordctl setup server", "coordctl setup cluster prod alpha=10.0.0.1"
 RESTORE = f"{SOLO} beta=10.0.0.2 gamma=10.0.0.3 --restore ~/copy --no-wait"
+QUORUM_LOSS = "recovery.md", "Recover from quorum loss"
 _ISOLATE = """
 mount -t tmpfs -o mode=755 none /run; mount -t tmpfs -o mode=755 none /var/lib; mkdir /run/upper /run/work /run/home
 mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work /etc
@@ -178,3 +179,26 @@ def test_first_host_replaces_its_lost_management_token(site: Hosts) -> None:
     (index,) = re.findall(r"reset index: (\d+)", alpha.shell(f"rm ~/root.token; ({snippet(*section)}\n) || true"))
     assert "default allow" not in alpha.shell(snippet(*section, "RESET_INDEX").replace("RESET_INDEX", index))
     alpha.shell("coordctl acl token list --token-file ~/new-root.token")
+
+
+def test_first_host_is_rebuilt_after_a_quorum_loss(site: Hosts) -> None:
+    alpha, beta = site["alpha"], site["beta"]
+    back_up(alpha)
+    start(beta, SERVER, result(alpha, "coordctl setup ticket server")["server_ticket"])
+    alpha.shell(result(beta, SERVER)["add_peer"])
+    wait_for_voters(alpha, ["alpha", "beta"])
+    beta.shell(f"mkdir -p ~/stored; cd; echo {alpha.shell('cat ~/root.token').strip()} > stored/root.token")
+    lose(alpha, "/etc/coordd ~/.config ~/root.token /var/lib/coordd-backups")
+    beta.shell("kill $server; wait $server")
+
+    (survivor,) = re.findall(r"^survivor +(\S+)$", beta.shell(snippet(*QUORUM_LOSS)), re.MULTILINE)
+    beta.shell(f"echo prod | coordctl operator recover {survivor} --write")
+    start(beta, SERVER)
+    print_ticket, set_up = (snippet(*QUORUM_LOSS, command) for command in ("setup ticket", "setup server"))
+    start(alpha, set_up, result(beta, print_ticket)["server_ticket"])
+    add_peer = result(alpha, set_up)["add_peer"]
+    assert "permission denied" in beta.shell(add_peer, 4)
+    beta.shell(snippet("recovery.md", "Replace a lost server", "root.token"))
+    beta.shell(add_peer)
+    wait_for_voters(beta, ["alpha", "beta"])
+    assert beta.shell("coordctl kv get color").strip() == "red"
