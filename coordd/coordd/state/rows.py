@@ -19,6 +19,7 @@ from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES, OBSOLETE_INDEXES
 from coordd.state.file.meter import CachedAttribute, Meter
+from coordd.state.file.queue_table import QueueTable
 from coordd.state.file.stored_table import SqlValue, fetch_all, new_row
 from coordd.state.file.tables import Table
 from coordd.state.file.undo import UndoLog
@@ -67,7 +68,8 @@ class Rows(Tables):
         self._touched = touched = dict[Table[Any], None]()
         """Tables that differ from the file, or have differed since the last `store_digests`."""
         for name, (row, facts) in TABLES.items():
-            table = Table(connection, self.meter, touched, name, row, facts.key, "", facts.has_rowid, self.undo)
+            kind = QueueTable if facts.is_queue else Table
+            table = kind(connection, self.meter, touched, name, row, facts.key, "", facts.has_rowid, self.undo)
             setattr(self, name, table)
         self.tables: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TABLES)
         self.staged = {

@@ -436,6 +436,8 @@ class Facts(NamedTuple):
     has_rowid: bool = False
     """Whether the rows are stored apart from the index of their keys, which suits large rows
     (`file/layout.py`). A statement without ORDER BY then returns them in any order."""
+    is_queue: bool = False
+    """Whether rows are only added after the last key, and removed from the first (`file/queue_table.py`)."""
 
 
 class Tables:
@@ -486,7 +488,7 @@ class Tables:
     lock_grants: Annotated[Table[LockGrantRow], Facts(key=2, since=5)]
     lock_requests: Annotated[Table[LockRequestRow], Facts(since=5)]
     lost_locks: Annotated[Table[LostLockRow], Facts(key=2, since=5)]
-    key_events: Annotated[Table[KeyEventRow], Facts(key=2, since=5, has_rowid=True)]
+    key_events: Annotated[Table[KeyEventRow], Facts(key=2, since=5, has_rowid=True, is_queue=True)]
     key_history: Annotated[Table[KeyHistoryRow], Facts(since=5)]
     password_salts: Annotated[Table[access.PasswordSaltRow], Facts(since=7, archived="access control")]
     admission: Annotated[Table[AdmissionRow], Facts(since=7)]

@@ -19,7 +19,7 @@ All work is charged to a `Meter`, so any method may abort or pause its caller.
 """
 
 import sqlite3
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing
 from itertools import islice
 from typing import Any, TypeAlias
@@ -374,14 +374,21 @@ class Table(StoredTable[Row]):
     def remove_first(self, goes: Callable[[Row], bool], maximum: int) -> None:
         """Delete rows in the order of their keys, until `maximum` are gone or `goes` is false of one."""
         self.flush()
+        hashes = self._first_hashes(goes, maximum)
         self._prepare_change()
+        self.changed.update([(key, (None, hashed)) for key, hashed in hashes.items()])
+        self.count -= len(hashes)
+        self._touched[self] = None
+
+    def _first_hashes(self, goes: Callable[[Row], bool], maximum: int) -> dict[Key, int]:
+        """Return the hashes of the stored rows that `remove_first` deletes, in the order of their keys."""
+        hashes = dict[Key, int]()
         for stored in self._connection.execute(f"{self._select} ORDER BY {self.key_columns} LIMIT ?", (maximum,)):
             row, hashed = self._verified(stored)
             if not goes(row):
                 break
-            self.changed[row[: self._width]] = None, hashed
-            self.count -= 1
-        self._touched[self] = None
+            hashes[row[: self._width]] = hashed
+        return hashes
 
     def flush(self, *, evict: bool = False) -> None:
         """Write the changes into the open transaction. With `evict` they are not cached, so that a
@@ -400,10 +407,7 @@ class Table(StoredTable[Row]):
         if self._groups:
             self._update_groups()
         changed, self.changed, self._overwritten = self.changed, {}, {}
-        if self._uncommitted is not None:  # before rows are cached, because the loop may be aborted
-            self._uncommitted += changed
-            if len(self._uncommitted) > row_cache.CACHED_ROWS:
-                self._uncommitted = None
+        self._note_written(changed)  # before rows are cached, because the loop may be aborted
         puts: list[Key] = []
         deletes: list[Key] = []
         digest, hash_of, deltas = self.digest, self._hash, self._deltas
@@ -424,12 +428,21 @@ class Table(StoredTable[Row]):
                 deltas.append((key, hashed - before))
         self.digest = digest % MODULUS
         if evict:
-            for key in self._cache.rows.keys() & changed.keys():
-                del self._cache.rows[key]
+            self._uncache(changed)
         if deletes:
             self._undo.write_each(self._delete, deletes)
         if puts:
             self._undo.write_each(self._put, puts)
+
+    def _note_written(self, keys: Iterable[Key]) -> None:
+        if self._uncommitted is not None:
+            self._uncommitted += keys
+            if len(self._uncommitted) > row_cache.CACHED_ROWS:
+                self._uncommitted = None
+
+    def _uncache(self, rows: Mapping[Key, object]) -> None:
+        for key in self._cache.rows.keys() & rows.keys():
+            del self._cache.rows[key]
 
     def _flush_for(self, among: Callable[[Row], bool] | None, parameters: Sequence[SqlValue]) -> None:
         if among is None or self._has_changed(parameters[0], among):

@@ -71,10 +71,10 @@ class UndoLog:
         self._savepoints = 0
         self.epoch += 1
 
-    def write(self, sql: str) -> None:
+    def write(self, sql: str, parameters: Sequence[object] = ()) -> None:
         """Run a statement that changes the database. If it may take long, charge its work first."""
         self._open_savepoints()
-        self._execute(sql)
+        self._execute(sql, parameters)
         self._meter.spend(0)
 
     def write_each(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
@@ -98,9 +98,9 @@ class UndoLog:
         self._execute(f"RELEASE mark_{depth}")
         self._savepoints = depth
 
-    def _execute(self, sql: str) -> None:
+    def _execute(self, sql: str, parameters: Sequence[object] = ()) -> None:
         self._meter.is_writing = True
         try:
-            self._connection.execute(sql)
+            self._connection.execute(sql, parameters)
         finally:
             self._meter.is_writing = False

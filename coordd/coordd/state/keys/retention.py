@@ -16,7 +16,7 @@ From feature level 13 on:
 from coordd.messages import levels
 from coordd.state.keys import deleted_ranges
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KeyRetentionRow
-from coordd.state.rows import Rows
+from coordd.state.rows import MAX_BUFFER_USAGE, Rows
 from coordd.types import Index
 
 KEYS = "keys"
@@ -121,6 +121,8 @@ def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
             deleted_at[event.key] = event.revision
         return True
 
+    if rows.buffer_usage() >= MAX_BUFFER_USAGE:  # or a large batch would keep all its events in memory
+        rows.key_events.flush()
     rows.key_events.remove_first(goes, _DROPPED_AT_ONCE)
     if is_tracked and begins:
         rows.key_retention.put(_current(rows, at))  # fixes `tracked_from` before `begins` rises

@@ -25,7 +25,7 @@ from coordd.state.machine import Machine
 from coordd.types import Term
 from tests.support.seeds import seeds
 from tests.support.state.empty import open_state
-from tests.support.state.harness import entry, rows, trace
+from tests.support.state.harness import SECOND, entry, rows, trace
 from tests.unit.state import recording
 from tests.unit.state.random_logs import make_log, random_command, random_steps
 
@@ -160,6 +160,25 @@ def test_random_log_aborted_at_every_point_equals_a_clean_one(
         if rng.random() < 0.1:
             assert aborted.outcome() == clean.outcome()
     assert aborted.outcome() == clean.outcome()
+
+
+@pytest.mark.slow
+def test_cleanup_of_the_watch_history_can_be_aborted(
+    replicas: Callable[..., tuple[Replica, Replica]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordd.state.keys.retention._LOOK_EVERY", 4)
+    monkeypatch.setattr("coordd.state.keys.retention._DROPPED_AT_ONCE", 4)
+    clean, aborted = replicas()
+    setup = [(1, entry(c.RaiseFeatureLevel(1, SUPPORTED))), (1, entry(SetHistory())), *puts("k", 14)]
+    assert aborted.hold(setup) == clean.hold(setup)
+    assert aborted.outcome() == clean.outcome()
+    for minutes in range(2, 14, 2):
+        batch = [(1, entry(c.KvPut(key, b""), time=minutes * 60 * SECOND)) for key in "abc"]
+        with pytest.raises(InvariantError, match="unknown kind"):
+            hold_after_aborts(aborted, [*batch, GARBAGE])
+        assert hold_after_aborts(aborted, batch) == clean.hold(batch)
+    assert aborted.outcome() == clean.outcome()
+    assert aborted.machine.row_counts["key_events"] < 20  # of 32
 
 
 @pytest.mark.slow
