@@ -6,6 +6,7 @@ CPU time is the median in µs per request, for the agent, the leader and each fo
 The last column has the cores that the load generator used, for coordd and for the peer. Near 1, it limits the rate.
 
 Before a row, coordd's servers have finished their first scrub, and its agent has dropped the replicas of earlier rows.
+Before the row with a full history, both sides take puts until they drop old revisions. Its rounds are five times as long.
 
 With --against, another installation of coordd takes the place of etcd and Consul in every row. This checkout generates
 the load for both.

@@ -23,7 +23,7 @@ class Target(NamedTuple):
     """Applies the load for about this many seconds, and returns the requests per second."""
     roles: Callable[[], Roles]
     settle: Callable[[], None] = lambda: None
-    """Waits until neither the start nor an earlier load causes background work."""
+    """Waits until neither the start nor an earlier load causes background work, and prepares the store."""
 
 
 class Case(NamedTuple):
@@ -32,6 +32,8 @@ class Case(NamedTuple):
     peer: Target
     warm_up: float = 0.5
     """The time for which each side runs before the first round, as a multiple of a round."""
+    length: float = 1.0
+    """The length of a round, as a multiple of the usual one."""
 
 
 class Sample(NamedTuple):
@@ -93,7 +95,7 @@ def idle_usage(target: Target) -> dict[str, float]:
 
 def compare(case: Case, idle: Sequence[Mapping[str, float]], rounds: int, seconds: float) -> Result:
     """`idle` has the idle usage of both sides."""
-    targets = case.ours, case.peer
+    targets, seconds = (case.ours, case.peer), case.length * seconds
     samples: tuple[list[Sample], list[Sample]] = [], []
     for target in targets:
         target.run(case.warm_up * seconds)
