@@ -1,5 +1,6 @@
 """The methods that every client has. `request_types` builds the requests and reads the replies."""
 
+import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import nullcontext
@@ -78,8 +79,24 @@ T = TypeVar("T")
 
 _MAX_PLAIN_LISTS = 16
 _POLL_S = 1.5
+_MIN_WAIT_S = 0.001
 _BuildRead = Callable[..., ClientRequest[ReadResult]]
 _steps = msgspec.msgpack.Decoder(tuple[Step, ...])
+
+
+def _time_until(until: float) -> float:
+    return max(0.0, until - clock())
+
+
+def _read_within_wait(
+    build: _BuildRead, until: float, default_timeout: float, query: Query, **options: Any
+) -> ClientRequest[ReadResult]:
+    """Build one request of a blocking read that waits until `until`. Its timeout counts from then,
+    even if the request itself waits less or not at all."""
+    request = build(query, **options)
+    timeout = default_timeout if request.timeout is None else request.timeout
+    wait = max(request.wait, _MIN_WAIT_S)  # or it would hold one of `AsyncHttpClient`'s connections for short calls
+    return dataclasses.replace(request, wait=wait, timeout=timeout + max(0.0, _time_until(until) - wait))
 
 
 class AsyncRequests(ABC):
@@ -283,11 +300,14 @@ class AsyncRequests(ABC):
         blocking = request(pages.query, index=index, wait=wait)
         is_list, page = pages.query is not query, None
         if is_list and blocking.wait > 0 and (query, index) not in self._plain_lists:
+            until = clock() + blocking.wait
+            request = partial(_read_within_wait, request, until, self.timeout)
             page = await self.ask(request(pages.query, index=index))
             if hides_later_changes(pages.query, page):
                 if isinstance(query, KvList):
-                    return await self._wait_for_keys(query, consistency, request, index, blocking.wait)
-                return await self._poll_list(query, consistency, request, index, blocking.wait)
+                    return await self._wait_for_keys(query, consistency, request, index, until)
+                return await self._poll_list(query, consistency, request, index, until)
+            blocking = request(pages.query, index=index, wait=_time_until(until))
         if page is None or page.index <= index:
             page = await self.ask(blocking)
         if is_list and not hides_later_changes(pages.query, page):
@@ -297,31 +317,30 @@ class AsyncRequests(ABC):
         return await self._read_pages(pages, request)
 
     async def _wait_for_keys(
-        self, query: KvList, consistency: Consistency, request: _BuildRead, index: Index, wait: float
+        self, query: KvList, consistency: Consistency, request: _BuildRead, index: Index, until: float
     ) -> ReadResult:
         """Wait for a long, filtered list of keys by its version, whose index follows all pages."""
         version = msgspec.structs.replace(query, only_index=True)
         try:
-            changed = (await self.ask(request(version, index=index, wait=wait))).index
+            changed = (await self.ask(request(version, index=index, wait=_time_until(until)))).index
         except (ConflictError, InvalidError):  # the version exceeds a server's budget
-            return await self._poll_list(query, consistency, request, index, wait)
+            return await self._poll_list(query, consistency, request, index, until)
         result = await self._read_pages(Pages(query, consistency), request)
         if consistency == "stale":  # the pages may have come from another server, which lags
             changed = min(changed, (await self.ask(request(version))).index)
         return msgspec.structs.replace(result, index=max(changed, result.index))
 
     async def _poll_list(
-        self, query: Query, consistency: Consistency, request: _BuildRead, index: Index, wait: float
+        self, query: Query, consistency: Consistency, request: _BuildRead, index: Index, until: float
     ) -> ReadResult:
         """Wait for a long, filtered list without a version: block on its first page, and poll the others."""
         # The first pass blocks too: hidden changes raise the indexes of later pages, so a caller would spin.
-        deadline, step = clock() + wait, min(_POLL_S, wait)
         while True:
-            pages, began = Pages(query, consistency), clock()
+            pages, began, step = Pages(query, consistency), clock(), min(_POLL_S, _time_until(until))
             pages.add(await self.ask(request(pages.query, index=index, wait=step)))
             was_woken = clock() - began < step / 2  # possibly with the lower index of a new cluster
             result = await self._read_pages(pages, request)
-            if was_woken or result.index > index or (step := min(_POLL_S, deadline - clock())) <= 0:
+            if was_woken or result.index > index or clock() >= until:
                 return result
 
     async def _read_pages(self, pages: Pages, request: _BuildRead) -> ReadResult:
