@@ -18,6 +18,7 @@ from coordd.messages.client import (
     Body,
     Credit,
     Error,
+    Forwarding,
     InfoRequest,
     Keepalive,
     Ok,
@@ -35,8 +36,9 @@ from coordd.messages.client import (
     Written,
 )
 from coordd.messages.codec import decode_request, encode_reply, unwrap_forwarded, wrap_for_forwarding
-from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder
+from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.datacenter import Elsewhere
+from coordd.messages.keyspace import Deleted, DeleteRange, KvChange, KvOutcome
 from coordd.messages.local import DeregisterService, ListLocalChecks, ListLocalServices, TraceQuestion
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
@@ -388,6 +390,46 @@ def test_unsent_write_without_deduplication_is_retried(harness: CoreHarness) -> 
     harness.advance(0.5)
     server, request = harness.sent[-1]
     harness.reply(server, request, Written(Done(9)))
+    assert harness.done == {call: Written(Done(9))}
+
+
+@pytest.mark.parametrize("other", ["result", "result first", "duplicate", "error", "lost", "silent"])
+def test_reply_to_a_duplicate_waits_for_the_full_result(harness: CoreHarness, other: str) -> None:
+    call = harness.submit(Write(msgspec.Raw(encode(KvChange(DeleteRange("k"))))), numbered=True)
+    harness.registered()
+    first = harness.fetch_one()
+    harness.advance(1.2)
+    copy, sent = harness.sent[-1], len(harness.sent)
+    assert copy[0] != first[0]
+    short, full = Written(Done(9)), Written(KvOutcome(9, 9, Deleted(1)))
+    harness.reply(*copy, Forwarding(first[0]))
+    if other == "result first":
+        harness.reply(*first, full)
+    harness.reply(*copy, short)
+    assert (call in harness.done) == (other == "result first")
+    if other == "lost":
+        harness.core.lost(first[0], harness.now)
+    elif other == "silent":
+        harness.advance(1.1)
+    else:
+        harness.reply(*first, {"duplicate": short, "error": Error("outcome-unknown", "")}.get(other, full))
+    harness.fetch()
+    assert harness.done == {call: full if other.startswith("result") else short}
+    assert len(harness.sent) == sent
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_reply_does_not_wait_for_a_deposed_leader_or_a_result_without_details(
+    harness: CoreHarness, is_forwarded: bool
+) -> None:
+    body = put() if is_forwarded else Write(msgspec.Raw(encode(KvChange(DeleteRange("k")))))
+    call = harness.submit(body, numbered=True)
+    harness.registered()
+    old, _ = harness.fetch_one()
+    harness.advance(1.2)
+    if is_forwarded:
+        harness.reply(*harness.sent[-1], Forwarding(old))
+    harness.reply(*harness.sent[-1], Written(Done(9)))
     assert harness.done == {call: Written(Done(9))}
 
 

@@ -28,11 +28,13 @@ from coordd.messages.client import (
     RenewSession,
     ServersRequest,
     Write,
+    Written,
 )
 from coordd.messages.codec import unwrap_forwarded
-from coordd.messages.command import RegisterClient, has_type
+from coordd.messages.command import RegisterClient, Transaction, has_type
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.keyspace import KvChange
 from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody, TraceQuestion
 
 _MIN_BACKOFF = 0.02
@@ -85,6 +87,13 @@ def policy_of(body: Body | LocalBody) -> Policy:
 def is_unnumbered_write(body: Body | LocalBody | None) -> bool:
     """Return whether a request is a write that has no sequence number, and may get one."""
     return type(body) is Write and not body.client and not has_type(body.command, RegisterClient)
+
+
+def has_detailed_result(body: Body | None) -> bool:
+    """Return whether a request is a write whose duplicates get only `Done` in place of its result."""
+    if type(body) is Elsewhere:
+        body = unwrap_forwarded(body)
+    return type(body) is Write and (has_type(body.command, KvChange) or has_type(body.command, Transaction))
 
 
 def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) -> None:
@@ -182,6 +191,8 @@ class Call(msgspec.Struct, eq=False):
     """The tokens that this call has used before `token`."""
     token_request: int = 0
     """A request id that was unused when the token was last replaced."""
+    fallback: Written | None = None
+    """The reply to a duplicate. It completes the call unless an open attempt returns the full result."""
 
     @property
     def size(self) -> int:

@@ -18,6 +18,10 @@ apply them once. The servers may report that the client's registration has expir
 sent only once then had no effect, and is retried under a new registration. Otherwise an earlier
 attempt may have taken effect, and the call fails with OutcomeUnknownError.
 
+**A duplicate's reply can overtake the result.** Only the attempt that the leader logs first gets the
+full result of a transaction or an etcd write, and the others get `Done`. After such a `Done`, the call
+makes no more attempts, and waits up to a second for its open ones.
+
 **A denied call** is repeated if the client's token file has another token (`token_rotation.py`). A write
 keeps its sequence number: servers authorize before they propose, so they store no result for a denial.
 
@@ -37,7 +41,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Set
 
 from coordd.client.protocol.call_errors import deadline_error, more_informative, unknown_outcome
-from coordd.client.protocol.calls import Call, Policy, retry_delay
+from coordd.client.protocol.calls import Call, Policy, has_detailed_result, retry_delay
 from coordd.client.protocol.lateness import QUIET_S, RENEWAL_CHECK_S, Action, check
 from coordd.client.protocol.outbox import Outbox, Outgoing, Send
 from coordd.client.protocol.sequencing import Numbering
@@ -56,7 +60,7 @@ from coordd.messages.client import (
     Written,
     is_urgent,
 )
-from coordd.messages.command import Failure
+from coordd.messages.command import Done, Failure
 from coordd.messages.reasons import JOIN_PORT, error_of
 
 __all__ = ["Exchange", "Send"]
@@ -64,6 +68,7 @@ __all__ = ["Exchange", "Send"]
 _HELD = "the deadline passed before the write was sent: earlier large writes fill the link to the server"
 _DEPOSED = "the leader did not respond, and has been replaced"
 _LOST = "the connection was lost before the response arrived"
+_FULL_RESULT_WAIT_S = 1.0
 
 
 class Exchange:
@@ -234,7 +239,7 @@ class Exchange:
             call = self._attempts.get(request)
             if call is None or call.attempts[request] != server:
                 continue
-            if is_leader and type(reply.result) is not Failure:
+            if is_leader and type(reply.result) is not Failure and len(call.attempts) == 1:
                 self.finish(call)
                 self._completed.append((call, reply))
             else:
@@ -260,7 +265,9 @@ class Exchange:
             self.release_held(now)
 
     def _expire(self, call: Call, now: float) -> None:
-        if call in self._held[size_class(call.size)] and not call.may_have_taken_effect:
+        if call.fallback is not None:
+            self.complete(call, call.fallback)
+        elif call in self._held[size_class(call.size)] and not call.may_have_taken_effect:
             self.complete(call, TimedOutError(_HELD))
         else:
             self.complete(call, deadline_error(call, self._servers, self._last_refusal, now))
@@ -303,6 +310,9 @@ class Exchange:
     def dispatch(self, call: Call, now: float, server: str = "", *, is_next: bool = False) -> None:
         """Make an attempt, at `server` if that is given. `is_next` lets a held write pass the others."""
         if call.finished or call.waiting:
+            return
+        if call.fallback is not None:
+            self._fall_back(call)
             return
         if call.policy is Policy.NUMBER and not call.number and not self._numbering.try_assign(call):
             self._numbering.waiting.setdefault(call)  # `dispatch` is called again once it has a number
@@ -383,18 +393,37 @@ class Exchange:
 
     def _handle_reply(self, call: Call, request: int, body: ReplyBody, server: str, now: float) -> None:
         result = body.result if type(body) is Written else None
-        if type(body) is Error:
+        if call.fallback is not None and (result is None or type(result) is Failure):
+            self._fall_back(call)
+        elif type(body) is Error:
             if not (body.code == DeniedError.code and self._repeat_with_new_token(call, request, body, now)):
                 self._refused(call, error_of(body), server, now)
         elif type(result) is Failure and result.code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         else:
             self._last_refusal = None
-            self.complete(call, body)
+            if call.attempts and type(body) is Written and self._expects_full_result(call, request, body):
+                call.fallback, call.deadline = body, min(call.deadline, now + _FULL_RESULT_WAIT_S)
+                self._at(call.deadline, call)
+            else:
+                self.complete(call, body)
             is_leader = server == self._servers.confirmed
             if not (is_leader or call.any_server or call.server or request in call.forwarded):
                 self._servers.led_by(server)
                 self.follow_leader(now)
+
+    def _expects_full_result(self, call: Call, request: int, reply: Written) -> bool:
+        """Return whether this is the reply to a duplicate, and an open attempt may still get the result.
+        Without forwarding, a silent server is a deposed leader, and is not worth waiting for."""
+        if type(reply.result) is not Done or not has_detailed_result(call.body):
+            return False
+        is_forwarded = any(each in call.forwarded for each in (request, *call.attempts))
+        return is_forwarded or not self._servers.silent >= set(call.attempts.values())
+
+    def _fall_back(self, call: Call) -> None:
+        """Complete a call with the reply to its duplicate, once it has no open attempt."""
+        if call.fallback is not None and not call.attempts:
+            self.complete(call, call.fallback)
 
     def _repeat_with_new_token(self, call: Call, request: int, denial: Error, now: float) -> bool:
         """Handle a denied attempt. Return False if the call has no other token to try."""

@@ -217,7 +217,13 @@ class Api:
 
     def _propose_ordinary(self, connection: bytes, batch: write_batch.WriteBatch, count: int, now: float) -> None:
         waiters = [
-            Waiter(connection, write.id, now + min(write.budget_ms, _MAX_BUDGET_MS) / 1000, is_batched=True)
+            Waiter(
+                connection,
+                write.id,
+                now + min(write.budget_ms, _MAX_BUDGET_MS) / 1000,
+                token=batch.token,
+                is_batched=True,
+            )
             for write in batch.writes[:count]
         ]
         self._timer.time_writes(waiters, now)

@@ -20,15 +20,17 @@ from typing import TypeAlias
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, NotLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import BatchResults, Error, ReplyBody, Written
-from coordd.messages.command import Failure
+from coordd.messages.command import Done, Failure
 from coordd.messages.keyspace import Deleted, KvOutcome, PutDone, TxnResult
 from coordd.messages.query import Transacted
 from coordd.messages.write_batch import MAX_WRITES
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
 from coordd.server.deps import AppliedBatch
-from coordd.server.rpc.replies import PARTLY_APPLIED, Replies, Waiter, error_body
+from coordd.server.requests.forwarded_results import ForwardedResults
+from coordd.server.rpc.replies import PARTLY_APPLIED, ForwardedConnection, Replies, Waiter, error_body
 from coordd.state.commands import Result
 from coordd.state.keys import transactions
+from coordd.state.machine import Applied
 from coordd.storage.latency import Latency
 from coordd.types import Index, Term
 
@@ -67,6 +69,7 @@ class Proposals:
         self._timed: tuple[Index, float] | None = None
         self._is_batch_marked = False
         self._marked_index: Index = 0
+        self._forwarded = ForwardedResults()
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self.batch)
@@ -159,12 +162,16 @@ class Proposals:
         if not waiting:
             return
         batched: dict[bytes, list[tuple[int, Written]]] = {}
+        kept = self._forwarded.kept
         for done, term in zip(batch.applied, batch.terms, strict=True):
             pending = waiting.pop(done.index, None)
             if pending is None:
                 continue
             proposed_in, waiter = pending
-            if proposed_in != term or done.result is None or waiter.authorizer is not None:
+            may_share = (kept or type(waiter.connection) is ForwardedConnection) and proposed_in == term
+            if may_share and (reply := self._shared_result(done, waiter, now)) is not None:
+                self._replies.send_to(waiter, reply)
+            elif proposed_in != term or done.result is None or waiter.authorizer is not None:
                 self._replies.send_to(waiter, _outcome(proposed_in == term, done.result, waiter.authorizer))
             elif not waiter.is_batched or (
                 type(done.result) is KvOutcome and done.result.result not in _WITHOUT_VALUES
@@ -176,6 +183,18 @@ class Proposals:
                 batched[waiter.connection] = [(waiter.request, Written(done.result))]
         for connection in batched:
             self._send_results(Waiter(connection, 0, now), batched[connection])
+
+    def _shared_result(self, done: Applied, waiter: Waiter, now: float) -> ReplyBody | None:
+        """Keep and return the full result of a forwarded write, or return that result for a duplicate."""
+        write = waiter.token, done.client, done.number
+        if type(done.result) is Done:
+            return self._forwarded.get(write)
+        is_forwarded = type(waiter.connection) is ForwardedConnection
+        if not (is_forwarded and done.client and isinstance(done.result, KvOutcome | Transacted)):
+            return None
+        reply = _outcome(True, done.result, waiter.authorizer)
+        self._forwarded.keep(write, reply, now)
+        return reply
 
     def _send_results(self, waiter: Waiter, replies: list[tuple[int, Written]]) -> None:
         for start in range(0, len(replies), MAX_WRITES):
@@ -190,6 +209,7 @@ class Proposals:
 
     def expire(self, now: float) -> None:
         """Answer *outcome unknown* to the clients whose deadline has passed."""
+        self._forwarded.expire(now)
         late = [index for index, (_, waiter) in self._waiting.items() if waiter.deadline <= now]
         self._fail_unknown_outcome(late, "the deadline passed before the write was known to be committed")
 

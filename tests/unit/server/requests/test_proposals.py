@@ -7,11 +7,14 @@ import pytest
 from coordd.errors import BusyError
 from coordd.messages.client import Error, ReplyBody, Written
 from coordd.messages.command import Done
+from coordd.messages.keyspace import Deleted, KvOutcome
 from coordd.raft.output import Accepted, Refusal
 from coordd.server.deps import AppliedBatch
+from coordd.server.requests import forwarded_results
 from coordd.server.requests.proposals import Proposals
-from coordd.server.rpc.replies import Waiter
+from coordd.server.rpc.replies import ForwardedConnection, Waiter
 from coordd.state.machine import Applied
+from coordd.types import ServerId
 from tests.support.server.builders import expect
 from tests.support.server.harness import RecordedReplies
 
@@ -242,3 +245,22 @@ def test_entry_after_a_write_is_adjacent_even_with_preceding_commands(proposals:
     then(Written(Done(5)))
     add(proposals, 2)
     assert proposals.batch == [b"write", b"after", b"e2"]
+
+
+@pytest.mark.parametrize("obstacle", ["", "another token", "another write", "too late", "too large"])
+def test_duplicate_gets_the_result_of_its_forwarded_attempt(
+    replies: RecordedReplies, proposals: Proposals, obstacle: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def apply(attempt: Waiter, applied: Applied) -> None:
+        proposals.add(b"write", attempt)
+        proposals.proposed(Accepted(applied.index, 1, 7), "")
+        proposals.applied(AppliedBatch([applied], [(7, b"")]), 0.0)
+
+    if obstacle == "too large":
+        monkeypatch.setattr(forwarded_results, "MAX_BYTES", 10)
+    result, follower = KvOutcome(5, 5, Deleted(3)), ForwardedConnection(ServerId("s2"), b"c", lambda *_: True)
+    apply(Waiter(follower, 1, 100.0, token="a"), Applied(5, 77, 1, result))
+    proposals.expire(60.0 if obstacle == "too late" else 1.0)
+    duplicate = Waiter(b"c", 2, 100.0, token="b" if obstacle == "another token" else "a")
+    apply(duplicate, Applied(6, 77, 2 if obstacle == "another write" else 1, Done(5)))
+    assert (only(replies, 1), only(replies, 2)) == (Written(result), Written(Done(5) if obstacle else result))
