@@ -58,6 +58,9 @@ class KvList(Wire, frozen=True, tag="ql"):
     since: Index = 0
     """With `after`: return the whole prefix's changes after this index instead of a page, and set
     `KvPairs.deleted`. A server that can't show all changes ignores this, as older servers do."""
+    with_scope: bool = False
+    """With `after`: set `KvPairs.scope`. Only then does `since` work for a token that may read only
+    a part of the prefix. Older servers ignore this."""
 
 
 class ListNodes(Wire, frozen=True, tag="qn"):

@@ -250,6 +250,8 @@ class KvPairs(Wire, frozen=True, tag="rk"):
     """Where the next page begins; "" after the last one."""
     deleted: tuple[str, ...] | None = None
     """With `KvList.since`: the keys that have left the list. None if `pairs` is an ordinary page."""
+    scope: str = ""
+    """With `KvList.with_scope`: a digest of the key ranges that the token may read in the whole prefix."""
 
 
 class Keys(Wire, frozen=True, tag="ry"):

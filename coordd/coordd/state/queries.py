@@ -398,15 +398,21 @@ def _kv_list(rows: Rows, query: q.KvList, authorizer: Authorizer, accessor: str)
         else:
             keys, following = pages.keys(rows, query.prefix, query.after, authorizer, query.part)
         return views.folded_keys(filter(may_see, keys), query, following)
+    listed = _kv_pairs(rows, query, authorizer)
+    return replace(listed, scope=views.scope_digest(query.prefix, authorizer)) if query.with_scope else listed
+
+
+def _kv_pairs(rows: Rows, query: q.KvList, authorizer: Authorizer) -> q.KvPairs:
+    has_changes = query.since >= max(1, rows.topic_floor) and query.part is None
     if query.after is None:
         matches, following = views.rows_in(rows, pages.readable_ranges(query.prefix, "", authorizer)), ""
-    elif query.since >= max(1, rows.topic_floor) and query.part is None and not is_restricted(query, authorizer):
-        return views.changed_pairs(rows, query)
+    elif has_changes and (query.with_scope or not is_restricted(query, authorizer)):
+        return views.changed_pairs(rows, query, authorizer)
     else:
         matches, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
     if query.lasting:
         matches = [row for row in matches if kv.is_persistent(rows, row.key, row.session)]
-    return views.pairs((row for row in matches if may_see(row.key)), following)
+    return views.pairs((row for row in matches if authorizer.allows("key", row.key, "read")), following)
 
 
 def _list_sessions(rows: Rows, query: q.ListSessions, authorizer: Authorizer, accessor: str) -> q.QueryResult:

@@ -1,8 +1,9 @@
 """Converts rows to the structs of `messages.client`, as clients see them."""
 
 from collections.abc import Iterable
+from hashlib import blake2b
 
-from coordd.access.authorizer import Authorizer, Span
+from coordd.access.authorizer import ALLOW_ALL, Authorizer, Span
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition, SessionBehavior
 from coordd.messages.coordinate import Coordinate
@@ -22,10 +23,10 @@ from coordd.state import pages
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.kv import is_persistent, unsigned
 from coordd.state.keys.schema import KvRow
-from coordd.state.rows import Rows, from_json
+from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, CoordinateRow, NodeRow, ServiceRow, SessionRow
 from coordd.state.services import extension_fields
-from coordd.state.topics import KV, key_range, prefix_range
+from coordd.state.topics import KV, key_range
 
 _LARGEST_LIST = MAX_FRAME_BYTES // 2
 _KEY_BYTES = "length(CAST(key AS BLOB))"
@@ -137,21 +138,30 @@ def rows_in(rows: Rows, ranges: Iterable[Span], *, values: bool = True) -> list[
     return [KvRow._make(row) for sql, bounds in selects for row in rows.look(sql, bounds)]
 
 
-def changed_pairs(rows: Rows, query: KvList) -> KvPairs:
-    """Return a list's changes after `query.since`. That index must not be below the topic floor,
-    or tombstones may be missing. Raises: Refused if the changes are too large."""
-    (keys, bounds), (names, _) = prefix_range("key", query.prefix), prefix_range("name", query.prefix)
-    written, tombstones = f"WHERE {keys} AND modify_index > ?", f"WHERE kind = '{KV}' AND {names} AND modify_index > ?"
-    values: tuple[str | int, ...] = (*bounds, min(query.since, MAX_INDEX))
-    deleted_bytes = rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", tombstones, values)
-    _check_size(rows.kv.scalar(_PAIRS_BYTES, written, values) + deleted_bytes)
-    listed, deleted = [], [str(name) for name in rows.topics.column("name", tombstones, values)]
-    for row in rows.kv.select(f"{written} ORDER BY key", values):
-        if query.lasting and not is_persistent(rows, row.key, row.session):
-            deleted.append(row.key)
-        else:
-            listed.append(row)
+def changed_pairs(rows: Rows, query: KvList, authorizer: Authorizer = ALLOW_ALL) -> KvPairs:
+    """Return the changes after `query.since` in the readable ranges of a list. That index must not be
+    below the topic floor, or tombstones may be missing. Raises: Refused if the changes are too large."""
+    listed, deleted, size = list[KvRow](), list[str](), 0
+    for low, high in pages.readable_ranges(query.prefix, "", authorizer):
+        (keys, bounds), (names, _) = key_range("key", low, high), key_range("name", low, high)
+        written = f"WHERE {keys} AND modify_index > ?"
+        tombstones = f"WHERE kind = '{KV}' AND {names} AND modify_index > ?"
+        values: tuple[str | int, ...] = (*bounds, min(query.since, MAX_INDEX))
+        size += rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", tombstones, values)
+        size += rows.kv.scalar(_PAIRS_BYTES, written, values)
+        _check_size(size)
+        deleted += map(str, rows.topics.column("name", tombstones, values))
+        for row in rows.kv.select(f"{written} ORDER BY key", values):
+            if query.lasting and not is_persistent(rows, row.key, row.session):
+                deleted.append(row.key)
+            else:
+                listed.append(row)
     return KvPairs(pairs(listed).pairs, deleted=tuple(deleted))
+
+
+def scope_digest(prefix: str, authorizer: Authorizer) -> str:
+    """Return a digest of the readable ranges of a prefix. It depends only on the token's rules."""
+    return blake2b(to_json(list(pages.readable_ranges(prefix, "", authorizer))).encode(), digest_size=16).hexdigest()
 
 
 def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[str]:

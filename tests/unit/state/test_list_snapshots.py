@@ -1,11 +1,14 @@
 """A list that exceeds one reply is a snapshot, whatever happens between its pages."""
 
+import json
 import random
 from collections.abc import Callable
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
 
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.client.procedures.pages import Pages
 from coordd.client.protocol.routing import INDEXES
 from coordd.errors import ConflictError, InvalidError
@@ -22,15 +25,23 @@ from tests.support.state.harness import StateHarness, with_rules
 KEYS = sorted(f"{top}/{tree}/{leaf}" for top in "ab" for tree in "0123é\uffff😀" for leaf in range(6))
 
 
+def denying(*prefixes: str) -> Authorizer:
+    return with_rules(json.dumps({"key_prefix": {"": "read"} | dict.fromkeys(prefixes, "deny")}))
+
+
+PARTIAL, OTHER_PART = denying("a/1/", "a/é/3"), denying("a/3/")
+BOTH = False, True
+
+
 @pytest.fixture(autouse=True)
 def small_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "MAX_ROWS", 10)
     monkeypatch.setattr(views, "_LARGEST_LIST", 1200)
 
 
-def reply(state: StateHarness, query: KvList) -> ReadResult:
-    answer = state.ask(query)
-    return ReadResult(answer.index, answer.value)
+def reply(state: StateHarness, query: KvList, authorizer: Authorizer = ALLOW_ALL) -> ReadResult:
+    answer = state.ask(query, authorizer)
+    return ReadResult(answer.index, answer.value, filtered=answer.filtered)
 
 
 def read(query: KvList, consistency: Consistency, ask: Callable[[KvList], ReadResult]) -> ReadResult:
@@ -49,8 +60,8 @@ def read(query: KvList, consistency: Consistency, ask: Callable[[KvList], ReadRe
 class BusyCluster:
     """A leader that applies a random change before each reply, and a follower that lags."""
 
-    def __init__(self, seed: int, hazard: str = "") -> None:
-        self.rng, self.hazard = random.Random(seed), hazard
+    def __init__(self, seed: int, hazard: str = "", authorizer: Authorizer = ALLOW_ALL) -> None:
+        self.rng, self.hazard, self.authorizer = random.Random(seed), hazard, authorizer
         limits = Limits(topics=2) if hazard == "reaping" else None
         self.leader, self.follower = StateHarness(limits=limits, level=levels.SUPPORTED), StateHarness(limits=limits)
 
@@ -69,6 +80,8 @@ class BusyCluster:
 
     def change(self) -> None:
         key, other = self.rng.sample(KEYS[:50], 2)
+        if self.hazard == "permissions" and self.rng.random() < 0.15:
+            self.authorizer = self.rng.choice([ALLOW_ALL, PARTIAL, OTHER_PART])
         if self.hazard == "restores" and self.rng.random() < 0.05:
             self.leader.restore_tables(kv=[(name, 0, 1, 1, 0, 1, "", b"old") for name in self.rng.sample(KEYS, 20)])
             while self.leader.run(ClearRestore()) == c.Done(self.leader.index):
@@ -82,13 +95,15 @@ class BusyCluster:
     def ask(self, query: KvList) -> ReadResult:
         if self.hazard == "lag" and self.rng.random() < 0.5:
             self._replicate(self.follower.index + self.rng.randrange(3))
-            return reply(self.follower, query)
+            return reply(self.follower, query, self.authorizer)
         if self.hazard == "old servers" and self.rng.random() < 0.5:
-            query = replace(query, since=0)
-        return reply(self.leader, query)
+            query = replace(query, since=0, with_scope=False)
+        return reply(self.leader, query, self.authorizer)
 
     def listed(self, query: KvList) -> tuple[KvPair, ...]:
-        pairs = (self.leader.get(KvPairs, KvGet(key)).pairs for key in KEYS if key.startswith(query.prefix))
+        pairs = (
+            self.leader.get(KvPairs, KvGet(key), self.authorizer).pairs for key in KEYS if key.startswith(query.prefix)
+        )
         return tuple(pair for found in pairs for pair in found if not (query.lasting and pair.session))
 
 
@@ -96,8 +111,8 @@ def check_snapshot(cluster: BusyCluster, query: KvList, consistency: Consistency
     moments = list[ReadResult]()
 
     def record() -> None:
-        index = cluster.leader.ask(replace(query, only_index=True)).index
-        moments.append(ReadResult(index, KvPairs(cluster.listed(query))))
+        version = reply(cluster.leader, replace(query, only_index=True), cluster.authorizer)
+        moments.append(replace(version, value=KvPairs(cluster.listed(query))))
 
     def ask(page: KvList) -> ReadResult:
         cluster.change()
@@ -111,23 +126,26 @@ def check_snapshot(cluster: BusyCluster, query: KvList, consistency: Consistency
 
 @seeds(25)
 @pytest.mark.parametrize("consistency", ["default", "consistent"])
-def test_busy_list_is_a_snapshot(seed: int, consistency: Consistency) -> None:
-    cluster = BusyCluster(seed)
+@pytest.mark.parametrize("is_partial", BOTH)
+def test_busy_list_is_a_snapshot(seed: int, consistency: Consistency, is_partial: bool) -> None:
+    cluster = BusyCluster(seed, authorizer=PARTIAL if is_partial else ALLOW_ALL)
     for lasting in (False, True) * 3:
         check_snapshot(cluster, KvList("a/", lasting=lasting), consistency)
 
 
 @seeds(25)
 @pytest.mark.slow
-@pytest.mark.parametrize("hazard", ["reaping", "lag", "restores", "old servers"])
-def test_consistent_list_is_a_snapshot_or_fails(seed: int, hazard: str) -> None:
-    cluster, failures = BusyCluster(seed, hazard), 0
+@pytest.mark.parametrize(
+    ("hazard", "is_partial"), [("lag", False), *product(["reaping", "restores", "old servers", "permissions"], BOTH)]
+)
+def test_consistent_list_is_a_snapshot_or_fails(seed: int, hazard: str, is_partial: bool) -> None:
+    cluster, failures = BusyCluster(seed, hazard, PARTIAL if is_partial else ALLOW_ALL), 0
     for lasting in (False, True) * 6:
         try:
             check_snapshot(cluster, KvList("a/", lasting=lasting), "consistent")
         except ConflictError:
             failures += 1
-    assert failures < 12
+    assert failures < 12 or (is_partial and hazard == "old servers")  # then every page needs a new server
 
 
 @pytest.mark.parametrize("obstacle", ["too many changes", "move to a group"])
@@ -154,6 +172,28 @@ def test_changes_reveal_no_hidden_keys(state: StateHarness) -> None:
     for command in c.KvPut("b/1", b""), c.KvPut("b/2", b""), c.KvDelete("b/1"):
         state.done(command)
     assert state.value(KvList("", after="", since=1), with_rules('{"key_prefix": {"a/": "read"}}')) == KvPairs(())
+
+
+def test_hidden_changes_affect_neither_the_reply_nor_its_cost(state: StateHarness) -> None:
+    query = KvList("a/", after="", since=1, with_scope=True)
+    for command in c.KvPut("a/0/0", b""), c.KvPut("a/0/1", b""), c.KvPut("a/2/0", b""), c.KvDelete("a/0/0"):
+        state.done(command)
+    before = state.get(KvPairs, query, PARTIAL)
+    assert ([pair.key for pair in before.pairs], before.deleted) == (["a/0/1", "a/2/0"], ("a/0/0",))
+    steps = state.sqlite_steps(lambda: state.ask(query, PARTIAL))
+    for number in range(200):  # together they exceed the size of a reply
+        state.done(c.KvPut(f"a/1/{number}", bytes(100)))
+        if number % 2:
+            state.done(c.KvDelete(f"a/1/{number}"))
+    assert state.value(query, PARTIAL) == before
+    assert state.sqlite_steps(lambda: state.ask(query, PARTIAL)) <= 1.5 * steps
+
+
+def test_size_limit_covers_the_changes_of_all_readable_ranges(state: StateHarness) -> None:
+    for key in "first", "a/0/0", "a/2/0":
+        state.done(c.KvPut(key, bytes(700)))
+    with pytest.raises(InvalidError, match="exceeds"):
+        state.ask(KvList("a/", after="", since=1, with_scope=True), PARTIAL)
 
 
 def test_index_beyond_all_others_has_no_changes(state: StateHarness) -> None:

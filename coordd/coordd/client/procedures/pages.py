@@ -12,10 +12,12 @@ If it is too large for that, it is read in pages again, up to twice. If the inde
 differ, the pass catches up: one more request returns all changes since its oldest page
 (`KvList.since`), and merging them gives the list as of that reply.
 
-Lists of names, lists in Raft groups and filtered lists can't catch up, and need a pass without
-changes. The indexes of filtered pages are not comparable, so the version of the visible keys is read
-before and after them (`KvList.only_index`). If neither pass gives a snapshot, a `consistent` read
-fails, and any other read returns the last pass.
+The indexes of filtered pages are not comparable, so the version of the visible keys is read before
+and after them (`KvList.only_index`), and the pass catches up if the versions differ. The pages and
+the changes must all cover the same key ranges (`KvPairs.scope`), since permissions can change too.
+
+Lists of names and lists in Raft groups can't catch up, and need a pass without changes. If neither
+pass gives a snapshot, a `consistent` read fails, and any other read returns the last pass.
 
 Lists that span Raft groups are routed as described in `routing.py`. Checks, instances and locks are
 no snapshot.
@@ -60,6 +62,10 @@ def _merged(pairs: tuple[KvPair, ...], changes: KvPairs) -> KvPairs:
     return KvPairs((*merged, *pairs[start:]))
 
 
+def _scope(page: ReadResult) -> str:
+    return page.value.scope if isinstance(page.value, KvPairs) else ""
+
+
 class Pages:
     def __init__(self, query: Query, consistency: Consistency = "default") -> None:
         self.query = self._first = first_page(query)
@@ -96,8 +102,7 @@ class Pages:
         elif following is None and self._version is not None:
             self.query = replace(self._list, only_index=True)
         elif self._is_torn() and self._can_catch_up():
-            oldest = min(page.index for page in self._pages)
-            self.query = following or replace(self._list, after=NO_SNAPSHOT, since=oldest)
+            self.query = following or self._changes_query(self._list)
         elif (page.filtered and self._version is None) or self._is_torn():
             self._retry(self._list, following)
         else:
@@ -127,16 +132,28 @@ class Pages:
         return isinstance(self.query, KvList) and self.query.since > 0 and self.query.after == NO_SNAPSHOT
 
     def _can_catch_up(self) -> bool:
+        scope = _scope(self._pages[0])
         return all(  # a list across groups may begin with an empty page without an index
-            isinstance(page.value, KvPairs) and not page.filtered and page.index and not cluster_of(page.index)
+            isinstance(page.value, KvPairs)
+            and page.value.scope == scope
+            and (scope or not page.filtered)
+            and page.index
+            and not cluster_of(page.index)
             for page in self._pages
         )
 
+    def _changes_query(self, whole: KvList) -> KvList:
+        oldest = min(page.index for page in self._pages)
+        return replace(whole, after=NO_SNAPSHOT, since=oldest, with_scope=bool(_scope(self._pages[0])))
+
     def _add_changes(self, whole: KvList, reply: ReadResult) -> None:
-        """Complete the list as of `reply`, unless its server lags behind a page or has ignored `since`."""
+        """Complete the list as of `reply`, unless its server lags behind a page or has ignored `since`,
+        or the token's permissions have changed."""
         changes, listed = reply.value, self.result.value
-        is_newest = not cluster_of(reply.index) and all(page.index <= reply.index for page in self._pages)
-        if is_newest and isinstance(listed, KvPairs) and isinstance(changes, KvPairs) and changes.deleted is not None:
+        fits = not cluster_of(reply.index) and all(
+            page.index <= reply.index and _scope(page) == _scope(reply) for page in self._pages
+        )
+        if fits and isinstance(listed, KvPairs) and isinstance(changes, KvPairs) and changes.deleted is not None:
             self._pages, self.complete = [replace(reply, value=_merged(listed.pairs, changes))], True
         else:
             self._retry(whole, None)
@@ -168,9 +185,14 @@ class Pages:
     def _add_version(self, whole: KvList, reply: ReadResult) -> None:
         version = reply.value if isinstance(reply.value, Keys) and reply.value.keys else None
         if not self._pages:
-            self.query, self._version, self._floor = first_page(whole), version, reply.index
+            self.query = replace(first_page(whole), with_scope=True)
+            self._version, self._floor = version, reply.index
+        elif len({_scope(page) for page in self._pages} - {""}) > 1:  # older servers send no scope
+            self._retry(whole, None)
         elif version is not None and version == self._version and not self._has_transient_keys(version):
             self.complete = True
+        elif self._can_catch_up():
+            self.query = self._changes_query(whole)
         else:
             self._retry(whole, None)
 
@@ -194,7 +216,7 @@ class Pages:
         """All pages as one, with an index from which a blocking read misses nothing."""
         first = self._pages[0]
         if len(self._pages) == 1:
-            return first
+            return replace(first, value=replace(first.value, scope="")) if self._passes and _scope(first) else first
         indexes = [page.index for page in self._pages]
         return replace(
             first,
