@@ -27,7 +27,7 @@ _RELOADABLE = (
     "moved",
 )
 """Settings that take effect immediately. A trailing dot selects a whole table."""
-_NEEDS_RESTART = ("limits.connections", "limits.connections_per_address")
+_NEEDS_RESTART = ("limits.atomic_deletion_keys", "limits.connections", "limits.connections_per_address")
 """Exceptions within those tables."""
 
 

@@ -289,6 +289,14 @@ class LimitSettings:
         minimum=25_000,
         maximum=3_600_000,
     )
+    atomic_deletion_keys: int = setting(
+        "maximum size of an atomic recursive deletion, during which other writes and linearizable reads wait; a larger"
+        " deletion takes steps; lower it on slow servers; the same on all servers",
+        default=10_000,
+        unit="keys",
+        minimum=256,
+        maximum=10_000,
+    )
 
 
 @table

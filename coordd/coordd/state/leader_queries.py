@@ -186,8 +186,10 @@ class LeaderQueries:
                 return _logouts(rows, command, term)
         return []
 
-    def count_small_tree(self, prefix: str, is_late: Callable[[], bool], *, one_step: bool = False) -> int | None:
-        return tree_size.count_if_small(self._rows, prefix, is_late, one_step=one_step)
+    def count_small_tree(
+        self, prefix: str, is_late: Callable[[], bool], *, one_step: bool = False, max_keys: int | None = None
+    ) -> int | None:
+        return tree_size.count_if_small(self._rows, prefix, is_late, one_step=one_step, max_keys=max_keys)
 
     @property
     def keys_per_step(self) -> int:

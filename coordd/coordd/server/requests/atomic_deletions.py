@@ -3,9 +3,9 @@
     the client sends      KvDeleteTree("a/", in_parts=True)
     the leader proposes   KvDeleteTree("a/")
 
-The tree must be within the bounds of `state/keys/tree_size.py`, and fit on the disk. Only one entry
-with more keys than a step is in flight at a time, because other writes would time out behind several.
-In all other cases the leader proposes the client's step.
+The tree must be within `limits.atomic_deletion_keys` and the bounds of `state/keys/tree_size.py`, and
+fit on the disk. Only one entry with more keys than a step is in flight at a time, because other
+requests would time out behind several. In all other cases the leader proposes the client's step.
 """
 
 from coordd.errors import BusyError, InvalidError
@@ -28,6 +28,7 @@ class AtomicDeletions:
         self._space = space
         self._replies = deps.replies
         self._clock = deps.clock
+        self._max_keys = deps.settings.limits.atomic_deletion_keys
         self._max_scan_s = deps.settings.raft.election_ms / 1000 / 2
         """The leader sends no heartbeats while it measures a tree."""
         self._last_large: tuple[Term, Index] = (0, 0)
@@ -42,7 +43,9 @@ class AtomicDeletions:
         is_idle = machine.applied == last
         has_large = not is_idle and (replica.term, machine.applied) < self._last_large
         deadline = self._clock() + self._max_scan_s
-        count = machine.count_small_tree(step.prefix, lambda: self._clock() > deadline, one_step=has_large)
+        count = machine.count_small_tree(
+            step.prefix, lambda: self._clock() > deadline, one_step=has_large, max_keys=self._max_keys
+        )
         if count is None:
             return None
         is_large = count > machine.keys_per_step

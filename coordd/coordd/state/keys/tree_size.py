@@ -1,7 +1,8 @@
 """Decides whether a tree is small enough to be deleted by one log entry.
 
-Other writes wait while that entry is applied, so the bounds keep it about as short as a step of 256
-large values. Only the leader uses them, before it proposes, so they may differ between releases.
+Other writes and linearizable reads wait while that entry is applied, so the bounds keep it about as
+short as a step of 256 large values. Only the leader uses them, before it proposes, so they may differ
+between releases and servers.
 """
 
 from collections.abc import Callable
@@ -21,12 +22,16 @@ _EVENT_BYTES = "64 + 2 * length(CAST(key AS BLOB)) + length(value)"
 _PAGE_KEYS = 64
 
 
-def count_if_small(rows: Rows, prefix: str, is_late: Callable[[], bool], *, one_step: bool = False) -> int | None:
-    """Return the number of keys with a prefix, or None if they exceed the bounds, or with `one_step` a step.
+def count_if_small(
+    rows: Rows, prefix: str, is_late: Callable[[], bool], *, one_step: bool = False, max_keys: int | None = None
+) -> int | None:
+    """Return the number of keys with a prefix, or None if they exceed the bounds, `max_keys`, or with `one_step` a step.
 
     With a cold cache, each key's size may cost a disk read. So the scan also returns None once `is_late`.
     """
     limit = rows.chunk if one_step else rows.limits.rows_for_one_command
+    if max_keys is not None:
+        limit = min(limit, max_keys)
     if any(prefix.startswith(versioned) or versioned.startswith(prefix) for versioned in rows.versioned):
         limit = min(limit, _MAX_VERSIONED_KEYS)
     where, bounds = prefix_range("key", prefix)

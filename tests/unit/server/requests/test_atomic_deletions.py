@@ -1,5 +1,7 @@
 """A recursive deletion within the bounds of the manual takes one log entry."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -66,6 +68,15 @@ def test_client_continues_in_steps_if_writes_in_flight_exceed_the_limit(leader: 
     leader.enqueue(write(c.KvPut(f"{TREE}new", b"")), token=USER)
     assert delete(leader) == (False, 301)
     assert delete(leader) == (False, 301), "a retry gets the same reply"
+
+
+@pytest.mark.parametrize(("limit", "outcome"), [(300, (True, 0)), (299, (False, 44)), (256, (False, 44))])
+def test_setting_limits_an_atomic_deletion(make_server: MakeServer, limit: int, outcome: tuple[bool, int]) -> None:
+    server = secured(partial(make_server, atomic_deletion_keys=limit))
+    server.write_all(c.RegisterClient("agent", CLIENT), *fill(TREE, 300), *fill(OTHER, 300), token=ROOT)
+    assert delete(server) == outcome
+    server.write_all(c.Transaction((c.Step(change=c.KvDeleteTree(OTHER)),)), token=USER)
+    assert not result_of(server.node.machine, Keys, KvList(OTHER, keys_only=True)).keys, "a transaction stays atomic"
 
 
 def test_later_step_stays_small(leader: RequestHarness) -> None:
