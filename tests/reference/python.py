@@ -9,6 +9,7 @@ from importlib import import_module
 from itertools import pairwise
 from typing import Any
 
+from coordd.client.settings import DEFAULT_TIMEOUT_S
 from coordd.messages.reasons import RELEASED_TEXTS, UNREADABLE_REQUEST
 from tests.reference import markdown
 from tests.reference.python_types import Name, defined_name, resolve, statements, types_in
@@ -218,6 +219,7 @@ def _signature(node: ast.FunctionDef, name: str) -> str:
     arguments = (
         re.sub(r"(?<=[^ ])=", " = ", ast.unparse(node.args)).removeprefix("self").removeprefix("cls").removeprefix(", ")
     )
+    arguments = re.sub(r"(settings\.)?DEFAULT_TIMEOUT_S", str(DEFAULT_TIMEOUT_S), arguments)
     signature = f"{name}({arguments})" + ("" if result == "None" else f" -> {result}")
     return re.sub(r"\w+", lambda word: _SHOWN_AS.get(word[0], word[0]), signature)
 

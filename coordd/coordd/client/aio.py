@@ -71,7 +71,7 @@ class AsyncClient(AsyncRequests):
         agent: str = "",
         token: str = "",
         token_file: TokenFile | None = None,
-        timeout: float = 10.0,
+        timeout: float = settings.DEFAULT_TIMEOUT_S,
         name: str = "",
         datacenter: str = "",
         on_servers: Callable[[Mapping[str, str]], None] | None = None,
@@ -122,7 +122,11 @@ class AsyncClient(AsyncRequests):
 
     @classmethod
     def from_environment(
-        cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0, cleanup_timeout: float = 2.0
+        cls,
+        environ: Mapping[str, str] | None = None,
+        *,
+        timeout: float = settings.DEFAULT_TIMEOUT_S,
+        cleanup_timeout: float = 2.0,
     ) -> Self:
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
         (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""

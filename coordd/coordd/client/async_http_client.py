@@ -59,7 +59,7 @@ class AsyncHttpClient(AsyncRequests):
         *,
         token: str = "",
         token_file: TokenFile | None = None,
-        timeout: float = 10.0,
+        timeout: float = settings.DEFAULT_TIMEOUT_S,
         tls: Tls | None = None,
         auth: str = "",
         datacenter: str = "",

@@ -183,7 +183,7 @@ class Client(AnyClient):
         agent: str = "",
         token: str = "",
         token_file: TokenFile | None = None,
-        timeout: float = 10.0,
+        timeout: float = settings.DEFAULT_TIMEOUT_S,
         name: str = "",
         datacenter: str = "",
     ) -> None:
@@ -231,7 +231,9 @@ class Client(AnyClient):
         forks.register(self)
 
     @classmethod
-    def from_environment(cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> "Client":
+    def from_environment(
+        cls, environ: Mapping[str, str] | None = None, *, timeout: float = settings.DEFAULT_TIMEOUT_S
+    ) -> "Client":
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
         (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""
         environ = os.environ if environ is None else environ

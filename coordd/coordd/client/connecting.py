@@ -22,7 +22,9 @@ _TLS_SUFFIXES = ("_CA_FILE", "_CA_DIR", "_CERT_FILE", "_KEY_FILE", "_SERVER_NAME
 _log = logging.getLogger("coordd.client")
 
 
-def connect(environ: Mapping[str, str] | str | None = None, *, timeout: float = 10.0) -> AnyClient:
+def connect(
+    environ: Mapping[str, str] | str | None = None, *, timeout: float = settings.DEFAULT_TIMEOUT_S
+) -> AnyClient:
     """Create a client from the environment.
 
     With COORD_SERVERS or COORD_AGENT, it is `Client.from_environment()`. Otherwise it is an
@@ -48,7 +50,10 @@ def connect(environ: Mapping[str, str] | str | None = None, *, timeout: float = 
 
 
 def connect_async(
-    environ: Mapping[str, str] | str | None = None, *, timeout: float = 10.0, cleanup_timeout: float = 2.0
+    environ: Mapping[str, str] | str | None = None,
+    *,
+    timeout: float = settings.DEFAULT_TIMEOUT_S,
+    cleanup_timeout: float = 2.0,
 ) -> "AsyncClient | AsyncHttpClient":
     """Like `connect`, for asyncio: `async with connect_async() as client`."""
     # Programs with threads don't pay for importing asyncio.

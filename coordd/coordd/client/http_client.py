@@ -109,7 +109,7 @@ class HttpClient(AnyClient):
         *,
         token: str = "",
         token_file: TokenFile | None = None,
-        timeout: float = 10.0,
+        timeout: float = settings.DEFAULT_TIMEOUT_S,
         tls: Tls | None = None,
         auth: str = "",
         datacenter: str = "",

@@ -19,6 +19,10 @@ _log = logging.getLogger("coordd.client")
 Addresses: TypeAlias = Iterable[tuple[str, str] | str]
 """Servers, each as `host:port@KEY` or as a pair of address and public key."""
 
+DEFAULT_TIMEOUT_S = float("10")
+"""The timeout of a client whose caller has set none. It is an object of its own, so that `is` can tell
+it from a caller's 10.0."""
+
 _MAX_S = 1e10
 _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", time.CLOCK_MONOTONIC))
 """macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC_RAW is `mach_continuous_time`, which counts sleep and ignores

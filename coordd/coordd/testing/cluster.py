@@ -11,6 +11,7 @@ from types import MappingProxyType
 from typing import Any
 
 from coordd.client import Client, request_types
+from coordd.client.settings import DEFAULT_TIMEOUT_S
 from coordd.errors import CoorddError, NotFoundError, RequestError
 from coordd.messages.command import Deregister
 from coordd.messages.lock import ReleaseLocks
@@ -145,7 +146,7 @@ class Cluster:
         programs that call `from_environment()`."""
         return clean_environment(self.directory, COORD_SERVERS=",".join(self.addresses))
 
-    def client(self, *, token: str = "", timeout: float = 10.0) -> Client:
+    def client(self, *, token: str = "", timeout: float = DEFAULT_TIMEOUT_S) -> Client:
         """Return a new client of the servers. The caller closes it."""
         return Client(self.addresses, token=token, timeout=timeout)
 

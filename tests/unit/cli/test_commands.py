@@ -12,11 +12,13 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from coordd.access.rules import parse_rules
+from coordd.client.protocol.core import ClientCore
 from coordd.messages.acl import AclSetRole
 from coordd.messages.client import (
     AddServerRequest,
@@ -273,6 +275,23 @@ def test_no_leader_and_no_answer(cli: Cli, server: SmallCluster, environment: En
     server.hold_replies = True
     silent = cli.run("--timeout", "0.5", "kv", "get", "a")
     assert silent.returncode == 124, silent.stderr
+
+
+@pytest.mark.parametrize("command", ["delete", "delete --recurse", "delete --recurse --output json", "unfollow"])
+def test_write_is_not_sent_if_the_read_before_it_times_out(cli: Cli, server: SmallCluster, command: str) -> None:
+    server.errors[Read] = Error("timed-out", "no response before the deadline")
+    done = cli.run("--timeout", "0.3", "kv", *command.split(), "a/")
+    assert done.returncode == 124, done.stderr
+    assert not any(isinstance(body, Write) for body in server.seen)
+
+
+@pytest.mark.parametrize(("options", "seconds"), [((), 60), (("--timeout", "10"), 10), (("--timeout", "90"), 90)])
+def test_recursive_deletion_waits_a_minute_unless_a_timeout_is_set(
+    cli: Cli, server: SmallCluster, options: tuple[str, ...], seconds: int
+) -> None:
+    with mock.patch.object(ClientCore, "new_call", autospec=True, side_effect=ClientCore.new_call) as new_call:
+        assert cli.run(*options, "kv", "delete", "--recurse", "a").returncode == 0
+    assert [call.kwargs["timeout"] for call in new_call.mock_calls if isinstance(call.args[1], Write)] == [seconds]
 
 
 def test_missing_agent_fails_at_once_and_names_the_socket(environment: Environment) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from coordd.client import AsyncClient, AsyncHttpClient, Client, HttpClient, Tls, connect, connect_async, request_types
 from coordd.client.connections.http_base import HttpAgent
+from coordd.client.settings import DEFAULT_TIMEOUT_S
 from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import RegisterService
@@ -36,6 +37,21 @@ def test_invalid_cleanup_timeout_is_refused(value: Any) -> None:
     for create in partial(connect_async, URL), partial(connect_async, SOCKET), AsyncClient.from_environment:
         with pytest.raises(InvalidError, match=r"^cleanup_timeout must be"):
             create(cleanup_timeout=value)
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        *(partial(kind, **valid) for kind, valid, _ in SOCKET_CASES + HTTP_CASES),
+        *(partial(function, url) for function in (connect, connect_async) for url in (URL, SOCKET)),
+        *(partial(kind.from_environment, {"COORD_AGENT": SOCKET}) for kind in (Client, AsyncClient)),
+    ],
+)
+def test_default_timeout_is_distinguished_from_an_equal_one(create: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()  # conftest.py replaces the default
+    with closing(create()) as default, closing(create(timeout=10.0)) as given:
+        assert default.timeout == given.timeout
+        assert (default.timeout is DEFAULT_TIMEOUT_S, given.timeout is DEFAULT_TIMEOUT_S) == (True, False)
 
 
 def test_token_and_token_file_exclude_each_other() -> None:

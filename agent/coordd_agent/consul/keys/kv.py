@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from coordd.client._async.run import follow_async
-from coordd.client.procedures.deletion import delete_tree
+from coordd.client.procedures.deletion import STEP_TIMEOUT_S, delete_tree
 from coordd.client.protocol.routing import NO_SNAPSHOT
 from coordd.client.request_types import ClientRequest
 from coordd.errors import DeniedError, InvalidError
@@ -36,6 +36,7 @@ MAX_VALUE_BYTES = 512 * 1024
 PLAIN_PATH = re.compile(rb"/v1/kv/((?:[\w-][\w.:@=-]*/)*[\w-][\w.:@=-]*)")
 """Matches the path of a key that needs neither decoding nor normalizing."""
 _PART_S = 10.0
+"""Timeout for each request of a recursive deletion that has none of its own."""
 _MAX_UINT64 = (1 << 64) - 1
 _ABSENT = Answer(status=404, content_type="")
 
@@ -184,7 +185,7 @@ async def _delete_tree(request: Request, prefix: str, until: int) -> Answer:
         assert isinstance(step.body, wire.Write)
         return await request.cluster.write(command_decoder.decode(step.body.command))
 
-    await follow_async(delete_tree(prefix, until), ask)
+    await follow_async(delete_tree(prefix, until, step_timeout=STEP_TIMEOUT_S), ask)
     return Answer(True)
 
 

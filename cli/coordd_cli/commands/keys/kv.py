@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from coordd import limits
-from coordd.client.procedures.deletion import delete_tree
+from coordd.client.procedures.deletion import STEP_TIMEOUT_S, delete_tree
 from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, TimedOutError
 from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
@@ -126,7 +126,7 @@ def delete(
     if recurse and not key and grace_period.applies(yes=yes):
         _announce_deleting_all(call)
     count = _count_for_message(call, key, recurse=recurse)
-    done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
+    done = _delete_tree(call, key, count) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
     nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
     if count == 0:
@@ -143,13 +143,23 @@ def delete(
 
 def _count_for_message(call: Call, key: str, *, recurse: bool) -> int | None:
     """Count the keys to delete, but only up to 1 if the output has no count. Return None if the cluster
-    is too busy for the read, because the deletion may still succeed."""
+    is too busy to finish the count, because the deletion may still succeed. Raises: TimedOutError if the
+    cluster has not responded at all."""
+    pages: list[int] = []
     try:
-        if recurse and (call.render.json or sys.stderr.isatty()):
-            return _count(call, key)
-        return int(leading_slash.is_present(call.link, key, recurse=recurse))
-    except (BusyError, TimedOutError):
+        if not recurse:
+            return int(leading_slash.is_present(call.link, key, recurse=False))
+        for page in call.link.key_pages(key):
+            if page and not (call.render.json or sys.stderr.isatty()):
+                return 1
+            pages.append(len(page))
+    except BusyError:
         return None
+    except TimedOutError:
+        if not pages:
+            raise
+        return None
+    return sum(pages)
 
 
 def _announce_deleting_all(call: Call) -> None:
@@ -173,8 +183,10 @@ def _content(call: Call, value: str) -> bytes:
     return read_bytes(value)
 
 
-def _delete_tree(call: Call, prefix: str) -> Done:
-    return call.link.client.follow(delete_tree(prefix))
+def _delete_tree(call: Call, prefix: str, count: int | None) -> Done:
+    step_timeout = None if "timeout_s" in call.resolved.sources else STEP_TIMEOUT_S
+    has_responded = count is not None and call.settings.consistency != "stale"  # a stale read needs no quorum
+    return call.link.client.follow(delete_tree(prefix, step_timeout=step_timeout, has_responded=has_responded))
 
 
 @app.command("list")

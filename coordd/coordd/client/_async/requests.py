@@ -35,14 +35,14 @@ from coordd.client.arguments import (
 )
 from coordd.client.internals import internals_of
 from coordd.client.procedures.changes import Changes
-from coordd.client.procedures.deletion import delete_tree
+from coordd.client.procedures.deletion import STEP_TIMEOUT_S, delete_tree
 from coordd.client.procedures.pages import Pages, hides_later_changes
 from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import elections
 from coordd.client.recipes.elections import Leader
 from coordd.client.recipes.locks import LockSettings
 from coordd.client.request_types import ClientRequest
-from coordd.client.settings import clock
+from coordd.client.settings import DEFAULT_TIMEOUT_S, clock
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
 from coordd.messages.command import (
@@ -111,7 +111,7 @@ class AsyncRequests(ABC):
     """
 
     renewer: AsyncRenewer
-    timeout: float = 10.0
+    timeout: float = DEFAULT_TIMEOUT_S
     agent = ""
     """Address of the agent that forwards requests, or "" if the client connects to the servers
     directly."""
@@ -230,8 +230,12 @@ class AsyncRequests(ABC):
         """Delete all keys with this prefix. "" deletes every key. Up to 10,000 keys are deleted
         atomically, within the limits in docs/reference/keys.md. Otherwise the deletion takes several
         steps, which other clients can observe, and keeps a key that changes after the first step.
+        Once the cluster has responded, each step may take 60 s, unless you have set the client's `timeout`.
         Raises: ConflictError if the keys span Raft groups, or move between them meanwhile."""
-        await follow_async(delete_tree(as_str("prefix", prefix)), partial(retry_rate_limited, self.ask))
+        step_timeout = STEP_TIMEOUT_S if self.timeout is DEFAULT_TIMEOUT_S else None
+        await follow_async(
+            delete_tree(as_str("prefix", prefix), step_timeout=step_timeout), partial(retry_rate_limited, self.ask)
+        )
 
     async def changes(
         self, prefix: str = "", *, since: Index | Changes | str | None = None, previous: bool = False

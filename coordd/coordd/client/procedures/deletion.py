@@ -12,6 +12,9 @@ Each Raft group has its own log, so `until` means nothing once the keys have mov
 write does not name its cluster, so the deletion reads the shard map before and between its steps.
 A group also works while the root has no leader, so the deletion continues if it can't read the map.
 It then compares the clusters that serve the prefix after its first and last steps.
+
+On slow servers an atomic step can outlast the client's timeout, so steps may get a longer one. A read
+must first show that the cluster with the keys responds, or an outage would be reported late.
 """
 
 from typing import NamedTuple
@@ -19,13 +22,16 @@ from typing import NamedTuple
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
 from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT, cluster_of
-from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError
+from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, InvalidError, RequestError
 from coordd.messages import reasons
 from coordd.messages.command import Done, KvDeleteTree
 from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import Keys, KvGet, KvList
 from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
+
+STEP_TIMEOUT_S = 60.0
+"""The `step_timeout` for callers whose user has set no timeout."""
 
 _MAX_OFFSET_INDEX = 1 << 53
 """An index with a Raft group's offset fits in a JavaScript number. A higher `until` is no index."""
@@ -44,9 +50,14 @@ class _Placement(NamedTuple):
     """The number of the owner, or 0 for the root cluster."""
 
 
-def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
+def delete_tree(
+    prefix: str, until: Index = 0, *, step_timeout: float | None = None, has_responded: bool = False
+) -> Steps[Done]:
     """Delete the keys with a prefix, and return the result of the last step. Keys that change after
     the first step are kept, and so are keys that changed after the index `until`, unless it is 0.
+
+    `step_timeout` replaces the client's timeout once the cluster with the keys has responded to a
+    linearizable read. `has_responded` says that the caller has just made such a read.
 
     A cluster below feature level 7 refuses `until`. If the caller gave none, the remaining steps
     then delete newer keys too.
@@ -56,13 +67,16 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
     if until < _MAX_OFFSET_INDEX:
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
     first = latest = yield from _placement(prefix, _LOOKUP_S)
-    done = yield from _step(prefix, until)
+    has_responded |= first is not None and not first.owner
+    if step_timeout is not None and not has_responded and not (yield from _probe(prefix)):
+        step_timeout = None
+    done = yield from _step(prefix, until, step_timeout)
     first_owner = 0 if done.ok else (yield from _owner_number(prefix, first))
     bound, may_have_moved = min(until or done.index, done.index), False
     while not done.ok and (first is None or latest is None or latest.owner == first.owner):
         previous, previous_step = latest, done.index
         try:
-            done = yield from _step(prefix, bound)
+            done = yield from _step(prefix, bound, step_timeout)
         except RequestError as error:
             if until or not bound or error.reason not in _UNSUPPORTED:
                 raise
@@ -73,7 +87,7 @@ def delete_tree(prefix: str, until: Index = 0) -> Steps[Done]:
             may_have_moved |= _may_have_moved(previous, latest, previous_step)
         elif done.ok:
             may_have_moved |= first_owner != (yield from _owner_number(prefix, latest))
-    if not done.ok or (may_have_moved and (yield from _may_have_keys(prefix))):
+    if not done.ok or (may_have_moved and (yield from _may_have_keys(prefix, step_timeout))):
         raise ConflictError(
             f"keys remain under {prefix[:64]!r}, and may have moved to another Raft group during the deletion:"
             " repeat the deletion"
@@ -96,6 +110,16 @@ def _placement(prefix: str, timeout: float | None) -> Steps[_Placement | None]:
     return _Placement(owner, result.index, next((group.number for group in shards.groups if group.name == owner), 0))
 
 
+def _probe(prefix: str) -> Steps[bool]:
+    """Return whether the cluster with the prefix serves a read, or False if the read is refused. Raise
+    any other error, so that an outage costs the client's timeout only once."""
+    try:
+        yield request_types.read(KvGet(prefix))
+    except (BusyError, InvalidError, ConflictError, DeniedError):  # the step may succeed, or reports its own error
+        return False
+    return True
+
+
 def _owner_number(prefix: str, placement: _Placement | None) -> Steps[int]:
     """Return the number of the Raft group that has the prefix, or 0 for the root cluster and after an
     error. Without a shard map, the index of a read shows which cluster has answered."""
@@ -115,12 +139,12 @@ def _may_have_moved(before: _Placement, after: _Placement, step_index: Index) ->
     return before != after and not (is_in_root and 0 < before.map_index < after.map_index <= step_index)
 
 
-def _may_have_keys(prefix: str) -> Steps[bool]:
-    result = yield request_types.read(KvList(prefix, keys_only=True, after=NO_SNAPSHOT))
+def _may_have_keys(prefix: str, timeout: float | None) -> Steps[bool]:
+    result = yield request_types.read(KvList(prefix, keys_only=True, after=NO_SNAPSHOT), timeout=timeout)
     page = request_types.expect(result.value, Keys)
     return bool(page.keys or page.next or result.filtered)
 
 
-def _step(prefix: str, until: Index) -> Steps[Done]:
-    result = yield request_types.write(KvDeleteTree(prefix, in_parts=True, until=until))
+def _step(prefix: str, until: Index, timeout: float | None) -> Steps[Done]:
+    result = yield request_types.write(KvDeleteTree(prefix, in_parts=True, until=until), timeout=timeout)
     return request_types.expect(result, Done)

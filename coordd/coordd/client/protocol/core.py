@@ -50,7 +50,7 @@ from coordd.client.protocol.servers import ASK_S, ClusterSwitch, ServerList
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.protocol.uploads import BULK_BYTES
 from coordd.client.token_rotation import TokenRotation
-from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError
+from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TimedOutError, TransportError
 from coordd.messages.client import (
     PUSHED,
     AgentBeat,
@@ -85,6 +85,7 @@ MAX_SUBSCRIPTIONS = 16_384
 ATTEMPT_TIMEOUT_S = 1.0
 
 _REGISTER_S = 5.0
+"""Timeout of a registration. It doubles after each timeout, or a slow leader would never register the client."""
 _REGISTER_BACKOFF_S = 600.0
 """How long after a rejected registration writes with `or_once` skip registering. While the servers
 are at their client limit, each attempt delays such a write by up to `_REGISTER_S`."""
@@ -502,7 +503,7 @@ class ClientCore:
         call.rotation = self.rotation
         self.start(call, now, done)
 
-    def _assign_numbers(self, now: float) -> None:
+    def _assign_numbers(self, now: float, register_s: float = _REGISTER_S) -> None:
         """Assign sequence numbers to waiting writes, registering the client first if necessary."""
         if not self._numbering.waiting:
             return
@@ -517,9 +518,10 @@ class ClientCore:
             # The timeout must not exceed the writes' deadlines: an agent reports a failure's cause
             # only on timeout.
             longest = max(call.deadline for call in self._numbering.waiting) - now
-            self._start_internal(body, now, partial(self._registered, self.token), timeout=min(_REGISTER_S, longest))
+            timeout = min(register_s, longest)
+            self._start_internal(body, now, partial(self._registered, self.token, timeout), timeout=timeout)
 
-    def _registered(self, token: str, result: Result, now: float) -> None:
+    def _registered(self, token: str, timeout: float, result: Result, now: float) -> None:
         self._registering = False
         match result:
             case Written(result=Done(index=client)):
@@ -536,6 +538,8 @@ class ClientCore:
                 self._fail_waiting(error_of(failure), now)
             case RequestError(retryable=False):
                 self._fail_waiting(result, now)
+            case TimedOutError():
+                self._assign_numbers(now, max(2 * timeout, _REGISTER_S))
             case _:
                 if isinstance(result, BusyError):
                     self._send_once(result, now)

@@ -1,20 +1,21 @@
 """A large recursive deletion takes several steps, and spares the keys that are written after the first."""
 
+import asyncio
 import math
 from collections.abc import Iterator
 
 import pytest
 
 from coordd.client.protocol.routing import INDEXES
-from coordd.errors import OutcomeUnknownError
-from coordd.messages.client import ReadResult, ReplyBody, Request, Written
+from coordd.errors import CoorddError, OutcomeUnknownError
+from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Request, Write, Written
 from coordd.messages.command import CreateSession, Done, KvDeleteTree, KvPut, Step, Transaction
-from coordd.messages.groups import Groups
+from coordd.messages.groups import GroupInfo, Groups, ListGroups, PrefixOwner
 from coordd.messages.query import Keys, KvList
 from tests.support.deletions import ATOMIC_KEYS, fill, forced_steps
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.proxy import command_of
+from tests.unit.agent.support.proxy import Forward, Handler, command_of
 
 APIS = pytest.mark.parametrize("api", ["Consul", "library"])
 
@@ -114,6 +115,67 @@ async def test_deletion_completes_at_a_feature_level_without_until(virtual_time:
         assert len(keys(cluster)) == 300
         await delete(consul, api)
         assert keys(cluster) == set()
+
+
+def delayed(seconds: float) -> Handler:
+    async def handle(body: Body, forward: Forward) -> ReplyBody:
+        await asyncio.sleep(seconds)
+        return await forward(body)
+
+    return handle
+
+
+async def seconds_until_failure(consul: ConsulApi, api: str) -> int:
+    began = consul.cluster.loop.time()
+    if api == "library":
+        with pytest.raises(CoorddError):
+            await consul.cluster.agent_client.kv_delete_prefix("d/")
+    else:
+        assert (await consul.ask("DELETE", "/v1/kv/d/?recurse")).status == 500
+    return round(consul.cluster.loop.time() - began)
+
+
+@APIS
+@pytest.mark.parametrize("read_s", [0, 8])
+async def test_deletion_succeeds_on_slow_servers(consul: ConsulApi, api: str, read_s: float) -> None:
+    """The client is new, so its registration is slow too."""
+    for transaction in fill("d/", 300):
+        consul.cluster.state.run(transaction)
+    consul.cluster.proxy.intercept(Read, delayed(read_s))
+    consul.cluster.proxy.intercept(Write, delayed(12))
+    await delete(consul, api)
+    assert keys(consul.cluster) == set()
+
+
+@APIS
+async def test_step_waits_a_minute_once_the_cluster_has_answered(consul: ConsulApi, api: str) -> None:
+    consul.cluster.proxy.intercept(Write, delayed(100))
+    assert await seconds_until_failure(consul, api) == 60
+
+
+@pytest.mark.parametrize("seconds", [3, 10.0, 90])
+async def test_timeout_of_the_caller_applies_to_a_step(consul: ConsulApi, seconds: float) -> None:
+    consul.cluster.agent_client.timeout = seconds
+    consul.cluster.proxy.intercept(Write, delayed(100))
+    assert await seconds_until_failure(consul, "library") == seconds
+
+
+@APIS
+async def test_deletion_does_not_wait_longer_in_an_outage(consul: ConsulApi, api: str) -> None:
+    consul.cluster.proxy.pause()
+    assert await seconds_until_failure(consul, api) == 1 + 10, "the shard map, and one timeout"
+
+
+@APIS
+async def test_answer_of_the_root_cluster_does_not_count_for_a_raft_group(consul: ConsulApi, api: str) -> None:
+    async def only_shard_map(body: Body, forward: Forward) -> ReplyBody:
+        if not (isinstance(body, Read) and isinstance(body.query, ListGroups)):
+            await asyncio.sleep(100)
+        return ReadResult(1, Groups((GroupInfo("g", 1, "", (), "", 1),), (PrefixOwner("d/", "g", 2),)))
+
+    consul.cluster.proxy.intercept(Read, only_shard_map)
+    consul.cluster.proxy.intercept(Write, only_shard_map)
+    assert await seconds_until_failure(consul, api) == 10
 
 
 async def test_redirected_deletion_is_logged_once(
