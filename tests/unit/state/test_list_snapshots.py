@@ -16,6 +16,8 @@ from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.archive import ClearRestore
 from coordd.messages.client import Consistency, ReadResult
+from coordd.messages.key_bytes import text_of
+from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs
 from coordd.state import pages, views
 from coordd.state.limits import Limits
@@ -172,6 +174,18 @@ def test_changes_reveal_no_hidden_keys(state: StateHarness) -> None:
     for command in c.KvPut("b/1", b""), c.KvPut("b/2", b""), c.KvDelete("b/1"):
         state.done(command)
     assert state.value(KvList("", after="", since=1), with_rules('{"key_prefix": {"a/": "read"}}')) == KvPairs(())
+
+
+def test_changes_and_versions_reveal_no_binary_keys_beside_a_readable_range(state: StateHarness) -> None:
+    """Their escaped bytes sort into the range as strings, but not as bytes."""
+    kept, gone = text_of(b"a/\0\1"), text_of(b"a/\0\2")
+    state.done(EnableVersions("a/"))
+    for command in c.KvPut("first", b""), c.KvPut(kept, b""), c.KvPut(gone, b""), c.KvDelete(gone), c.KvPut("a/n", b""):
+        state.done(command)
+    rules = with_rules('{"key_range": {"a/m\\u0000a0": "read"}}')
+    changes = state.get(KvPairs, KvList("a/", after="", since=1, with_scope=True), rules)
+    assert ([pair.key for pair in changes.pairs], changes.deleted) == (["a/n"], ())
+    assert [each.key for each in state.get(KeyVersions, ListVersions("a/", recurse=True), rules).versions] == ["a/n"]
 
 
 def test_hidden_changes_affect_neither_the_reply_nor_its_cost(state: StateHarness) -> None:
