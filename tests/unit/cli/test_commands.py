@@ -277,7 +277,7 @@ def test_no_leader_and_no_answer(cli: Cli, server: SmallCluster, environment: En
     assert silent.returncode == 124, silent.stderr
 
 
-@pytest.mark.parametrize("command", ["delete", "delete --recurse", "delete --recurse --output json", "unfollow"])
+@pytest.mark.parametrize("command", ["delete", "delete --recurse", "delete --recurse --output json"])
 def test_write_is_not_sent_if_the_read_before_it_times_out(cli: Cli, server: SmallCluster, command: str) -> None:
     server.errors[Read] = Error("timed-out", "no response before the deadline")
     done = cli.run("--timeout", "0.3", "kv", *command.split(), "a/")

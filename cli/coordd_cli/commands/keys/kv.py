@@ -4,18 +4,20 @@ import json
 import os
 import posixpath
 import sys
-from typing import Annotated
+from contextlib import suppress
+from typing import Annotated, cast
 
 import msgspec
 import typer
 
 from coordd import limits
 from coordd.client.procedures.deletion import STEP_TIMEOUT_S, delete_tree
-from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, TimedOutError
+from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, NotFoundError, TimedOutError
 from coordd.limits.nesting import check_json
+from coordd.messages.client import Consistency
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvPut
-from coordd.messages.query import Keys, KvList, KvPair, KvPairs, ListLocks, Locks
+from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd_cli import grace_period, leading_slash, progress
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
@@ -125,6 +127,7 @@ def delete(
         raise UsageError("--recurse can't be combined with --cas or --fence")
     if recurse and not key and grace_period.applies(yes=yes):
         _announce_deleting_all(call)
+    _require_response(call, key)
     count = _count_for_message(call, key, recurse=recurse)
     done = _delete_tree(call, key, count) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
@@ -141,25 +144,22 @@ def delete(
         explain(call, literal_star(key))
 
 
+def _require_response(call: Call, key: str) -> None:
+    """Raise the error of an outage before anything is deleted. The count can't show an outage, because
+    it can time out on a large prefix."""
+    with suppress(BusyError, ConflictError, DeniedError, InvalidError):  # the deletion may succeed, or reports these
+        call.link.client.read(KvGet(key), consistency=cast(Consistency, call.settings.consistency))
+
+
 def _count_for_message(call: Call, key: str, *, recurse: bool) -> int | None:
     """Count the keys to delete, but only up to 1 if the output has no count. Return None if the cluster
-    is too busy to finish the count, because the deletion may still succeed. Raises: TimedOutError if the
-    cluster has not responded at all."""
-    pages: list[int] = []
+    is too busy for the read, because the deletion may still succeed."""
     try:
-        if not recurse:
-            return int(leading_slash.is_present(call.link, key, recurse=False))
-        for page in call.link.key_pages(key):
-            if page and not (call.render.json or sys.stderr.isatty()):
-                return 1
-            pages.append(len(page))
-    except BusyError:
+        if recurse and (call.render.json or sys.stderr.isatty()):
+            return _count(call, key)
+        return int(leading_slash.is_present(call.link, key, recurse=recurse))
+    except (BusyError, TimedOutError):
         return None
-    except TimedOutError:
-        if not pages:
-            raise
-        return None
-    return sum(pages)
 
 
 def _announce_deleting_all(call: Call) -> None:

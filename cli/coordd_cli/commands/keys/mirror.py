@@ -1,11 +1,12 @@
 """The `coordctl kv` commands for mirrors: prefixes that are replicated from another datacenter."""
 
 import time
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 
-from coordd.errors import ConflictError, CoorddError, NoLeaderError, TimedOutError
+from coordd.errors import ConflictError, CoorddError
 from coordd.messages.command import Command, Done
 from coordd.messages.mirror import (
     ConflictingKey,
@@ -80,12 +81,9 @@ def promote(
 @command
 def unfollow(call: Call, prefix: Copied) -> None:
     """Stop mirroring a prefix. Its keys are kept, and become writable here."""
-    try:
+    mirrors: tuple[MirrorInfo, ...] = ()
+    with suppress(CoorddError):  # only the warning needs it
         mirrors = call.link.read(ListCopies(prefix), Mirrors).copies
-    except (NoLeaderError, TimedOutError):  # the write would wait as long again
-        raise
-    except CoorddError:  # only the warning needs the mirrors
-        mirrors = ()
     while not call.link.write(UnfollowKeys(prefix), Done).ok:
         pass
     for mirror in mirrors:
