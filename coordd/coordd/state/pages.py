@@ -90,7 +90,10 @@ def readable_ranges(
     prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None, *, of: str = "key"
 ) -> Iterator[Span]:
     """Return the ranges within a prefix that the token may read, in order. Its permissions can only
-    change at names that its rules mention, so hidden rows cost no time."""
+    change at names that its rules mention, so hidden rows cost no time.
+
+    The ranges are in the order of strings, but `key_range` rules compare bytes. So a range may contain
+    hidden binary keys, and the caller must still check each key."""
     _, (_, *ends) = prefix_range("key", prefix)
     first, before = part or ("", "")
     low = max(prefix, first, after + _LEAST if after else "")

@@ -446,7 +446,7 @@ def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor
     if query.keys and not following and (not query.name or authorizer.allows("key", query.name, "read")):
         room = None if after is None else pages.MAX_LOCKS - len(locks)
         keys, following = lock_views.locked_keys(rows, query, behind, room, authorizer)
-        shown += tuple(keys)
+        shown += tuple(key for key in keys if authorizer.allows("key", key.name, "read"))
     return q.Locks(lock_views.with_sessions(rows, shown, authorizer) if query.keys else shown, following)
 
 

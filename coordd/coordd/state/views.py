@@ -156,7 +156,6 @@ def changed_pairs(rows: Rows, query: KvList, authorizer: Authorizer = ALLOW_ALL)
                 deleted.append(row.key)
             else:
                 listed.append(row)
-    # The ranges are in the order of strings, so they may contain binary keys that the rules hide.
     readable = pairs(row for row in listed if authorizer.allows("key", row.key, "read"))
     return KvPairs(readable.pairs, deleted=tuple(key for key in deleted if authorizer.allows("key", key, "read")))
 

@@ -18,7 +18,7 @@ from coordd.messages.archive import ClearRestore
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.key_bytes import text_of
 from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
-from coordd.messages.query import KvGet, KvList, KvPair, KvPairs
+from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd.state import pages, views
 from coordd.state.limits import Limits
 from tests.support.seeds import seeds
@@ -176,7 +176,7 @@ def test_changes_reveal_no_hidden_keys(state: StateHarness) -> None:
     assert state.value(KvList("", after="", since=1), with_rules('{"key_prefix": {"a/": "read"}}')) == KvPairs(())
 
 
-def test_changes_and_versions_reveal_no_binary_keys_beside_a_readable_range(state: StateHarness) -> None:
+def test_lists_reveal_no_binary_keys_beside_a_readable_range(state: StateHarness) -> None:
     """Their escaped bytes sort into the range as strings, but not as bytes."""
     kept, gone = text_of(b"a/\0\1"), text_of(b"a/\0\2")
     state.done(EnableVersions("a/"))
@@ -186,6 +186,9 @@ def test_changes_and_versions_reveal_no_binary_keys_beside_a_readable_range(stat
     changes = state.get(KvPairs, KvList("a/", after="", since=1, with_scope=True), rules)
     assert ([pair.key for pair in changes.pairs], changes.deleted) == (["a/n"], ())
     assert [each.key for each in state.get(KeyVersions, ListVersions("a/", recurse=True), rules).versions] == ["a/n"]
+    state.done(c.CreateSession("holder", "", ttl_ms=60_000, node_checks=()))
+    state.done(c.KvPut(kept, b"", acquire="holder"))
+    assert [len(state.get(Locks, ListLocks(keys=True), token).locks) for token in (ALLOW_ALL, rules)] == [1, 0]
 
 
 def test_hidden_changes_affect_neither_the_reply_nor_its_cost(state: StateHarness) -> None:

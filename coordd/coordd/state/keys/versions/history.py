@@ -68,7 +68,6 @@ def listed(rows: Rows, query: ListVersions, authorizer: Authorizer, accessor: st
         positions = sorted([*positions, *_markers(rows, query.index, after)], reverse=True)
     versions = _page(rows, positions[:limit], authorizer, with_previous=query.previous)
     cursor = positions[len(versions) - 1].cursor() if len(versions) < len(positions) else ""
-    # The ranges are in the order of strings, so they may contain binary keys that the rules hide.
     versions = tuple(each for each in versions if not each.key or authorizer.allows("key", each.key, "read"))
     return KeyVersions(versions, cursor, is_enabled, is_incomplete)
 
