@@ -35,7 +35,7 @@ later."""
 
 
 def tick(r: Replica, now: float, *, leader_gone: bool = False) -> None:
-    """Campaign if the election timer has expired and this server is eligible."""
+    """Campaign if the election timer has expired and this server is eligible. Otherwise only forget the leader."""
     if r.leader is not None and now >= r.leader_probe_due:
         _probe_leader(r, now, gone=leader_gone)
     if now < r.election_due:
@@ -44,7 +44,10 @@ def tick(r: Replica, now: float, *, leader_gone: bool = False) -> None:
     r.timeouts_without_leader += 1
     if r.role is Role.CANDIDATE and r.persisted < r.sequence:
         return  # no request is out yet: the vote is not durable, and a newer term would only queue after it
-    if _promotable(r) and now >= r.sit_out_until:
+    if not _promotable(r):
+        if r.leader is not None:
+            r.follow(r.term, None, now)
+    elif now >= r.sit_out_until:
         _ask_for_pre_votes(r, now)
         _schedule_quick_retry(r, now)
 

@@ -336,6 +336,19 @@ def test_rule_31_new_term_clears_the_known_leader() -> None:
     assert cluster["b"].replica.leader is None
 
 
+@pytest.mark.parametrize("name", ["d", "c"], ids=["learner", "resyncing voter"])
+def test_rule_31_server_that_may_not_campaign_forgets_a_silent_leader(name: str) -> None:
+    cluster = RaftCluster(("a", "b", "c"), ("d",))
+    cluster.elect("a")
+    cluster.run(1)
+    assert cluster[name].replica.leader == sid("a")
+    cluster.crash("a")
+    cluster.crash("b")
+    cluster["c"].replica.resync_target = 9, 9
+    cluster.run(5)
+    assert (cluster[name].role, cluster[name].replica.leader) == (Role.FOLLOWER, None)
+
+
 # --- stickiness and check-quorum (rules 23 - 25, 32, 33, 61) ----------------------------------------------------------
 
 
