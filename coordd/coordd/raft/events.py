@@ -153,7 +153,8 @@ class RemoveServers(msgspec.Struct, frozen=True):
 
 
 class PromoteServer(msgspec.Struct, frozen=True):
-    """Make a learner a voter as soon as it has caught up."""
+    """Make a learner a voter as soon as it has caught up. That removes no voter, unless the learner
+    has that voter's name or address."""
 
     server: ServerId
 

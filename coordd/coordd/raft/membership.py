@@ -65,7 +65,22 @@ def _marked_for_promotion(configuration: Configuration, server: ServerId) -> Con
         return Refusal.UNKNOWN_SERVER
     if member.voter:
         return Refusal.ALREADY_MEMBER
-    return _replacing(configuration, msgspec.structs.replace(member, promote=True))
+    replaces = _replaced_by(configuration, member, member)
+    return _replacing(configuration, msgspec.structs.replace(member, promote=True, replaces=replaces))
+
+
+def _replaced_by(configuration: Configuration, learner: Member, successor: Member) -> ServerId | None:
+    """Return the voter that leaves when `successor` becomes a voter, given that it is `learner` or replaces it.
+
+    A permanent learner stores a voter too, but was never to take its place. That voter leaves only
+    if the two could not both be members.
+    """
+    voter = configuration.member(learner.replaces) if learner.replaces else None
+    is_twin = voter is not None and (
+        voter.name == successor.name
+        or not {voter.raft_address, voter.client_address}.isdisjoint((successor.raft_address, successor.client_address))
+    )
+    return learner.replaces if learner.promote or is_twin else None
 
 
 def _with_standby(configuration: Configuration, change: ReplaceVoter) -> Configuration | Refusal:
@@ -96,8 +111,9 @@ def _with_keys(configuration: Configuration, change: ChangeKey) -> Configuration
 
 def _with_learner(configuration: Configuration, member: Member, replaces: ServerId | None) -> Configuration | Refusal:
     old = configuration.member(replaces) if replaces else None
-    # Replacing a learner inherits the voter that it was to replace.
-    replaced_voter = None if old is None or old.is_departing else old.id if old.voter else old.replaces
+    replaced_voter = None
+    if old is not None and not old.is_departing:
+        replaced_voter = old.id if old.voter else _replaced_by(configuration, old, member)
     if replaced_voter == member.id:
         replaced_voter = None  # the voter rejoins in place of its own replacement
     departing = {old.id, replaced_voter} if old else set()

@@ -145,6 +145,15 @@ def test_rule_75_new_incarnation_replaces_the_old_one_under_the_same_name() -> N
     assert [(m.id, m.replaces) for m in third.members] == [("a", None), ("x#1", None), ("x#3", "x#1")]
 
 
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_only_a_marked_learner_passes_on_the_voter_that_it_replaces(is_marked: bool) -> None:
+    added = changed(ABC, events.AddServer(member("d", voter=False, promote=is_marked), sid("c")))
+    replaced = changed(added, events.AddServer(member("e", voter=False, promote=True), sid("d")))
+    for marked, learner in ((replaced, "e"), (changed(added, promote("d")), "d")):
+        voters = names(membership.begin_promotion(marked, [sid(learner)]))[0]
+        assert voters == ("ab" if is_marked else "abc") + learner
+
+
 def add_standby(name: str) -> events.AddServer:
     return events.AddServer(msgspec.structs.replace(member(name, voter=False), standby=True))
 
