@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, TypeAlias
 
 import typer
-from typer.core import TyperGroup
 
 from coordd.errors import ConfigError, CoorddError, DeniedError, NoPathError, NotFoundError, RequestError
 from coordd.processes.platforms import require_linux
@@ -182,8 +181,9 @@ def remember_options(context: typer.Context, given: dict[str, Any]) -> None:
     context.obj = {**(context.obj or {}), **{key: value for key, value in given.items() if value not in (None, [])}}
 
 
-def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., None]:
-    """Turn a function into a command for typer. Its own options hide shared ones of that name."""
+def command(function: Callable[Concatenate[Call, P], None], *, warns: bool = True) -> Callable[..., None]:
+    """Turn a function into a command for typer. Its own options hide shared ones of that name. A function
+    that only runs another command has `warns=False`, so that warnings about the options appear once."""
     shared = SHARED.keys() - inspect.signature(function).parameters.keys()
 
     @functools.wraps(function)
@@ -201,7 +201,7 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
             render = call.render
             if name not in _STREAMING or kwargs.get("once"):
                 render.defer_warnings()
-            if not isinstance(context.command, TyperGroup):  # a noun without a verb runs its listing, which warns
+            if warns:
                 warn_of_overridden_options(context, render)
                 render.note(resolved.token_warning)
                 render.note(resolved.tls_warning)

@@ -145,7 +145,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("retry_interval retry_max rejoin_after_leave", note="nothing to do: agents and servers retry forever"),
     Setting("encrypt encrypt_verify_incoming encrypt_verify_outgoing disable_keyring_file", note=_OWN_KEYS),
     Setting("reconnect_timeout", "server.clients.reap_after_s", convert=_time("s", 60, 31_536_000)),
-    Setting("autopilot", note="PUT /v1/operator/autopilot/configuration takes the same values"),
+    Setting("autopilot", note="`coordctl operator autopilot set-config` takes the same values"),
     Setting("non_voting_server read_replica", note="add the server with `operator raft add-peer --standby`"),
     # where it listens
     Setting("addresses.http ports.http client_addr", "agent.http.address"),

@@ -9,6 +9,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
+from functools import partial
 from inspect import signature
 from typing import Any
 
@@ -115,7 +116,7 @@ def _as_listing_option(ctx: typer_compat.Context, typed: str) -> str:
     return f"Use: {command_line(['coordctl', *_words(ctx), listing.name or '', name])}"
 
 
-@command
+@partial(command, warns=False)
 def without_verb(call: Call) -> None:
     context = typer_compat.get_current_context()
     listing = _listing(context)

@@ -204,6 +204,16 @@ class RemoveServersRequest(Wire, frozen=True, tag="or"):
     """Promote no standby. Older servers never do."""
 
 
+class PromoteServerRequest(Wire, frozen=True, tag="op"):
+    """Make a learner or a standby a voter. Permission: operator:write. The reply is Ok once it is a
+    voter in a committed configuration. Older agents and servers drop this request, so first send
+    `HealthRequest.probes_promotion`."""
+
+    server: str
+    replaces: str = ""
+    """The voter that becomes a standby in the same change. `server` must then be a standby."""
+
+
 class MoveServerRequest(Wire, frozen=True, tag="om"):
     """Change the addresses of a member; "" keeps an address. Permission: operator:write. The reply
     is Ok when the change is committed. If the cluster needs this server for a majority, the request
@@ -251,6 +261,10 @@ class HealthRequest(Wire, frozen=True, tag="oh"):
     """Return the health of all servers as the leader sees it. Reply: ClusterHealth. Permission:
     operator:read."""
 
+    probes_promotion: bool = False
+    """Reply Ok instead. An older leader ignores this field, and an older agent or forwarding server
+    removes it. So Ok shows that the whole path knows `PromoteServerRequest`."""
+
 
 Body: TypeAlias = (
     Write
@@ -277,6 +291,7 @@ Body: TypeAlias = (
     | Login
     | Elsewhere
     | DatacentersRequest
+    | PromoteServerRequest
 )
 
 

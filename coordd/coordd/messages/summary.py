@@ -39,6 +39,7 @@ MEMBER_CHANGES = (
     wire.BootstrapRequest,
     wire.AddServerRequest,
     wire.RemoveServersRequest,
+    wire.PromoteServerRequest,
     wire.MoveServerRequest,
     wire.ChangeKeyRequest,
     wire.TransferRequest,

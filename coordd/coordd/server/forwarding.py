@@ -46,6 +46,7 @@ _FOR_LEADER = frozenset(
         wire.HealthRequest,
         wire.AddServerRequest,
         wire.RemoveServersRequest,
+        wire.PromoteServerRequest,
         wire.MoveServerRequest,
         wire.ChangeKeyRequest,
         wire.TransferRequest,

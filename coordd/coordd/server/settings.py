@@ -401,9 +401,9 @@ class ServerSettings(JoinPortSettings):
         maximum=600_000,
     )
     admit: bool = setting(
-        "admit servers that know the secret: new ones as standbys, and those that lost their disks as replacements; the"
-        " first leader stores this in the cluster; change it later with `Admit` in "
-        "/v1/operator/autopilot/configuration; anyone with the secret can then get a copy of all data",
+        "admit servers that know the secret: new ones as standbys, and those that lost their disks as replacements; any"
+        " leader stores this in the cluster until autopilot's settings are first written; change it later with"
+        " `coordctl operator autopilot set-config --admit`; anyone with the secret can then get a copy of all data",
         default=False,
     )
     upgrade_hold: bool = setting(

@@ -14,7 +14,7 @@ from tests.e2e.manual.pages import snippet
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.support.writers import Writers, violations
 
-_BUSY_MACHINE = re.compile("healthy voters|has not completed a handshake")
+_BUSY_MACHINE = re.compile("healthy voters|has not completed a handshake|is not responding|try again")
 """Refusals that change nothing, and that a stalled server or a new leader causes."""
 
 

@@ -47,10 +47,9 @@ def wait_for_new_incarnation(cluster: ServerCluster, server: ServerProcess, old_
 
 
 def enable_admit(manual: ManualCluster) -> None:
-    assert manual.shell(snippet("reference/members.md", "Admit servers automatically")).strip().endswith("true")
+    assert "updated" in manual.shell(snippet("reference/members.md", "Admit servers automatically"))
 
 
-@pytest.mark.needs("curl")
 def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(manual: ManualCluster) -> None:
     enable_admit(manual)
     with steps.losing_no_write(manual):
@@ -69,7 +68,7 @@ def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
         assert not manual.members()["delta"].voter
 
 
-@pytest.mark.parametrize("admit", [False, pytest.param(True, marks=pytest.mark.needs("curl"))])
+@pytest.mark.parametrize("admit", [False, True])
 def test_new_server_replaces_the_lost_member_at_its_address(manual: ManualCluster, admit: bool) -> None:
     manual.servers.pop().kill()
     delta = manual.new_server("delta", 3)

@@ -207,6 +207,21 @@ def test_server_is_added_once_by_the_command_in_its_log(manual: ManualCluster) -
     assert "is a member already" in again.stdout
 
 
+def test_voter_that_was_replaced_during_its_reboot_is_swapped_back(manual: ManualCluster) -> None:
+    alpha, delta = manual.named("alpha"), steps.add_standby(manual, "delta")
+    manual.shell(snippet("reference/autopilot.md", "Settings"))
+    manual.shell("coordctl operator autopilot set-config --server-stabilization-time 1s")
+    alpha.kill()
+    steps.wait_for_voter(manual, delta)
+    alpha.start()
+    with steps.losing_no_write(manual):
+        for _ in range(2):
+            steps.change_members(manual, snippet("cluster.md", "Standby servers"))
+            assert (manual.is_voter(alpha), manual.is_voter(delta)) == (True, False)
+    manual.make_leader(alpha)
+    manual.assert_works()
+
+
 def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None:
     keys = generate()
     unreachable = AddServerRequest("s9", "127.0.0.1:1", "127.0.0.1:2", keys.public)

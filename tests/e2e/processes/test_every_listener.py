@@ -34,6 +34,7 @@ from tests.unit.agent.consul.random_bodies import ENDLESS, body_for
 ROOT = "a secret of management"
 CHANGES_MEMBERS = (
     wire.AddServerRequest,
+    wire.PromoteServerRequest,
     wire.MoveServerRequest,
     wire.ChangeKeyRequest,
     wire.RemoveServersRequest,

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from coordd.access.rules import parse_rules
 from coordd.client.protocol.core import ClientCore
 from coordd.messages.acl import AclSetRole
+from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.client import (
     AddServerRequest,
     BootstrapRequest,
@@ -35,6 +36,7 @@ from coordd.messages.client import (
     LogTail,
     MoveServerRequest,
     Ok,
+    PromoteServerRequest,
     Read,
     ReadResult,
     RemoveServersRequest,
@@ -48,6 +50,7 @@ from coordd.messages.client import (
 )
 from coordd.messages.command import (
     CheckDefinition,
+    Command,
     Done,
     KvPut,
     RaiseFeatureLevel,
@@ -70,6 +73,7 @@ from coordd.types import ServerId
 from coordd.version import version
 from coordd_cli.call import Call
 from coordd_cli.commands.services.services import set_maintenance
+from coordd_cli.connect import Link
 from coordd_cli.exits import ExitCode
 from coordd_cli.settings import resolve
 from tests.support.waiting import TIMEOUT_S
@@ -536,6 +540,7 @@ def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:
     server.replies[TransferRequest] = Ok(0, "s2#0 leads now")
     assert run("transfer-leader") == "s2 leads\n"
     assert json.loads(run("transfer-leader", "--output", "json")) == {"leader": "s2"}
+    assert "the name is empty" in cli.run("operator", "raft", "transfer-leader", "").stderr
     run("add-peer", "s4", "--raft", "1.1.1.1:1", "--client", "1.1.1.1:2", "--public-key", "k" * 40)
     assert server.seen[-1] == AddServerRequest("s4", "1.1.1.1:1", "1.1.1.1:2", "k" * 40)
     assert run(
@@ -575,6 +580,64 @@ def test_autopilot_commands(cli: Cli, server: SmallCluster) -> None:
     server.replies[HealthRequest] = ClusterHealth(True, 0, (health,), ("s2 is removed",))
     assert run().splitlines()[-1] == "s2 is removed"
     assert json.loads(run("--output", "json"))["advice"] == ["s2 is removed"]
+    repeated = cli.run("operator", "autopilot", "--timeout", "5", "--timeout", "6").stderr
+    assert repeated == cli.run("operator", "history", "--timeout", "5", "--timeout", "6").stderr != ""
+
+
+def autopilot_config(cli: Cli) -> dict[str, object]:
+    return dict(json.loads(cli.stdout("operator", "autopilot", "get-config", "-o", "json")))
+
+
+def test_set_config_changes_only_what_it_names(cli: Cli) -> None:
+    expected = autopilot_config(cli)
+    assert list(expected.values()) == [True, 200, 250, 0, 10_000, False, False]
+    for options, changes in (
+        ("-cleanup-dead-servers=false", {"cleanup_dead_servers": False}),
+        ("--admit --min-quorum 3", {"admit": True, "min_quorum": 3}),
+        (
+            "-last-contact-threshold=1s -max-trailing-logs=0",
+            {"last_contact_threshold_ms": 1000, "max_trailing_logs": 0},
+        ),
+        ("--server-stabilization-time 1m", {"server_stabilization_time_ms": 60_000}),
+        ("--admit false -disable-upgrade-migration", {"admit": False, "disable_upgrade_migration": True}),
+        ("--cleanup-dead-servers=True --min-quorum=0", {"cleanup_dead_servers": True, "min_quorum": 0}),
+    ):
+        cli.stdout("operator", "autopilot", "set-config", *options.split())
+        assert autopilot_config(cli) == (expected := expected | changes)
+    for options in ("", "--admit=", "--admit=no", "--min-quorum=-1"):
+        cli.stdout("operator", "autopilot", "set-config", *options.split(), status=2)
+    cli.stdout("operator", "autopilot", "set-config", "--admit", f"--min-quorum={2**63 - 1}", status=1)
+    assert autopilot_config(cli) == expected
+
+
+@pytest.mark.parametrize(("rivals", "status", "min_quorum"), [(1, 0, 3), (100, 1, 0)])
+def test_set_config_keeps_a_concurrent_change(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, rivals: int, status: int, min_quorum: int
+) -> None:
+    write, remaining = Link.write, iter(range(rivals))
+
+    def write_after_a_rival(link: Link, command: Command, kind: type[Done]) -> Done:
+        if next(remaining, None) is not None:
+            write(link, SetAutopilot(Autopilot(max_trailing_logs=7)), Done)
+        return write(link, command, kind)
+
+    monkeypatch.setattr(Link, "write", write_after_a_rival)
+    cli.stdout("operator", "autopilot", "set-config", "--min-quorum", "3", status=status)
+    assert (autopilot_config(cli)["max_trailing_logs"], autopilot_config(cli)["min_quorum"]) == (7, min_quorum)
+
+
+def test_promote_is_sent_only_if_the_whole_path_knows_it(cli: Cli, server: SmallCluster) -> None:
+    promote = "operator", "raft", "promote", "s4"
+    server.replies[PromoteServerRequest] = Ok(warnings=("the cluster has 4 voters",))
+    result = cli.run(*promote)
+    assert (result.stdout, "warning: the cluster has 4 voters" in result.stderr) == ("s4 is a voter\n", True)
+    assert cli.stdout(*promote, "--replaces", "s1") == "s4 is a voter, and s1 stands by\n"
+    cli.stdout(*promote, "--replaces", "", status=2)
+    server.replies[HealthRequest] = ClusterHealth(True, 0, ())  # as from 0.8.0
+    result = cli.run(*promote)
+    assert (result.returncode, "needs version 0.9" in result.stderr) == (1, True)
+    sent = [item for item in server.seen if isinstance(item, PromoteServerRequest)]
+    assert sent == [PromoteServerRequest("s4"), PromoteServerRequest("s4", "s1")]
 
 
 def test_acl_commands(cli: Cli, tmp_path: Path) -> None:

@@ -30,11 +30,12 @@ from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.members import upgrade
+from coordd_cli.commands.members import autopilot_config, upgrade
 from coordd_cli.commands.members.can_stop import can_stop
+from coordd_cli.commands.members.promote import promote
 from coordd_cli.explanations import explain, quorum_notes
 from coordd_cli.parsing import completion
-from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.command_groups import Noun, noun
 from coordd_cli.parsing.values import duration_in
 from coordd_cli.raft_log import read_log
 from coordd_cli.render import as_object
@@ -45,17 +46,22 @@ if TYPE_CHECKING:
 _CONFIG = Path("/etc/coordd/server.toml")
 
 app = noun()
-raft = noun("List, add and remove servers, transfer leadership, and inspect the Raft log.")
+raft = noun("List, add, promote and remove servers, transfer leadership, and inspect the Raft log.")
 app.add_typer(raft, name="raft")
 app.add_typer(upgrade.app, name="upgrade")
+autopilot_app = typer.Typer(cls=Noun, invoke_without_command=True)
+app.add_typer(autopilot_app, name="autopilot")
+autopilot_app.command("get-config")(autopilot_config.get_config)
+autopilot_app.command("set-config", cls=autopilot_config.SetConfigCommand)(autopilot_config.set_config)
 raft.command("can-stop")(can_stop)
+raft.command("promote")(promote)
 
 
 Name = Annotated[str, typer.Argument(help="The server's name.", autocompletion=completion.servers)]
 Force = Annotated[bool, typer.Option("--force", help="Proceed even if the remaining servers might not form a quorum.")]
 
 
-@app.command("autopilot")
+@autopilot_app.callback()
 @command
 def autopilot(call: Call) -> None:
     """Show the health of the servers and Raft groups, what autopilot is about to do, and why it has moved leaders."""
@@ -293,12 +299,14 @@ def change_key(
 def transfer_leader(
     call: Call,
     name: Annotated[
-        str,
+        str | None,
         typer.Argument(help="The new leader; by default the best candidate.", autocompletion=completion.servers),
-    ] = "",
+    ] = None,
 ) -> None:
     """Transfer leadership to another server."""
-    reply = call.link.request(TransferRequest(name), Ok)
+    if name == "":
+        call.render.note("warning: the name is empty, as from an unset variable, so the best candidate is chosen")
+    reply = call.link.request(TransferRequest(name or ""), Ok)
     # The text begins with the new leader's id.
     leader = name or server_name(ServerId(reply.text.partition(" ")[0])) or "another server"
     call.render.done(f"{leader} leads", leader=leader)

@@ -88,14 +88,14 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
         replaces = _unique_name(earlier[0], cluster)
     request = _addition(here.member, earlier)
     command = add_peer(here.member, replaces=replaces, standby=bool(earlier) and request.standby)
+    if cluster.root_members is None and was_removed:
+        return Decision(
+            f"server {name} was removed from this cluster: stop it. If that was a mistake, type `{command}` instead"
+        )
     if not cluster.admit:
         reason = "is not admitted automatically: autopilot's setting Admit is off"
     elif cluster.root_members is not None and name not in cluster.root_members:
         return Decision(f"server {name} is not a member of the root cluster")
-    elif cluster.root_members is None and was_removed:
-        return Decision(
-            f"server {name} was removed from this cluster: stop it. If that was a mistake, type `{command}` instead"
-        )
     elif any(occupant.raft_address != here.member.raft_address for occupant in cluster.occupants):
         reason = f"is not admitted automatically: it shares an address with {replaces}, which may only have moved"
     elif obstacle := _obstacle(earlier[0].name if earlier else name, earlier, cluster):

@@ -8,12 +8,13 @@ The rules are tried in order, and the first applicable change is made:
      so the number of voters stays the same. The old voter becomes a standby when it returns.
   2. If there are fewer voters than `min_quorum`, a standby is promoted.
   3. Without a standby, a dead voter is removed, since it counts toward every quorum and reduces fault
-     tolerance. This happens one minute after another voter has joined as its replacement, or after
+     tolerance. This happens after a minute of silence if another voter has joined meanwhile, or after
      three days. At least three other voters must remain, all healthy for some time: a cluster of
      two tolerates no failure.
   4. A dead standby is removed after three days.
-  5. While all voters are healthy, a standby replaces one if that spreads the voters over more zones,
-     or if the standby supports a higher feature level and no zone is lost.
+  5. While all voters are healthy, a standby replaces one if that improves their spread over the
+     zones (`zones.py`), or keeps it and the standby supports a higher feature level. Such a swap
+     never adds a zone whose loss costs the quorum.
 
 Rules 1, 2, 4 and 5 apply only to clusters with standbys. Each change passes the same checks as an
 operator's (`raft/membership.py`): one at a time, and only with a healthy quorum. A Raft group
@@ -22,12 +23,14 @@ with the same address.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.diagnosis import span
 from coordd.processes.advice import shell_command
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
+from coordd.server.leader.zones import Spread, critical_zones, spread
 from coordd.types import ServerId, server_name
 
 REPLACED_S, DEAD_S = 60.0, 3 * 86_400.0
@@ -134,12 +137,12 @@ def _replace_dead(
 
 
 def choose_successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) -> Server:
-    """Choose the standby that replaces a voter. Prefer a zone without another voter,
-    especially the dead voter's own zone. Break ties by longest time healthy."""
-    taken = {voter.zone for voter in voters if voter.id != dead.id and voter.zone}
+    """Choose the standby that replaces a voter. Prefer the best spread over the zones, then
+    the dead voter's own zone. Break ties by longest time healthy."""
+    others = [voter for voter in voters if voter.id != dead.id]
 
-    def merits(server: Server) -> tuple[bool, bool, float]:
-        return server.zone not in taken, bool(server.zone) and server.zone == dead.zone, server.stable
+    def merits(server: Server) -> tuple[Spread, bool, float]:
+        return spread([*others, server]), bool(server.zone) and server.zone == dead.zone, server.stable
 
     return max(sorted(ready), key=merits)
 
@@ -175,7 +178,7 @@ def _report_pending_removal(
             after = f"after {span(due)}"
             if not server.followed:  # a new leader does not know which voter has joined as a replacement
                 command = shell_command("coordctl operator raft remove-peer {}", server.name)
-                after += ", or a minute after another voter has joined under this leader"
+                after += ", or after a minute of silence if another voter joins under this leader"
                 after += f"; if another voter has already replaced it, run `{command}`"
             yield Advice(f"{server.name} has been silent for {span(server.silent)}: it is removed {after}")
 
@@ -217,7 +220,8 @@ def _report_idle_standbys(
         )
     elif len(voters) < MIN_VOTERS:
         yield Advice(
-            f"{problem}: to promote them, set MinQuorum to {MIN_VOTERS} in /v1/operator/autopilot/configuration"
+            f"{problem}: to promote them, set MinQuorum to {MIN_VOTERS} with"
+            f" `coordctl operator autopilot set-config --min-quorum {MIN_VOTERS}`"
         )
     else:
         command = shell_command("coordctl operator raft remove-peer {}", unhealthy[0])
@@ -225,26 +229,40 @@ def _report_idle_standbys(
 
 
 def _improve_voters(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
-    """Advise replacing healthy voters with better standbys. This terminates, because each change
-    adds a zone, or keeps the zones and raises a feature level."""
+    """Advise replacing a healthy voter with a better standby."""
+    for text, swap in islice(swaps_until_rest(voters, ready, settings), 1):
+        yield Advice(text, swap)
+
+
+def swaps_until_rest(
+    voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot
+) -> Iterator[tuple[str, ReplaceVoter]]:
+    """Yield each swap of rule 5 with its reason, as long as all these servers stay healthy. This
+    terminates, because each swap improves the spread, or keeps it and raises a feature level."""
     if any(server.zone is None or server.level is None for server in [*voters, *ready]):
         return
-    before = _zones(voters)
-    best: tuple[tuple[int, int, bool], Server, Server] | None = None
+    while best := _best_swap(voters, ready, settings):
+        old, new = best
+        after = [*(server for server in voters if server.id != old.id), new]
+        if spread(after).zones > spread(voters).zones:
+            why = f"zone {new.zone} has no voter yet"
+        elif spread(after) > spread(voters):
+            why = f"zone {old.zone} has more voters than zone {new.zone}"
+        else:
+            why = f"{new.name} supports feature level {new.level}"
+        yield f"{new.name} takes the place of {old.name}: {why}", ReplaceVoter(old.id, new.id)
+        voters = sorted(after)
+        ready = sorted([*(server for server in ready if server.id != new.id), old._replace(leads=False)])
+
+
+def _best_swap(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> tuple[Server, Server] | None:
+    before, critical = spread(voters), critical_zones(voters)
+    best: tuple[tuple[Spread, int, bool], Server, Server] | None = None
     for old in voters:
         for new in ready:
-            zones = _zones([server for server in voters if server.id != old.id] + [new]) - before
+            after = [*(server for server in voters if server.id != old.id), new]
             levels = 0 if settings.disable_upgrade_migration else (new.level or 0) - (old.level or 0)
-            gain = zones, levels, not old.leads  # the leader is replaced last, since it must hand over first
-            if gain[:2] > (0, 0) and (best is None or gain > best[0]):
+            gain = spread(after), levels, not old.leads  # the leader is replaced last, since it must hand over first
+            if gain[:2] > (before, 0) and critical_zones(after) <= critical and (best is None or gain > best[0]):
                 best = gain, old, new
-    if best is None:
-        return
-    (zones, _, _), old, new = best
-    why = f"zone {new.zone} has no voter yet" if zones else f"{new.name} supports feature level {new.level}"
-    yield Advice(f"{new.name} takes the place of {old.name}: {why}", ReplaceVoter(old.id, new.id))
-
-
-def _zones(voters: Sequence[Server]) -> int:
-    """Return the number of zones. A server without a zone counts as a zone of its own."""
-    return len({server.zone or server.id for server in voters})
+    return None if best is None else best[1:]

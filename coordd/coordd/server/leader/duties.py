@@ -33,6 +33,7 @@ from coordd.messages.peer import AgentHeartbeats
 from coordd.messages.validation import NAME_LENGTH
 from coordd.raft.output import LogEvent
 from coordd.server.consensus.node import Node
+from coordd.server.groups.settings import GroupSettings
 from coordd.server.leader.detection import DetectorClock, HeartbeatTimeout, heartbeat_interval
 from coordd.server.leader.expiry import (
     ClientTimers,
@@ -52,7 +53,7 @@ from coordd.server.settings import ClientSettings, ServerSettings
 from coordd.state.machine import StateView
 from coordd.state.services.health import CriticalService
 from coordd.state.topics import Topic, fold
-from coordd.types import Index, Term, server_name
+from coordd.types import BOOTSTRAP_TERM, Index, Term, server_name
 
 T = TypeVar("T")
 
@@ -74,6 +75,10 @@ _RECOUNT_S_PER_AGENT = 1e-4
 """Counting reads an index entry for each agent, so 10,000 agents are counted only once a second."""
 _FOLLOWER_REPORT_S = 1.0
 """How long a follower counts as behind after it has reported that."""
+_ADMISSION_WARNING = (
+    "this server's settings have admit = true, so anyone with the cluster's secret can now get a copy of all data;"
+    " to undo that, run `coordctl operator autopilot set-config --admit=false`"
+)
 
 
 class LeaderDuties:
@@ -90,6 +95,7 @@ class LeaderDuties:
         self._admit = settings.admit
         self._admission_due = False
         """Whether the cluster may still lack the setting `admit`."""
+        self._warns_of_admission = not isinstance(settings, GroupSettings)
         self._term: Term = 0
         """The term in which these timers began, or 0 while this server does not lead."""
         self._time: StateTime | None = None
@@ -236,7 +242,14 @@ class LeaderDuties:
             return None
         self._admission_due = False
         autopilot = self._node.machine.query(GetAutopilot(), ALLOW_ALL).value
-        return command if isinstance(autopilot, AutopilotInfo) and not autopilot.modify_index else None
+        if not isinstance(autopilot, AutopilotInfo) or autopilot.modify_index:
+            return None
+        replica = self._node.raft.replica
+        is_first_leader = replica.leading and replica.log.term(replica.leading.term_start - 1) == BOOTSTRAP_TERM
+        if self._warns_of_admission and not is_first_leader:
+            self._warns_of_admission = False
+            self._node.on_event(LogEvent("admission turned on", {"reason": _ADMISSION_WARNING}))
+        return command
 
     def _announcement(self, now: float, wall: float) -> NoteLeader | None:
         """Return the command that records the leader and its clock, if one is due."""

@@ -1,10 +1,11 @@
-"""Handle an operator's requests to add, remove and move servers, and to change their keys.
+"""Handle an operator's requests to add, promote, remove and move servers, and to change their keys.
 
 The reply is sent after the last of several steps. For `add-peer`, for example:
 
   1. `add` validates the request and allows the new server to connect.
   2. After that server's handshake, `_continue_adding` proposes the new configuration.
-  3. Once the configuration is committed, `PendingReplies` sends the reply.
+  3. Once the configuration is committed, `PendingReplies` sends the reply. It warns if the leader
+     could not connect to the new server.
 
 Every wait ends at the request's deadline. A membership change also fails when this server steps
 down. The reply is then *outcome unknown*, unless nothing was proposed yet.
@@ -18,11 +19,13 @@ import msgspec
 from coordd.errors import BusyError, ConflictError, NotFoundError
 from coordd.messages import client as wire
 from coordd.messages import levels as features
+from coordd.processes.advice import shell_command
 from coordd.raft.events import AddServer, MoveServer, RemoveServers
 from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.leader import promotion
 from coordd.server.leader.autopilot import Server
 from coordd.server.leader.autopilot_runner import AutopilotRunner
 from coordd.server.leader.removal import Removal, plan_removal
@@ -37,6 +40,8 @@ from coordd.types import Configuration, Member, ServerId, server_name
 
 _ADMISSION_S = 10.0
 """Handshake timeout for a server that the leader admits automatically."""
+_CONNECT_S, _REPLY_S = 2.0, 0.5
+"""How long `add-peer` waits for a connection to the new server, and how long before its deadline it stops waiting."""
 
 
 @dataclass(slots=True)
@@ -65,6 +70,14 @@ def _role_warnings(new: Member, replaced: Member | None) -> tuple[str, ...]:
         role = "standby" if replaced.standby else "learner"
         return (f"{replaced.name} was a {role}, but {new.name} becomes an additional voter: --{role} was not given",)
     return ()
+
+
+def _unreachable_warning(new: Member) -> str:
+    command = shell_command("coordctl operator raft move-peer {} --raft ADDRESS", new.name)
+    return (
+        f"the leader can't connect to {new.name} at {new.raft_address}, so {new.name} receives no data: allow the other"
+        f" servers in its firewall, or correct the address with `{command}`"
+    )
 
 
 class MembershipRequests:
@@ -111,7 +124,10 @@ class MembershipRequests:
         known = configuration.named(request.name) if configuration else None
         replaced = server_name(ServerId(request.replaces))
         if known is not None and replaced != known.name:
-            raise ConflictError(f"server {request.name} is a member already; name it with --replaces to replace it")
+            raise ConflictError(
+                f"server {request.name} is a member already; name it with --replaces if it has lost its data, or use"
+                " `move-peer` to correct its addresses"
+            )
         if known is not None and not (automatic or request.force):
             self._require_stopped(known)
         others = [m for m in self._node.members if m.name != replaced]
@@ -172,6 +188,35 @@ class MembershipRequests:
         self._levels.require_level(features.STANDBYS, "a standby")
         if replaced is not None and replaced.voter:
             raise ConflictError(f"{replaced.name} votes, and a standby does not: add this one without --standby")
+
+    def promote(self, request: wire.PromoteServerRequest, waiter: Waiter, now: float) -> None:
+        self._require_leader()
+        if self._deps.is_group:
+            raise promotion.refusal("a Raft group's voters follow its root cluster", "promote the server there")
+        new = find_member(self._node.configuration, request.server)
+        old = find_member(self._node.configuration, request.replaces) if request.replaces else None
+        if change := promotion.plan_promotion(self._node.members, new, old, self._resolver):
+            if self._health.is_down(new.id):
+                raise promotion.refusal(f"server {new.name} is not responding", "start it, or name another server")
+            if not (servers := self._health.servers(now)):
+                raise BusyError("the leader can't assess the servers' health yet: try again")
+            promotion.require_lasting(servers, change, self._health.info.settings)
+            if (answer := self._changes.request(change, now)) is Refusal.NO_STANDBY:
+                raise BusyError(f"standby {new.name} can't take a voter's place yet: try again")
+            self._require_accepted(answer)
+
+        def votes() -> bool:
+            configuration = self._committed()
+            return configuration is not None and not configuration.joint and new.id in configuration.voters
+
+        def reply() -> wire.Ok:
+            voters = sum(member.voter for member in self._node.members)
+            return wire.Ok(0, f"{new.id} is a voter", warnings=promotion.promotion_warnings(voters))
+
+        def progress() -> str:
+            return f"{new.name} becomes a voter as soon as it has caught up, and this command can be repeated"
+
+        self._pending.add(PendingReply(waiter, votes, reply, self._lost(), progress))
 
     def remove(self, request: wire.RemoveServersRequest, waiter: Waiter, now: float) -> None:
         self._require_leader()
@@ -317,8 +362,10 @@ class MembershipRequests:
             return f"don't restart {server_name(server)} yet, because {name} {why} repeat this command"
 
         def answer() -> wire.Ok:
-            warnings = self._restart_warnings(server) if change.next_key else ()
-            return wire.Ok(0, f"{server} may start with the key {request.public_key}", warnings=warnings)
+            text = f"{server} may start with the key {request.public_key}"
+            if not change.next_key:
+                return wire.Ok(0, text, warnings=("that is the server's present key, so no rotation is pending",))
+            return wire.Ok(0, text, warnings=self._restart_warnings(server))
 
         lost = self._lost()
         self._pending.add(
@@ -396,17 +443,27 @@ class MembershipRequests:
         if answer in (Refusal.CHANGE_PENDING, Refusal.NOT_READY, Refusal.TRANSFERRING, Refusal.UNHEARD):
             return False
         self._require_accepted(answer)
-        text = f"{server} is a learner" + (" and becomes a voter when caught up" if member.promote else "")
-        if member.standby:
-            text = f"{server} stands by"
+        self._reply_once_added(adding.waiter, member, old, now)
+        return True
+
+    def _reply_once_added(self, waiter: Waiter, new: Member, old: Member | None, now: float) -> None:
+        """A hello shows only that the new server reaches the leader, so also wait briefly for the other direction."""
+        lost, clock, warn_at = self._lost(), self._deps.clock, now + _CONNECT_S
+        text = f"{new.id} is a learner" + (" and becomes a voter when caught up" if new.promote else "")
 
         def added() -> bool:
             configuration = self._committed()
-            return configuration is not None and configuration.member(server) is not None
+            if configuration is None or configuration.member(new.id) is None:
+                return False
+            return self._links.reaches(new.id) or lost() or clock() >= min(warn_at, waiter.deadline - _REPLY_S)
 
-        reply = wire.Ok(0, text, warnings=_role_warnings(member, old))
-        self._pending.add(PendingReply(adding.waiter, added, lambda: reply, self._lost()))
-        return True
+        def reply() -> wire.Ok:
+            warnings = _role_warnings(new, old)
+            if clock() >= warn_at and not self._links.reaches(new.id):
+                warnings += (_unreachable_warning(new),)
+            return wire.Ok(0, f"{new.id} stands by" if new.standby else text, warnings=warnings)
+
+        self._pending.add(PendingReply(waiter, added, reply, lost))
 
     def _lost(self) -> Callable[[], bool]:
         """Return a predicate that is true once the current leadership has ended."""

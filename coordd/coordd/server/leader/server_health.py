@@ -30,6 +30,7 @@ from coordd.raft.progress import ProgressState
 from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_S, Advice, Server, advise
 from coordd.server.leader.group_voters import follow_root
+from coordd.server.leader.zones import zone_warnings
 from coordd.server.members.feature_levels import Levels
 from coordd.server.runtime.state_memo import StateMemo
 from coordd.state.machine import StateView
@@ -166,7 +167,8 @@ class HealthWatch:
         )
         voters = [entry for entry in servers if entry.voter]
         tolerated = sum(entry.healthy for entry in voters) - (len(voters) // 2 + 1)
-        advice = (*self._problems(now), *(entry.text for entry in self.advice(now)))
+        zones = zone_warnings(voters, servers) if self.root_view is None else ()
+        advice = (*self._problems(now), *(entry.text for entry in self.advice(now)), *zones)
         return ClusterHealth(
             healthy=all(entry.healthy for entry in servers),
             failure_tolerance=max(0, tolerated),

@@ -9,6 +9,7 @@ from coordd.errors import (
 )
 from coordd.messages import client as wire
 from coordd.messages.archive import FollowLog
+from coordd.processes.advice import shell_command
 from coordd.raft.output import LogEvent, Refusal
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
@@ -62,6 +63,8 @@ class Operator:
                 self.membership.add(body, waiter)
             case wire.RemoveServersRequest():
                 self.membership.remove(body, waiter, now)
+            case wire.PromoteServerRequest():
+                self.membership.promote(body, waiter, now)
             case wire.MoveServerRequest():
                 self.membership.move(body, waiter, now)
             case wire.ChangeKeyRequest():
@@ -78,6 +81,8 @@ class Operator:
                 self._deps.server_metrics.archiver_polls += 1
             case wire.HealthRequest():
                 self.require_leader()
+                if body.probes_promotion:
+                    return wire.Ok()
                 return self._autopilot.cluster_health(now, self._overview.numeric, self._overview.lost_names())
             case _:
                 raise InvalidError("not an operator request")
@@ -139,7 +144,11 @@ class Operator:
             raise ConflictError(f"server {name} is not responding; start it, or name another server")
         if any(member.id == target and not (member.voter or member.promote) for member in self._node.members):
             # The error is retryable, because autopilot may be about to promote a standby.
-            raise BusyError(f"server {name} is a standby or a learner, and only a voter can lead: name another server")
+            command = shell_command("coordctl operator raft promote {} --replaces VOTER", name)
+            raise BusyError(
+                f"server {name} is a standby or a learner, and only a voter can lead: name another server,"
+                f" or make a standby a voter with `{command}`"
+            )
         replica = self._node.raft.replica
         healthy = replica.healthy_voters(replica.leading, now) if replica.leading else ()
         if all(progress.peer != target for progress in healthy):

@@ -197,14 +197,30 @@ def test_replaced_server_logs_it_once(server: RequestHarness) -> None:
     assert events == ["server not admitted"]
 
 
-def test_only_the_first_leader_applies_the_admit_setting(server: RequestHarness) -> None:
+@pytest.mark.parametrize("is_first", [True, False])
+def test_leader_applies_the_admit_setting_until_autopilot_is_configured(server: RequestHarness, is_first: bool) -> None:
+    """A later leader warns, because the cluster has run without admission."""
+    events: list[str] = []
+    server.node.on_event = lambda event: events.append(event.name)
+    if not is_first:
+        server.depose()
+        server.become_leader()
     server.duties._admit = server.duties._admission_due = True
     allow(server, admit=None)
     run_until(server, lambda: admits(server))
+    assert events.count("admission turned on") == (not is_first)
     server.write(SetAutopilot(Autopilot(), admit=False))
     server.duties._admission_due = True
     server.advance(1.0)
     assert not admits(server)
+
+
+@pytest.mark.parametrize("admit", [True, False])
+def test_removed_server_is_advised_to_stop(server: RequestHarness, admit: bool) -> None:
+    allow(server, admit=admit)
+    server.autopilot.admissions.greeted(JoinRequest(member(sid("s4")), configuration(server).cluster_id, 1, 7))
+    server.advance(1.0)
+    assert "was removed from this cluster: stop it" in "".join(server.autopilot.admissions.reasons)
 
 
 def test_refusal_is_logged_once_and_shown_in_health(server: RequestHarness) -> None:

@@ -1,6 +1,12 @@
 """Tests each rule of autopilot as a pure function of the servers' conditions (rule 77)."""
 
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import combinations, pairwise, repeat
+
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from coordd.messages.autopilot import Autopilot
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
@@ -130,26 +136,64 @@ def test_standby_of_a_higher_level_replaces_a_voter() -> None:
     assert change(A, B._replace(level=2), C._replace(level=2), newer) == ReplaceVoter(sid("a"), sid("d"))
 
 
-def test_swaps_converge() -> None:
-    """A replaced voter becomes a standby, and must not be swapped back for the same reason."""
-    zones = ["x", "x", "x", "y", "z", "z"]
-    levels = [1, 2, 1, 2, 1, 2]
-    servers = [
-        server(name, zone=zone, level=level, voter=number < 3, standby=number >= 3)
-        for number, (name, zone, level) in enumerate(zip("abcdef", zones, levels, strict=True))
-    ]
-    for _ in range(6):
-        swap = change(*servers)
-        if swap is None:
-            break
+def swapped_voters(servers: list[Server]) -> Iterator[list[Server]]:
+    """Yield the voters before and after each swap. A replaced voter becomes a healthy standby."""
+    for _ in range(50):
+        yield [peer for peer in servers if peer.voter]
+        if (swap := change(*servers)) is None:
+            return
         assert isinstance(swap, ReplaceVoter)
-        swapped = {swap.voter, swap.standby}
         servers = [
-            peer._replace(voter=not peer.voter, standby=not peer.standby) if peer.id in swapped else peer
+            peer._replace(voter=not peer.voter, standby=peer.voter) if peer.id in (swap.voter, swap.standby) else peer
             for peer in servers
         ]
-    assert change(*servers) is None
-    assert {(peer.zone, peer.level) for peer in servers if peer.voter} == {("x", 2), ("y", 2), ("z", 2)}
+    raise AssertionError("the swaps don't come to rest")
+
+
+def cluster(voters: int, zones: Iterable[str], levels: Iterable[int]) -> list[Server]:
+    return [
+        server(f"s{number}", zone=zone, level=level, voter=number < voters, standby=number >= voters, leads=not number)
+        for number, (zone, level) in enumerate(zip(zones, levels, strict=False))
+    ]
+
+
+def zone_sizes(voters: Iterable[Server]) -> list[int]:
+    return sorted(Counter(peer.zone or peer.id for peer in voters).values(), reverse=True)
+
+
+def zones_needed_for_the_quorum(voters: list[Server]) -> set[str | None]:
+    zones = {peer.zone for peer in voters if peer.zone}
+    return {zone for zone in zones if sum(peer.zone != zone for peer in voters) <= len(voters) // 2}
+
+
+def test_swaps_reach_every_zone_and_the_highest_level() -> None:
+    *_, voters = swapped_voters(cluster(3, "xxxyzz", [1, 2, 1, 2, 1, 2]))
+    assert {(peer.zone, peer.level) for peer in voters} == {("x", 2), ("y", 2), ("z", 2)}
+
+
+@given(
+    st.integers(3, 7), st.lists(st.sampled_from(["a", "a", "b", "b", "c", "d", ""]), min_size=8, max_size=9), st.data()
+)
+@example(5, "aabcab", None).via("one zone has got a third vote by a reboot")
+@example(4, "aaabb", None).via("an even split over two zones would tolerate the loss of neither")
+def test_swaps_come_to_rest_at_the_best_spread_and_never_endanger_the_quorum(
+    voters: int, zones: Sequence[str], data: st.DataObject | None
+) -> None:
+    levels = data.draw(st.lists(st.integers(1, 3), min_size=9)) if data else range(9)
+    servers = cluster(voters, zones, levels)
+    history = list(swapped_voters(servers))
+    for before, after in pairwise(history):
+        assert zones_needed_for_the_quorum(after) <= zones_needed_for_the_quorum(before)
+    possible = [zone_sizes(chosen) for chosen in combinations(servers, voters)]
+    assert len(zone_sizes(history[-1])) == max(map(len, possible))
+    if len(zone_sizes(servers)) >= 3:
+        assert zone_sizes(history[-1]) == min(possible)
+
+
+def test_successor_comes_from_the_zone_with_the_fewest_voters() -> None:
+    servers = cluster(5, "aabbcac", repeat(1))
+    servers[3], servers[5] = servers[3]._replace(silent=12.0, stable=0.0), servers[5]._replace(stable=900.0)
+    assert change(*servers) == ReplaceVoter(sid("s3"), sid("s6"))
 
 
 def test_standbys_beside_voters_without_tolerance_are_reported() -> None:

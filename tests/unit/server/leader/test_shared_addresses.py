@@ -163,6 +163,36 @@ def test_advised_replacement_of_a_standby_is_a_standby(leader: RequestHarness, n
         assert ("--replaces s4" in line, "--standby`" in line) == (True, not is_joining), line
 
 
+@pytest.mark.parametrize(("host", "voters"), [("10.0.0.6", "s1 s2 s3 s6"), ("10.0.0.2", "s1 s3 s6")])
+def test_successor_of_a_permanent_learner_removes_a_voter_only_if_it_has_its_address(
+    leader: RequestHarness, host: str, voters: str
+) -> None:
+    enter(leader, at(sid("s5"), host), leader.peers[0])
+    leader.send(addition(new := at(sid("s6"), host), replaces="s5"))
+    shake_hands(leader, new)
+    leader.advance(1)
+    assert names(leader) == names(leader, voters=True) == voters.split()
+
+
+@pytest.mark.parametrize(
+    ("connects_after", "budget_ms", "warns"),
+    [(0.0, 10_000, False), (1.5, 10_000, False), (9, 10_000, True), (9, 900, False)],
+)
+def test_addition_succeeds_with_a_warning_if_the_leader_cannot_connect_for_two_seconds(
+    leader: RequestHarness, connects_after: float, budget_ms: int, warns: bool
+) -> None:
+    leader.links.unreachable.add((new := at(sid("s4"), "10.0.0.4")).id)
+    request = leader.send(addition(new), budget_ms=budget_ms)
+    shake_hands(leader, new)
+    leader.advance(min(connects_after, 2.5))
+    leader.links.unreachable.clear()
+    leader.advance(0.3)
+    (reply,) = leader.replies.to(request)
+    warnings = " ".join(expect(Ok, reply).warnings)
+    assert ("firewall" in warnings and "`coordctl operator raft move-peer s4 --raft" in warnings) == warns
+    assert "`move-peer`" in text(leader.request(addition(new)))
+
+
 def test_replacement_that_changes_the_role_gets_a_warning(leader: RequestHarness) -> None:
     enter(leader, at(sid("s4"), "10.0.0.4"), standby=True)
     assert add(leader, at(sid("s5"), "10.0.0.5"), replaces="s4", standby=True).warnings == ()

@@ -412,6 +412,7 @@ REQUESTS: dict[type, Lookup] = {
     client.BootstrapRequest: _TOKEN_ONLY,
     client.AddServerRequest: _TOKEN_ONLY,
     client.RemoveServersRequest: _TOKEN_ONLY,
+    client.PromoteServerRequest: _TOKEN_ONLY,
     client.MoveServerRequest: _TOKEN_ONLY,
     client.ChangeKeyRequest: _TOKEN_ONLY,
     client.TransferRequest: _TOKEN_ONLY,

@@ -4,13 +4,10 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import msgspec
-
-from coordd.messages.autopilot import AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.types import Member
-from tests.correctness.sim.agents.operator.coordctl import BlockingClient, Result, run_command
+from tests.correctness.sim.agents.operator.coordctl import Result, run_command
 from tests.correctness.sim.agents.operator.invariants import Invariants
 from tests.correctness.sim.agents.operator.site import CLUSTER_NAME, AgentHost, Host, Settings, Site, ips_in
 
@@ -119,13 +116,9 @@ class Admin:
         """Repeat a command until it succeeds."""
         self.follow_advice_until(lambda: self.attempt(line, on), f"`{line}` succeeds")
 
-    def configure_autopilot(self, **changes: Any) -> None:
-        self.highest_min_quorum = max(self.highest_min_quorum, changes.get("min_quorum", 0))
-        seeds = [seed for host in self.voters for seed in self.site.join_addresses(host)]
-        with BlockingClient(self.site.loop, seeds, token=self.token) as client:
-            info = client.read(GetAutopilot()).value
-            assert isinstance(info, AutopilotInfo)
-            client.write(SetAutopilot(msgspec.structs.replace(info.settings, **changes)))
+    def set_min_quorum(self, voters: int) -> None:
+        self.highest_min_quorum = max(self.highest_min_quorum, voters)
+        self.run(f"coordctl operator autopilot set-config --min-quorum {voters}")
 
     def create_join_token(self) -> None:
         self.join_token_file.unlink(missing_ok=True)

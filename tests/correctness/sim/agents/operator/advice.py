@@ -78,7 +78,7 @@ def remove_lost(admin: Admin, advice: Advice) -> bool:
 
 
 def raise_min_quorum(admin: Admin, advice: Advice) -> None:
-    admin.configure_autopilot(min_quorum=int(advice.match["voters"]))
+    admin.set_min_quorum(int(advice.match["voters"]))
     admin.follow_advice_until(lambda: len(admin.voters) >= 3 or not admin.standbys, "standbys have become voters")
     admin.settle()
 
@@ -170,7 +170,7 @@ def add_from_log(admin: Admin, advice: Advice) -> None:
         return
     admin.follow_advice_until(lambda: admin.has_joined(host), f"{host.name} has joined")
     if host in admin.standbys and len(admin.voters) < admin.old_voters:
-        admin.configure_autopilot(min_quorum=len(admin.voters) + 1)
+        admin.set_min_quorum(len(admin.voters) + 1)
         admin.follow_advice_until(lambda: host in admin.voters, f"{host.name} votes")
 
 
@@ -198,6 +198,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
     r"^dropped message: cluster id or incarnation differs": nothing,
     r"^this server has an empty log: .*no action is needed$": nothing,
+    r"^admission turned on": nothing,  # the files of all servers ask for it
     r"^time of the cluster is wrong": nothing,  # `idle` steps the wall clocks
     # Autopilot.
     r"^[\w ]+ ago: transfer of leadership": nothing,
@@ -217,6 +218,9 @@ REACTIONS: dict[str, Reaction] = {
     r"^coordctl: (no leader was elected|no response( from the leader)?) before the deadline": try_again,
     r"^coordctl: leadership was lost (before the change was known to be committed|to another server)": try_again,
     r"^coordctl: server \w+ has not completed a handshake": try_again,
+    r"^coordctl: server \w+ is not responding, so nothing was changed: start it": try_again,
+    r"^coordctl: not finished in time: \w+ becomes a voter as soon as it has caught up": try_again,
+    r"^coordctl: the connection was lost before the response arrived": try_again,
     r"^coordctl: server \w+ is a standby or a learner, and only a voter can lead": nothing,
     r"^coordctl: server \w+ is a member already; name it with --replaces": nothing,
     r"^coordctl: (no server \S+ in the configuration|server \w+ is already the leader)": nothing,

@@ -12,7 +12,7 @@ from tests.correctness.sim.agents.operator.site import Host
 
 NAMES = ("alpha", "beta", "gamma", "delta", "echo", "foxtrot", "golf", "hotel", "india", "juliett", "kilo", "lima")
 MAX_SERVERS = 6
-_AUTOPILOT = {"stabilization_ms": 5000}
+_AUTOPILOT = "--server-stabilization-time 5s"
 """A short stabilization time saves virtual time."""
 _STABLE_S = 7.0
 
@@ -41,7 +41,7 @@ def install(admin: Admin, *, servers: int, admit: bool, is_released: bool) -> No
         admin.run(f"coordctl acl bootstrap --out {admin.token_file}")
         site.sleep(1.0)  # followers answer stale reads, and apply the entry a little later
         admin.invariants.is_closed = True
-    admin.configure_autopilot(**_AUTOPILOT)
+    admin.run(f"coordctl operator autopilot set-config {_AUTOPILOT}")
     admin.create_join_token()
     for _ in range(2):
         admin.install_agent(site.new_hostname())
@@ -92,7 +92,7 @@ def grow(admin: Admin) -> None:
         _start_new_server(admin)
     admin.settle()
     if len(admin.voters) < 3:
-        admin.configure_autopilot(min_quorum=3)
+        admin.set_min_quorum(3)
         admin.follow_advice_until(lambda: len(admin.voters) >= 3, "standbys have become voters")
         admin.settle()
 
@@ -160,6 +160,33 @@ def _remove_dead(admin: Admin, dead: Host) -> None:
     if any(member.name == dead.name for member in admin.members):
         _remove_peers(admin, [dead.name])
     admin.settle()
+
+
+def promote(admin: Admin) -> None:
+    """Make a standby a voter, often in place of another. Meanwhile any server may crash, or be cut off."""
+    site, rng = admin.site, admin.rng
+    new, old = rng.choice(admin.standbys), rng.choice(admin.voters) if rng.happens(0.6) else None
+    members, expected = {member.id for member in admin.members}, {*admin.voters, new} - {old}
+    line = f"coordctl operator raft promote {new.name}" + (f" --replaces {old.name}" if old else "")
+    victim = rng.choice([new, admin.leader or new, rng.choice(site.hosts)])
+    links = []
+    fault = site.kill if rng.happens(0.6) else lambda host: links.extend(site.isolate(host))
+
+    def recover() -> None:
+        site.network.reconnect(links)
+        if not victim.up:
+            site.start(victim)
+
+    # The outage is too short for autopilot to replace the server, so only the command changes roles.
+    began = site.now + rng.choice((0.0, 0.01, 0.02, 0.05, 0.1, 0.2)) + 0.02 * rng.random()
+    site.loop.call_later(began - site.now, fault, victim)
+    site.loop.call_later(began - site.now + 3.0, recover)
+    admin.run(line)
+    site.run_until(lambda: site.now > began + 3.0, SETTLE_S)
+    admin.settle()
+    admin.run(line)
+    if {member.id for member in admin.members} != members or {*admin.voters} != expected:
+        raise admin.give_up(f"`{line}`", f"left the voters {[host.name for host in admin.voters]}")
 
 
 def move(admin: Admin) -> None:
@@ -415,6 +442,7 @@ PROCEDURES: Procedures = {
     remove: (2, lambda admin: len(admin.site.hosts) > 2),
     renew: (2, lambda admin: len(admin.site.hosts) < MAX_SERVERS - 1),
     replace: (3, _can_lose_one),
+    promote: (8, lambda admin: bool(admin.standbys) and len(admin.voters) >= admin.highest_min_quorum),
     move: (2, lambda admin: len(admin.site.hosts) > 1),
     move_to_dead_address: (3, lambda admin: _can_lose_one(admin) and bool(admin.standbys)),
     restart_one_by_one: (1, _can_lose_one),

@@ -136,6 +136,17 @@ def test_agent_replaces_its_secret_and_follows_restores(admin: Admin, case: str)
     assert (own_token(first).status, own_token(second).status) == (403, 403)
 
 
+def test_standbys_are_promoted_under_faults(violations: dict[str, str]) -> None:
+    with open_site(SeededRandom("test")) as site:
+        admin = Admin(site, Invariants(site, violations), REACTIONS, Counter())
+        procedures.install(admin, servers=3, admit=True, is_released=False)
+        for _ in range(4):
+            if not admin.standbys:
+                procedures.add(admin)
+            procedures.promote(admin)
+    assert violations == {}
+
+
 def test_no_fencing_token_or_revision_repeats_after_a_quorum_recovery(violations: dict[str, str]) -> None:
     with open_site(SeededRandom("test")) as site:
         admin = Admin(site, Invariants(site, violations), REACTIONS, Counter())

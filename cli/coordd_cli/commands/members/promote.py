@@ -1,0 +1,39 @@
+"""`coordctl operator raft promote`: make a learner or a standby a voter."""
+
+from typing import Annotated
+
+import typer
+
+from coordd.errors import ConflictError
+from coordd.messages.client import HealthRequest, Ok, PromoteServerRequest
+from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing import completion
+
+
+@command
+def promote(
+    call: Call,
+    name: Annotated[
+        str, typer.Argument(help="The name or id of the learner or standby.", autocompletion=completion.servers)
+    ],
+    replaces: Annotated[
+        str | None,
+        typer.Option(
+            metavar="VOTER", help="The voter that becomes a standby in its place.", autocompletion=completion.servers
+        ),
+    ] = None,
+) -> None:
+    """Make a learner or a standby a voter, and wait until it is one. With --replaces, a standby and a voter swap
+    their roles."""
+    if "" in (name, replaces):
+        raise UsageError("a server's name is empty: check that the variable with the name is set")
+    if not isinstance(call.link.request(HealthRequest(probes_promotion=True), object), Ok):
+        raise ConflictError(
+            "this command needs version 0.9 or later on the leader, and on any agent or server that forwards it,"
+            " so nothing was changed: finish the upgrade first"
+        )
+    reply = call.link.request(PromoteServerRequest(name, replaces or ""), Ok)
+    done = f"{name} is a voter" + (f", and {replaces} stands by" if replaces else "")
+    call.render.done(done, name=name, replaces=replaces, index=reply.index)
+    for warning in reply.warnings:
+        call.render.note(f"warning: {warning}")
