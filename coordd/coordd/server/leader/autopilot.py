@@ -219,10 +219,8 @@ def _report_idle_standbys(
             f"{problem}: they are promoted once they have been healthy for {span(settings.stabilization_ms / 1000)}"
         )
     elif len(voters) < MIN_VOTERS:
-        yield Advice(
-            f"{problem}: to promote them, set MinQuorum to {MIN_VOTERS} with"
-            f" `coordctl operator autopilot set-config --min-quorum {MIN_VOTERS}`"
-        )
+        command = shell_command("coordctl operator autopilot set-config --min-quorum {}", MIN_VOTERS)
+        yield Advice(f"{problem}: to promote them, set MinQuorum to {MIN_VOTERS} with `{command}`")
     else:
         command = shell_command("coordctl operator raft remove-peer {}", unhealthy[0])
         yield Advice(f"{problem}: if {unhealthy[0]} stays unhealthy, remove it with `{command}`")
