@@ -33,6 +33,7 @@ _BETWEEN = "\0"
 """The cursor separator. No name contains it."""
 
 Row = TypeVar("Row", CheckRow, ServiceRow)
+Item = TypeVar("Item")
 Named: TypeAlias = Literal["key", "lock"]
 
 
@@ -63,6 +64,18 @@ def keys(
         if len(page) == MAX_KEYS:
             return page, page[-1]
     return page, ""
+
+
+def visible_page(
+    fetch: Callable[[str], tuple[list[Item], str]], after: str, key_of: Callable[[Item], str], authorizer: Authorizer
+) -> tuple[list[Item], str]:
+    """Return the page after a key, without the hidden keys of `readable_ranges`. `fetch` returns a page
+    with its last key as the cursor, which must not name a hidden key either."""
+    while True:
+        page, after = fetch(after)
+        page = [item for item in page if authorizer.allows("key", key_of(item), "read")]
+        if page or not after:
+            return page, key_of(page[-1]) if after else ""
 
 
 def version(rows: Rows, prefix: str, authorizer: Authorizer) -> str:

@@ -3,6 +3,7 @@ index return the same result. Rows that the token may not see are omitted."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from hashlib import blake2b
 from itertools import chain
 from typing import Any, NamedTuple, get_args
@@ -396,7 +397,8 @@ def _kv_list(rows: Rows, query: q.KvList, authorizer: Authorizer, accessor: str)
         if query.after is None:
             keys, following = views.keys_with_prefix(rows, query.prefix, authorizer), ""
         else:
-            keys, following = pages.keys(rows, query.prefix, query.after, authorizer, query.part)
+            fetch = partial(pages.keys, rows, query.prefix, authorizer=authorizer, part=query.part)
+            keys, following = pages.visible_page(fetch, query.after, str, authorizer)
         return views.folded_keys(filter(may_see, keys), query, following)
     listed = _kv_pairs(rows, query, authorizer)
     return replace(listed, scope=views.scope_digest(query.prefix, authorizer)) if query.with_scope else listed
@@ -409,7 +411,8 @@ def _kv_pairs(rows: Rows, query: q.KvList, authorizer: Authorizer) -> q.KvPairs:
     elif has_changes and (query.with_scope or not is_restricted(query, authorizer)):
         return views.changed_pairs(rows, query, authorizer)
     else:
-        matches, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
+        fetch = partial(pages.pairs, rows, query.prefix, authorizer=authorizer, part=query.part)
+        matches, following = pages.visible_page(fetch, query.after, lambda row: row.key, authorizer)
     if query.lasting:
         matches = [row for row in matches if kv.is_persistent(rows, row.key, row.session)]
     return views.pairs((row for row in matches if authorizer.allows("key", row.key, "read")), following)
@@ -446,7 +449,7 @@ def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor
     if query.keys and not following and (not query.name or authorizer.allows("key", query.name, "read")):
         room = None if after is None else pages.MAX_LOCKS - len(locks)
         keys, following = lock_views.locked_keys(rows, query, behind, room, authorizer)
-        shown += tuple(key for key in keys if authorizer.allows("key", key.name, "read"))
+        shown += tuple(keys)
     return q.Locks(lock_views.with_sessions(rows, shown, authorizer) if query.keys else shown, following)
 
 

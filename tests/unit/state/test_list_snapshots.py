@@ -191,6 +191,31 @@ def test_lists_reveal_no_binary_keys_beside_a_readable_range(state: StateHarness
     assert [len(state.get(Locks, ListLocks(keys=True), token).locks) for token in (ALLOW_ALL, rules)] == [1, 0]
 
 
+@pytest.mark.parametrize("readable", [[], ["a/n"], ["a/n", "a/o", "a/p", "b/n"]])
+def test_cursors_name_no_hidden_binary_key(
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, readable: list[str]
+) -> None:
+    for name in "MAX_ROWS", "MAX_KEYS", "MAX_LOCKS":
+        monkeypatch.setattr(pages, name, 2)
+    state.done(EnableVersions(""))
+    state.done(c.CreateSession("holder", "", ttl_ms=60_000, node_checks=()))
+    keys = [*readable, *(text_of(b"a/\0secret%d" % number) for number in range(5))]
+    index = state.run(c.Transaction(tuple(c.Step(change=c.KvPut(key, b"", acquire="holder")) for key in keys))).index
+    rules = with_rules('{"key_range": {"a/m\\u0000a0": "read"}, "key_prefix": {"b/": "read"}}')
+    for query, field in (
+        (KvList("", after=""), "pairs"),
+        (KvList("", after="", keys_only=True), "keys"),
+        (ListLocks(keys=True, after=""), "locks"),
+        (ListVersions("", recurse=True, limit=1), "versions"),
+        (ListVersions("", recurse=True, limit=1, index=index), "versions"),
+    ):
+        replies = [state.value(query, rules)]
+        while replies[-1].next:
+            replies.append(state.value(replace(query, after=replies[-1].next), rules))
+        assert "secret" not in repr(replies)
+        assert sum(len(getattr(reply, field)) for reply in replies) == len(readable), query
+
+
 def test_hidden_changes_affect_neither_the_reply_nor_its_cost(state: StateHarness) -> None:
     query = KvList("a/", after="", since=1, with_scope=True)
     for command in c.KvPut("a/0/0", b""), c.KvPut("a/0/1", b""), c.KvPut("a/2/0", b""), c.KvDelete("a/0/0"):

@@ -59,6 +59,7 @@ CROSSED = {
 """Functions that compare the size of a table with a threshold which is lowered above."""
 EXEMPT = {
     "access/acl.py:policies_with_id": "it compares two tables, and the population is on the slow side",
+    "file/queue_table.py:remove_first": "below the threshold it only flushes first, and the rows are the same",
     "keys/deleted_ranges.py:add": "a merge reads the whole table, which it keeps below the limit",
     **dict.fromkeys(
         (

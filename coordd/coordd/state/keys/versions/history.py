@@ -5,6 +5,7 @@ pages, the cursors nor the counts. A page of a prefix sorts the positions of all
 of a change is in descending key order, and reads only its own rows.
 """
 
+from collections.abc import Callable
 from functools import cache, partial
 from typing import NamedTuple, cast
 
@@ -59,17 +60,32 @@ def listed(rows: Rows, query: ListVersions, authorizer: Authorizer, accessor: st
     )
     positions, is_incomplete = [], False
     if not query.index:
-        positions = _newest(rows, ranges, after, limit + 1)
+        positions = _visible(partial(_newest, rows, ranges), after, limit + 1, authorizer)
     elif (change := _find_change(rows, query.index)) is not None:
-        positions = _in_change(rows, change, ranges, after, limit + 1)
+        positions = _visible(partial(_in_change, rows, change, ranges), after, limit + 1, authorizer)
         is_incomplete = bool(positions) and _has_lost(change, ranges)
     is_recorded = is_enabled and (query.recurse or rows.kv.get(query.key) is not None)
     if is_recorded or positions or ((is_enabled or after) and _newest(rows, ranges, None, 1)):
         positions = sorted([*positions, *_markers(rows, query.index, after)], reverse=True)
     versions = _page(rows, positions[:limit], authorizer, with_previous=query.previous)
     cursor = positions[len(versions) - 1].cursor() if len(versions) < len(positions) else ""
-    versions = tuple(each for each in versions if not each.key or authorizer.allows("key", each.key, "read"))
     return KeyVersions(versions, cursor, is_enabled, is_incomplete)
+
+
+def _visible(
+    find: Callable[[_Position | None, int], list[_Position]],
+    after: _Position | None,
+    limit: int,
+    authorizer: Authorizer,
+) -> list[_Position]:
+    """Return at least `limit` positions, or all, without the hidden keys of `pages.readable_ranges`."""
+    visible, count = list[_Position](), limit
+    while True:
+        positions = sorted(find(after, count), reverse=True)[:count]
+        visible += (position for position in positions if authorizer.allows("key", position.key, "read"))
+        if len(positions) < count or len(visible) >= limit:
+            return visible
+        after, count = positions[-1], max(limit, MAX_PAGE)
 
 
 def _newest(rows: Rows, ranges: list[Span], after: _Position | None, limit: int) -> list[_Position]:
