@@ -604,7 +604,7 @@ def test_set_config_changes_only_what_it_names(cli: Cli) -> None:
     ):
         cli.stdout("operator", "autopilot", "set-config", *options.split())
         assert autopilot_config(cli) == (expected := expected | changes)
-    for options in ("", "--admit=", "--admit=no", "--min-quorum=-1"):
+    for options in ("", "--admit=", "--admit=no", "--last-contact-threshold=200", "--min-quorum=-1"):
         cli.stdout("operator", "autopilot", "set-config", *options.split(), status=2)
     cli.stdout("operator", "autopilot", "set-config", "--admit", f"--min-quorum={2**63 - 1}", status=1)
     assert autopilot_config(cli) == expected

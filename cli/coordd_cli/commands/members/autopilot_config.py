@@ -11,7 +11,7 @@ from coordd.messages.autopilot import AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.command import Done
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing import typer_compat
-from coordd_cli.parsing.values import duration
+from coordd_cli.parsing.values import milliseconds
 
 _ATTEMPTS = 5
 _BOOLEANS = {**dict.fromkeys(("true", "t", "1"), True), **dict.fromkeys(("false", "f", "0"), False)}
@@ -40,6 +40,17 @@ def _boolean(help: str) -> Any:
     return typer.Option(parser=_parse_boolean, metavar=_BOOLEAN, help=help)
 
 
+def _parse_duration(text: str) -> int:
+    """Require a unit, because `get-config` prints milliseconds, and other commands take a plain number for seconds."""
+    if (value := milliseconds(text)) and not text.rstrip()[-1].isalpha():
+        raise typer.BadParameter(f"{text!r} has no unit; expected for example 200ms or 10s")
+    return value
+
+
+def _duration(help: str) -> Any:
+    return typer.Option(parser=_parse_duration, metavar="DURATION", help=help)
+
+
 @command
 def get_config(call: Call) -> None:
     """Show autopilot's settings."""
@@ -61,13 +72,13 @@ def get_config(call: Call) -> None:
 def set_config(
     call: Call,
     cleanup_dead_servers: Annotated[object, _boolean("Remove dead servers automatically.")] = None,
-    last_contact_threshold: Annotated[int | None, duration("How long a healthy server may be silent.")] = None,
+    last_contact_threshold: Annotated[int | None, _duration("How long a healthy server may be silent.")] = None,
     max_trailing_logs: Annotated[
         int | None, typer.Option(min=0, help="How many entries a healthy server may lack.")
     ] = None,
     min_quorum: Annotated[int | None, typer.Option(min=0, help="With fewer voters, standbys are promoted.")] = None,
     server_stabilization_time: Annotated[
-        int | None, duration("How long a voter must be unresponsive, and a standby healthy, before they are swapped.")
+        int | None, _duration("How long a voter must be unresponsive, and a standby healthy, before they are swapped.")
     ] = None,
     disable_upgrade_migration: Annotated[
         object, _boolean("Don't replace a voter only because a standby supports a higher feature level.")

@@ -69,14 +69,16 @@ def require_lasting(servers: Sequence[Server], change: PromoteServer | ReplaceVo
         )
     voters = [server for server in servers if (server.voter and server.id != old_id) or server.id == new_id]
     others = [server for server in servers if server.id == old_id or (server.standby and not server.joining)]
-    # A replaced leader resigns, so autopilot would no longer prefer to keep it.
+    # A replaced leader resigns, and any voter may succeed it. Autopilot prefers to keep the leader.
     ready = [server._replace(leads=False) for server in others if server.stable and server.id != new_id]
-    for advice, swap in swaps_until_rest(voters, ready, settings):
-        if swap.voter == new_id or swap.standby == old_id:
-            raise refusal(
-                f"autopilot would undo this change ({advice})",
-                "choose other servers; for a difference in feature levels, finish the upgrade first",
-            )
+    for leader in [server for server in voters if server.leads] or voters:
+        led = [server._replace(leads=server.id == leader.id) for server in voters]
+        for advice, swap in swaps_until_rest(led, ready, settings):
+            if swap.voter == new_id or swap.standby == old_id:
+                raise refusal(
+                    f"autopilot would undo this change ({advice})",
+                    "choose other servers; for a difference in feature levels, finish the upgrade first",
+                )
 
 
 def promotion_warnings(voters: int) -> tuple[str, ...]:

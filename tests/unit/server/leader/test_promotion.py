@@ -3,8 +3,12 @@
 import msgspec
 import pytest
 
+from coordd.errors import ConflictError
+from coordd.messages.autopilot import Autopilot
 from coordd.messages.client import HealthRequest, Ok, PromoteServerRequest, TransferRequest
-from coordd.raft.events import ChangeRequested, RemoveServers
+from coordd.raft.events import ChangeRequested, RemoveServers, ReplaceVoter
+from coordd.server.leader.autopilot import Server
+from coordd.server.leader.promotion import require_lasting
 from tests.support.server.builders import expect, hello, key, sid
 from tests.support.server.harness import RequestHarness, code, member, request_and_wait, run_until, text
 from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
@@ -141,6 +145,16 @@ def test_change_that_autopilot_would_undo_is_refused(
     report_hellos(leader, zones, **levels)
     assert refusal(leader, name, replaces).startswith("conflict: autopilot would undo this change")
     assert reason in refusal(leader, name, replaces)
+
+
+def test_swap_of_the_leader_is_refused_if_one_of_its_successors_would_undo_it() -> None:
+    zones = {"s0": "a", "s1": "b", "s2": "c", "s3": "a", "s4": "c"}
+    servers = [
+        Server(sid(name), "s1" <= name <= "s3", name in ("s0", "s4"), leads=name == "s3", stable=99.0, zone=zone)
+        for name, zone in zones.items()
+    ]
+    with pytest.raises(ConflictError, match="s0 takes the place of s4"):
+        require_lasting(servers, ReplaceVoter(sid("s3"), sid("s4")), Autopilot())
 
 
 def test_swap_within_a_zone_lasts(leader: RequestHarness) -> None:
