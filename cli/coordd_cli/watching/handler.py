@@ -21,6 +21,7 @@ from coordd.backoff import Backoff
 from coordd.errors import CoorddError
 from coordd.processes.children import describe_exit
 from coordd.processes.terminal import for_stdout
+from coordd_cli import child_command
 from coordd_cli.call import UsageError
 
 _MIN_BACKOFF_S = 1.0
@@ -96,7 +97,7 @@ def run_handler(
     it stays in coordctl's group, where it can use the terminal.
     """
     try:
-        process = _start(arguments, process_group=0 if timeout_s else None)
+        process = child_command.start(arguments, stdin=subprocess.PIPE, process_group=0 if timeout_s else None)
     except OSError as error:
         return UsageError(f"{arguments[0]} can't be run: {error.strerror}")
     deadline = time.monotonic() + (timeout_s or math.inf)
@@ -114,17 +115,6 @@ def run_handler(
         _stop(process, is_group=True)
         return CoorddError(f"{arguments[0]} was killed after {timeout_s:g} s (--command-timeout)")
     return CoorddError(f"{arguments[0]} ended with {describe_exit(status)}") if (status := process.wait()) else None
-
-
-def _start(arguments: Sequence[str], *, process_group: int | None) -> "subprocess.Popen[bytes]":
-    """Start a command. Like execvp(3), pass a script without a #! line to the shell."""
-    try:
-        return subprocess.Popen(arguments, stdin=subprocess.PIPE, process_group=process_group)
-    except OSError as error:
-        if error.errno != errno.ENOEXEC:
-            raise
-    in_shell = ["/bin/sh", "-c", 'exec "$@"', "sh", *arguments]
-    return subprocess.Popen(in_shell, stdin=subprocess.PIPE, process_group=process_group)
 
 
 def _stop(process: "subprocess.Popen[bytes]", *, is_group: bool) -> None:

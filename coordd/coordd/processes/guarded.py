@@ -121,6 +121,11 @@ def restore_locale(environment: MutableMapping[str, str]) -> None:
         del environment["LC_CTYPE"]
 
 
+def in_shell(command: list[str]) -> list[str]:
+    """Return the arguments that let the shell run a script without a #! line."""
+    return ["/bin/sh", "-c", 'exec "$@"', "sh", *command]
+
+
 def become(command: list[str]) -> None:
     """Replace this process with the command. Does not return."""
     # Python ignores these two signals, and the command would inherit that.
@@ -132,7 +137,7 @@ def become(command: list[str]) -> None:
         os.execvp(command[0], command)  # noqa: S606 - no shell is wanted
     except OSError as error:
         if error.errno == errno.ENOEXEC:  # a script without a #! line, which execvp(3) passes to the shell
-            become(["/bin/sh", "-c", 'exec "$@"', "sh", *command])
+            become(in_shell(command))
         hint = "; for a shell command line: -- sh -c 'LINE'" if " " in command[0] else ""
         name = command[0] if command[0].isprintable() or not os.isatty(2) else ascii(command[0])
         sys.stderr.write(f"coordctl: can't run {name or repr(name)}: {error.strerror}{hint}\n")

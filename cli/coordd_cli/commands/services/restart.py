@@ -165,10 +165,10 @@ class _Command:
         self._is_json = is_json
 
     def start(self) -> None:
-        import subprocess
+        from coordd_cli import child_command
 
         # With JSON output, the command must not write into the document.
-        self._process = subprocess.Popen(self._arguments, stdout=sys.stderr if self._is_json else None)
+        self._process = child_command.start(self._arguments, stdout=sys.stderr if self._is_json else None)
 
     async def wait(self, seconds: float) -> int | None:
         import subprocess
