@@ -146,3 +146,15 @@ def test_group_follows_a_standby_swap_and_the_return_of_a_removed_server(tmp_pat
         s3.start()
         cluster.operate(AddServerRequest("s3", s3.raft_address, s3.client_address, s3.public_key))
         wait_for_voters(cluster, 1)
+
+
+def test_first_server_rejoins_the_group_without_a_restart(tmp_path: Path) -> None:
+    """The group's process on s1 has no join addresses, and gets them only once it reports no leader."""
+    with GroupCluster(tmp_path, 1) as cluster:
+        start_with_group(cluster)
+        add(cluster, "s2", "s3")
+        wait_for_voters(cluster, 1)
+        cluster.operate(RemoveServersRequest(("s1",)))
+        wait_for(lambda: group_voters(cluster) == {"s2", "s3"}, "s1 to leave the group")
+        cluster.operate(cluster.named("s1").add_request())
+        wait_for_voters(cluster, 1)
