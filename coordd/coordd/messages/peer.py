@@ -242,6 +242,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     """Whether the sender reads `ForwardedRequest`. An older server would drop it silently."""
     join_port: int = 0
     """The number of the sender's join port; 0 if it has none, and from older servers."""
+    forwards_promotions: bool = False
+    """Whether the sender knows `PromoteServerRequest`. An older server would drop it silently."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):

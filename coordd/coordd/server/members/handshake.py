@@ -51,6 +51,7 @@ def introduction(settings: ServerSettings, me: ServerId, boot: int, join_port: i
         bootstraps_alone=settings.bootstraps_alone,
         accepts_forwarded=True,
         join_port=join_port,
+        forwards_promotions=True,
     )
 
 

@@ -1,5 +1,7 @@
 """Tests an operator's promotion of learners and standbys."""
 
+import math
+
 import msgspec
 import pytest
 
@@ -9,6 +11,7 @@ from coordd.messages.client import HealthRequest, Ok, PromoteServerRequest, Tran
 from coordd.raft.events import ChangeRequested, RemoveServers, ReplaceVoter
 from coordd.server.leader.autopilot import Server
 from coordd.server.leader.promotion import require_lasting
+from coordd.server.rpc.replies import ForwardedConnection, Waiter
 from tests.support.server.builders import expect, hello, key, sid
 from tests.support.server.harness import RequestHarness, code, member, request_and_wait, run_until, text
 from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
@@ -168,8 +171,19 @@ def test_refused_transfer_to_a_standby_names_the_command(leader: RequestHarness)
     assert "`coordctl operator raft promote s4 --replaces VOTER`" in text(leader.request(TransferRequest("s4")))
 
 
-def test_leader_confirms_that_it_knows_promotions(leader: RequestHarness) -> None:
-    assert leader.request(HealthRequest(probes_promotion=True)) == Ok()
+@pytest.mark.parametrize("older", ["", "s3"])
+def test_leader_confirms_a_forwarded_probe_only_if_every_follower_would_forward_a_promotion(
+    leader: RequestHarness, older: str
+) -> None:
+    for peer in leader.node.members:
+        greeting = msgspec.structs.replace(hello(peer.id), forwards_promotions=peer.name != older)
+        if peer.id == leader.me:
+            leader.levels._me = greeting
+        else:
+            leader.levels.heard(key(peer.name), greeting)
+    probe, forwarded = HealthRequest(probes_promotion=True), ForwardedConnection(leader.peers[0], b"c", lambda *_: True)
+    assert leader.request(probe) == Ok()
+    assert (leader.operator.handle(probe, Waiter(forwarded, 1, math.inf), leader.now) == Ok()) == (not older)
 
 
 @pytest.mark.parametrize(("zones", "warns"), [("aabcc", True), ("abcaa", False), ("aabbb", False)])
