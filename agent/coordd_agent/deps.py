@@ -4,6 +4,7 @@ import random
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from coordd.access.host_proofs import proofs_of_host
@@ -13,6 +14,9 @@ from coordd_agent import etcd
 from coordd_agent.dns import server as dns_server
 from coordd_agent.httpserver import server as http_server
 from coordd_agent.settings import EtcdSettings
+
+_freebind_dns = partial(dns_server.bind, freebind=True)
+_freebind_http = partial(http_server.bind, freebind=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,3 +33,6 @@ class Deps:
     host_proofs: Callable[[], tuple[str, ...]] = proofs_of_host
     rng: random.Random = field(default_factory=random.Random)
     """Shuffles DNS answers."""
+    freebind_dns: Callable[[str], tuple[socket.socket, socket.socket]] = _freebind_dns
+    freebind_http: Callable[[str], socket.socket] = _freebind_http
+    """Like `bind_dns` and `bind_http`, for an address that the host does not have yet."""

@@ -11,10 +11,12 @@ An additional address must not multiply a limit, so this module creates such sta
 """
 
 import contextlib
+import errno
 import logging
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass
+from typing import TypeVar
 
 from coordd.client.aio import AsyncClient
 from coordd.errors import InUseError
@@ -42,6 +44,8 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
 
 log = logging.getLogger(__name__)
+
+_Bound = TypeVar("_Bound")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,10 +75,16 @@ class Listeners:
         self._settings = settings
         self._http = settings.http or HttpSettings()
         addresses = listen_addresses(settings)
-        self._dns_sockets = [deps.bind_dns(address) for address in addresses["dns"]]
-        self._http_sockets = _bind_http(addresses["http"], deps, is_configured=settings.http is not None)
+        self._dns_sockets = [
+            _bind(address, "dns", settings.dns.address, deps.bind_dns, deps.freebind_dns)
+            for address in addresses["dns"]
+        ]
+        self._http_sockets = _bind_http(addresses["http"], self._http, deps, is_configured=settings.http is not None)
         self._certificates = (certificates or Certificates(self._http.tls)) if settings.uses_tls else None
-        self._https_sockets = [deps.bind_http(address) for address in addresses["http.tls"]]
+        self._https_sockets = [
+            _bind(address, "http.tls", self._http.tls.address, deps.bind_http, deps.freebind_http)
+            for address in addresses["http.tls"]
+        ]
         self._etcd_socket = deps.bind_etcd(settings.etcd)
         self._etcd_tls = None
         if settings.etcd.tls and self._certificates is not None:
@@ -163,10 +173,32 @@ class Listeners:
         return CrossOriginGuard((*self._http.hosts, advertised, host.node.name, socket.gethostname()), current_names)
 
 
-def _bind_http(addresses: list[str], deps: Deps, *, is_configured: bool) -> list[socket.socket]:
+def _bind(
+    address: str, table: str, main_address: str, bind: Callable[[str], _Bound], freebind: Callable[[str], _Bound]
+) -> _Bound:
+    """Bind one address of a table. The host may lack any but the table's `main_address`.
+
+    Raises: InUseError, whose message names the address's setting.
+    """
+    setting = f"{table}.address" if address == main_address else f"{table}.more_addresses"
+    try:
+        try:
+            return bind(address)
+        except InUseError as error:
+            if address == main_address or getattr(error.__cause__, "errno", None) != errno.EADDRNOTAVAIL:
+                raise
+        bound = freebind(address)
+    except InUseError as error:
+        reason = getattr(error.__cause__, "strerror", None) or str(error)
+        raise InUseError(f"{setting} {address} can't be used: {reason.lower()}") from error
+    log.warning("%s %s is not an address of this host yet; it will be served once it appears", setting, address)
+    return bound
+
+
+def _bind_http(addresses: list[str], settings: HttpSettings, deps: Deps, *, is_configured: bool) -> list[socket.socket]:
     """Bind the HTTP listeners. Raises: InUseError, but only if [http] is configured explicitly."""
     try:
-        return [deps.bind_http(address) for address in addresses]
+        return [_bind(address, "http", settings.address, deps.bind_http, deps.freebind_http) for address in addresses]
     except InUseError as error:
         if is_configured:
             raise

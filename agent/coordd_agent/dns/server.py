@@ -20,6 +20,7 @@ from itertools import repeat
 from typing import NamedTuple, TypeAlias
 
 from coordd.errors import InUseError
+from coordd.resolver.host_address import IP_FREEBIND
 from coordd.settings.config import split_address
 from coordd_agent.dns.datagrams import Datagrams, Sender
 from coordd_agent.dns.packet_cache import MISS
@@ -43,20 +44,26 @@ _DESCRIPTORS_PER_CONNECTION = 16
 """TCP connections may use at most 1/N of the process's file descriptor limit."""
 
 
-def bind(address: str) -> tuple[socket.socket, socket.socket]:
+def bind(address: str, *, freebind: bool = False) -> tuple[socket.socket, socket.socket]:
     host, port = split_address(address)
-    return bind_pair(host, port, address)
+    return bind_pair(host, port, address, freebind=freebind)
 
 
-def bind_pair(host: str, port: int, display_address: str) -> tuple[socket.socket, socket.socket]:
+def bind_pair(
+    host: str, port: int, display_address: str, *, freebind: bool = False
+) -> tuple[socket.socket, socket.socket]:
     """Return a UDP and a TCP socket bound to the same port, which must be free for both.
 
-    Port 0 picks a free TCP port. Raises: InUseError, whose message quotes `display_address`.
+    Port 0 picks a free TCP port. With `freebind`, the host need not have the address yet.
+    Raises: InUseError, whose message quotes `display_address`.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     udp, tcp = socket.socket(family, socket.SOCK_DGRAM), socket.socket(family, socket.SOCK_STREAM)
     try:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if freebind:
+            tcp.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+            udp.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
         tcp.bind((host, port))
         udp.bind((host, tcp.getsockname()[1]))
         tcp.listen(_TCP_BACKLOG)

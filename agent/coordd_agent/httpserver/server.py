@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from coordd.client.connections.http_base import RESERVE_HEADER
 from coordd.errors import InUseError
 from coordd.quotas import OF_HOST
+from coordd.resolver.host_address import IP_FREEBIND
 from coordd.settings.config import split_address
 from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, BodyMemory, Connection, Handler
 from coordd_agent.httpserver.rate_limit import host_of, other_host
@@ -113,13 +114,15 @@ def connection_limit_reply() -> Reply:
     return reply
 
 
-def bind(address: str, setting: str = "http.address") -> socket.socket:
-    """Return a socket that listens on `address`. `setting` is named in the error message. Raises:
-    InUseError."""
+def bind(address: str, setting: str = "http.address", *, freebind: bool = False) -> socket.socket:
+    """Return a socket that listens on `address`. `setting` is named in the error message. With
+    `freebind`, the host need not have the address yet. Raises: InUseError."""
     host, port = split_address(address)
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if freebind:
+            listener.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
         listener.bind((host, port))
         listener.listen(BACKLOG)
     except OSError as error:

@@ -17,6 +17,8 @@ from coordd.settings.formats import split_address, with_port
 if TYPE_CHECKING:  # `coordctl members` needs no structlog
     from coordd.processes.log_output import Log
 
+IP_FREEBIND = 15
+"""Linux's option to bind an address that the host lacks. It needs no privilege, and applies to IPv6 sockets too."""
 _RETRY_S = 1.0
 _TABLES = Path("/proc/self/net")
 _ROUTE_UP = 1

@@ -92,6 +92,24 @@ def test_server_on_a_full_volume_is_restarted_until_there_is_space(host: Contain
     assert host.shell("coordctl kv get color").strip() == "red"
 
 
+@pytest.mark.needs("dig")
+def test_agent_serves_an_additional_address_once_it_appears(host: Container) -> None:
+    drop_in = "/run/systemd/system/coordd-agent.service.d/late.conf"
+    host.shell(
+        f"mkdir -p $(dirname {drop_in})\n"
+        f"printf '[Service]\\nEnvironment=COORDD_AGENT_DNS_MORE_ADDRESSES=192.0.2.7:8600\\n' > {drop_in}\n"
+        "systemctl daemon-reload; systemctl restart coordd-agent"
+    )
+    try:
+        host.shell("ip address add 192.0.2.7/32 dev lo")
+        for option in ("+notcp", "+tcp"):
+            dig = f"dig @192.0.2.7 -p 8600 +short {option} web.service.coord || true"
+            wait_for(lambda dig=dig: host.shell(dig).strip() == host.address, "an answer")
+    finally:
+        host.shell(f"rm {drop_in}; systemctl daemon-reload; systemctl restart coordd-agent")
+        host.shell("ip address delete 192.0.2.7/32 dev lo || true")
+
+
 @pytest.mark.needs("systemd-resolved")
 def test_unit_after_nss_lookup_resolves_a_service_at_boot(host: Container) -> None:
     assert "nss-lookup" not in host.shell("systemctl show -P Before coordd-agent"), "only the drop-in delays the boot"

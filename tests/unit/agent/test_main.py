@@ -3,6 +3,7 @@
 import hashlib
 import http.client
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ import pytest
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, SetMaintenance, UpdateTtlCheck
 from coordd_agent.main import main
+from coordd_cli.commands.access.certificates import create_authority, create_certificate
 from tests.support.pipes import full_pipe
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -54,6 +56,28 @@ def test_dns_and_http_listen_on_all_configured_addresses(agent: AgentProcess) ->
             assert connection.getresponse().status == 500  # no leader
             connection.close()
         assert agent.metrics()["dns_address"] == f"{HOST}:{agent.port}"
+
+
+@pytest.mark.needs("mounts", "ip", "setpriv")
+def test_additional_addresses_are_served_once_they_appear(tmp_path: Path) -> None:
+    command = ["unshare", "--net", sys.executable, "-m", "tests.unit.agent.support.late_addresses", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("key", ["address", "more_addresses"])
+@pytest.mark.parametrize("table", ["dns", "http", "http.tls"])
+def test_address_in_use_is_reported_with_its_setting(agent: AgentProcess, table: str, key: str) -> None:
+    authority = create_authority(agent.directory, "ca", 30)
+    files = create_certificate(authority, agent.directory, "h1", 30, ["localhost"], [], client=False)
+    text, ports = agent.config.read_text().partition("[http]")[0], {}
+    for name, port in zip(("dns", "http", "http.tls"), own_ports(3), strict=True):
+        text += f'[{name}]\naddress = "{HOST}:{port}"\nmore_addresses = ["127.0.0.2:{port}"]\n'
+        ports[name] = port
+    agent.config.write_text(f'{text}cert_file = "{files.certificate}"\nkey_file = "{files.key}"\n')
+    host = HOST if key == "address" else "127.0.0.2"
+    with socket.create_server((host, ports[table])):
+        assert agent.fail() == (4, f"{table}.{key} {host}:{ports[table]} can't be used: address already in use")
 
 
 def test_agent_runs_without_servers(agent: AgentProcess) -> None:
