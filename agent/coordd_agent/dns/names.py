@@ -154,15 +154,18 @@ def _parse_in_domain(
     if labels in ((), (datacenter,), ("dc",), (datacenter, "dc")):
         return InnerName(domain)
     lookup = _parse_keyword(labels, qtype, domain, datacenter)
-    if _PORT not in labels or (of_port := _parse_port(labels, domain, datacenter)) is None:
+    if _PORT not in labels or (of_port := _parse_port(labels, qtype, domain, datacenter)) is None:
         return lookup
     if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup) and lookup.datacenter == _PORT:
         return of_port if joined_name(_PORT) == "" else lookup
     return of_port if isinstance(lookup, Unknown) else lookup
 
 
-def _parse_port(labels: tuple[str, ...], domain: str, datacenter: str) -> Lookup | None:
-    """Parse `….service.NAME.port[.DC[.dc]]` or one of its empty non-terminals. Return None for other names."""
+def _parse_port(labels: tuple[str, ...], qtype: int, domain: str, datacenter: str) -> Lookup | None:
+    """Parse `….service.NAME.port[.DC[.dc]]` or one of its empty non-terminals. Return None for other names.
+
+    `DC.dc` may precede the port instead, and SRV questions may omit `service`.
+    """
     for index in reversed(range(len(labels))[-3:]):
         left, right = labels[:index], labels[index + 1 :]
         if labels[index] != _PORT:
@@ -171,7 +174,13 @@ def _parse_port(labels: tuple[str, ...], domain: str, datacenter: str) -> Lookup
             return InnerName(domain)
         if left[-2:-1] == ("service",):
             lookup = _parse_kind("service", left[:-2], right, domain, datacenter)
-            return lookup._replace(port=left[-1]) if isinstance(lookup, ServiceLookup) else lookup
+        elif left[-4:-1:2] == ("service", "dc") and not right:
+            lookup = _parse_kind("service", left[:-4], left[-3:-1], domain, datacenter)
+        elif qtype == SRV and len(left) == 3 and left[0].startswith("_") and left[1].startswith("_"):
+            lookup = _parse_kind("service", left[:-1], right, domain, datacenter)
+        else:
+            continue
+        return lookup._replace(port=left[-1]) if isinstance(lookup, ServiceLookup) else lookup
     return None
 
 
