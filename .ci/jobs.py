@@ -152,7 +152,7 @@ RECOVERY_TESTS = tests("e2e/systemd/test_recovery.py")
 MIGRATION_TESTS = tests("e2e/systemd/test_migration.py e2e/systemd/test_migration_of_one.py e2e/systemd/test_move.py")
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
 CHART_TESTS = tests("unit/settings/test_helm_chart.py reference/test_kubernetes_manifest.py")
-COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py")
+COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py unit/agent/dns/test_outage.py")
 OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS + MIGRATION_TESTS + COREDNS_TESTS
 
 SUBJECTS = (
@@ -338,9 +338,9 @@ JOBS = (
     ),
     extended(
         "coredns",
-        "the manual's settings for CoreDNS",
+        "the manual's settings for CoreDNS, and all its resolvers through an outage of the agent",
         f"pytest -q -m extended {' '.join(COREDNS_TESTS)}",
-        minutes=1,
+        minutes=5,
         paths=agent("dns") + below("docs", "dns.md kubernetes.md") + COREDNS_TESTS,
         conda_forge="coredns",
     ),

@@ -29,6 +29,30 @@ def documented_config(program: str, port: int, page: str = "dns.md") -> str:
     return config.replace("8600", str(port))
 
 
+def dnsmasq_command(port: int, agent: int) -> list[str]:
+    options = [f"--{line}" for line in documented_config("dnsmasq", agent).splitlines() if not line.startswith("#")]
+    own = ["--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--pid-file", "--user=root"]
+    return ["dnsmasq", *own, f"--port={port}", f"--listen-address={HOST}", "--bind-interfaces", *options]
+
+
+def unbound_command(directory: Path, port: int, agent: int, options: str = "") -> list[str]:
+    """Write the configuration, with further `options` for the clause `server`, and return the command."""
+    (file := directory / "unbound.conf").write_text(
+        f"{documented_config('unbound', agent)}"
+        f"server:\n interface: {HOST}\n port: {port}\n do-daemonize: no\n use-syslog: no\n verbosity: 0\n"
+        f' chroot: ""\n username: ""\n directory: "{directory}"\n pidfile: ""\n num-threads: 1\n{options}'
+        "remote-control:\n control-enable: no\n"
+    )
+    return ["unbound", "-d", "-c", str(file)]
+
+
+def coredns_command(directory: Path, port: int, agent: int, page: str = "dns.md") -> list[str]:
+    """Write the configuration, and return the command."""
+    config = documented_config("coredns", agent, page).replace(":53 ", " ").replace("{", f"{{\nbind {HOST}")
+    (file := directory / "Corefile").write_text(config)
+    return ["coredns", "-conf", str(file), "-dns.port", str(port)]
+
+
 def catalog() -> HandmadeCatalog:
     result = HandmadeCatalog()
     result.server_list = (server("s1", "127.0.0.1"),)

@@ -53,8 +53,12 @@ async def main(program: str) -> None:
         assert output.split() == [b"10.0.0.1", b"h1.node.coord"]
 
 
-if __name__ == "__main__":
+def set_up() -> None:
     subprocess.run(["sh", "-e", "-c", SETUP], check=True, stdout=subprocess.DEVNULL)
     (config,) = re.findall(r"(?ms)^\[Resolve\]$.*?(?=^EOF$)", (DOCS / "dns.md").read_text(encoding="utf-8"))
     Path("/run/systemd/resolved.conf.d/coord.conf").write_text(config, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    set_up()
     asyncio.run(main(sys.argv[1]))

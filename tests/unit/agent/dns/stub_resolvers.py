@@ -7,8 +7,10 @@ The C libraries read /etc/resolv.conf and use port 53, so this needs its own net
 
 import asyncio
 import json
+import re
 import subprocess
 import sys
+import tomllib
 from collections import Counter
 from pathlib import Path
 
@@ -23,11 +25,17 @@ from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.settings import DnsSettings
 from tests.support.dns_catalog import HandmadeCatalog, node
 from tests.support.waiting import eventually
-from tests.unit.agent.dns.programs import running
+from tests.unit.agent.dns.programs import DOCS, running
 from tests.unit.agent.dns.sockets import HOST, Zone, answer, name_server, zone_response
 
 FAILS_FOR_AAAA = "ipv4.example."
 COMPILERS = {"glibc": "gcc", "musl": "musl-gcc"}
+JOIN_SUBNET = """
+link add one type veth peer name two
+link set one up
+link set two up
+address add 10.0.1.21/24 dev one
+"""
 LOOKUP = r"""
 #include <netdb.h>
 #include <stdio.h>
@@ -63,6 +71,8 @@ def catalog_and_zone() -> tuple[HandmadeCatalog, Zone]:
     for name in ("one", "two"):
         for number in range(6):
             catalog.add(h1, ServiceDefinition(f"{name}{number}", name, address=f"10.0.0.{number}"), "passing")
+    for number in (22, 35, 70):
+        catalog.add(h1, ServiceDefinition(f"near{number}", "near", address=f"10.0.1.{number}"), "passing")
     catalog.add(h1, ServiceDefinition("alias", "alias", address="h1.node.consul"), "passing")
     catalog.add(h1, ServiceDefinition("ipv4", "ipv4", address=FAILS_FOR_AAAA), "passing")
     zone[FAILS_FOR_AAAA] = ["127.0.0.2"]
@@ -111,6 +121,19 @@ async def observe(directory: Path, catalog: HandmadeCatalog, resolver: Resolver)
     return seen
 
 
+async def observe_in_subnet(directory: Path) -> dict[str, object]:
+    """Count the addresses that glibc puts first in the instances' subnet, without and with the manual's setting."""
+    blocks = re.findall(r"(?s)```toml\n(.*?)```", (DOCS / "dns.md").read_text(encoding="utf-8"))
+    (documented,) = (tomllib.loads(block)["dns"] for block in blocks if "a_record_limit" in block)
+    seen: dict[str, object] = {}
+    for settings in (DnsSettings(), DnsSettings(**documented)):
+        resolver = Resolver(catalog_and_zone()[0], settings)
+        async with asyncio.TaskGroup() as group, DnsServer(resolver, bind(f"{HOST}:53"), group.create_task):
+            firsts = await look_up(directory / "glibc", *["near.service.coord"] * 300)
+        seen[f"glibc in the subnet, a_record_limit {settings.a_record_limit}"] = Counter(firsts)
+    return seen
+
+
 async def main(directory: Path) -> None:
     catalog, zone = catalog_and_zone()
 
@@ -133,7 +156,8 @@ async def main(directory: Path) -> None:
         tcp = await asyncio.start_server(over_tcp, HOST, int(recursor.address.partition(":")[2]))
         resolver = Resolver(catalog, DnsSettings(recursors=(recursor.address,), recursor_timeout_ms=60_000))
         async with tcp, DnsServer(resolver, bind(f"{HOST}:53"), group.create_task):
-            json.dump(await observe(directory, catalog, resolver), sys.stdout)
+            seen = await observe(directory, catalog, resolver)
+    json.dump(seen | await observe_in_subnet(directory), sys.stdout)
 
 
 def set_up(directory: Path) -> None:
@@ -146,6 +170,7 @@ def set_up(directory: Path) -> None:
         ["mount", "--bind", "resolv.conf", "/etc/resolv.conf"],
     ):
         subprocess.run(command, cwd=directory, check=True)
+    subprocess.run(["ip", "-batch", "-"], input=JOIN_SUBNET, text=True, check=True)
 
 
 if __name__ == "__main__":

@@ -6,8 +6,8 @@ import pytest
 
 from coordd_agent.settings import DnsSettings
 from tests.support.ports import own_ports
-from tests.unit.agent.dns.programs import catalog, check_names, check_scaling, documented_config, running
-from tests.unit.agent.dns.sockets import HOST, serving
+from tests.unit.agent.dns.programs import catalog, check_names, check_scaling, coredns_command, running
+from tests.unit.agent.dns.sockets import serving
 
 pytestmark = [pytest.mark.processes, pytest.mark.extended, pytest.mark.needs("coredns")]
 
@@ -15,9 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.extended, pytest.mark.needs("co
 @pytest.mark.parametrize("page", ["dns.md", "kubernetes.md"])
 async def test_coredns(tmp_path: Path, page: str) -> None:
     (port,) = own_ports(1)
-    services, file = catalog(), tmp_path / "Corefile"
-    async with serving(services, DnsSettings()) as (_, agent):
-        file.write_text(documented_config("coredns", agent, page).replace(":53 ", " ").replace("{", f"{{\nbind {HOST}"))
-        async with running("coredns", "-conf", str(file), "-dns.port", str(port)):
-            await check_names(port)
-            await check_scaling(services, port)
+    services = catalog()
+    async with serving(services, DnsSettings()) as (_, agent), running(*coredns_command(tmp_path, port, agent, page)):
+        await check_names(port)
+        await check_scaling(services, port)

@@ -21,7 +21,16 @@ from tests.support.ports import own_ports
 from tests.support.runner.needs import RESOLVED
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.dns.client import strings
-from tests.unit.agent.dns.programs import ask, catalog, check_names, check_scaling, documented_config, running
+from tests.unit.agent.dns.programs import (
+    ask,
+    catalog,
+    check_names,
+    check_scaling,
+    dnsmasq_command,
+    documented_config,
+    running,
+    unbound_command,
+)
 from tests.unit.agent.dns.sockets import HOST, serving
 
 pytestmark = pytest.mark.processes
@@ -31,22 +40,11 @@ pytestmark = pytest.mark.processes
 async def test_dnsmasq() -> None:
     (port,) = own_ports(1)
     services = catalog()
-    async with serving(services, DnsSettings()) as (_, agent):
-        options = [f"--{line}" for line in documented_config("dnsmasq", agent).splitlines() if not line.startswith("#")]
-        own = [
-            "--keep-in-foreground",
-            "--conf-file=/dev/null",
-            "--no-resolv",
-            "--no-hosts",
-            "--pid-file",
-            "--user=root",
-        ]
-        listen = [f"--port={port}", f"--listen-address={HOST}", "--bind-interfaces"]
-        async with running("dnsmasq", *own, *listen, *options):
-            await check_names(port)
-            await check_scaling(services, port)
-            reverse = await ask(port, "1.0.0.10.in-addr.arpa", "PTR")
-            assert strings(reverse.answer)[0].endswith("PTR h1.node.dc1.coord.")
+    async with serving(services, DnsSettings()) as (_, agent), running(*dnsmasq_command(port, agent)):
+        await check_names(port)
+        await check_scaling(services, port)
+        reverse = await ask(port, "1.0.0.10.in-addr.arpa", "PTR")
+        assert strings(reverse.answer)[0].endswith("PTR h1.node.dc1.coord.")
 
 
 @pytest.mark.needs("unbound")
@@ -61,15 +59,8 @@ async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) 
     services.add(host, ServiceDefinition("alias", "alias", address="db.service.dc1.coord"), "passing")
     services.add(host, ServiceDefinition("dangling", "dangling", address="nothing.service.coord"), "passing")
     async with serving(services, settings) as (_, agent):
-        file = tmp_path / "unbound.conf"
-        file.write_text(
-            f"{documented_config('unbound', agent)}"
-            f"server:\n interface: {HOST}\n port: {port}\n do-daemonize: no\n use-syslog: no\n verbosity: 0\n"
-            f' chroot: ""\n username: ""\n directory: "{tmp_path}"\n pidfile: ""\n num-threads: 1\n'
-            " qname-minimisation: yes\n qname-minimisation-strict: yes\n"
-            "remote-control:\n control-enable: no\n"
-        )
-        async with running("unbound", "-d", "-c", str(file)):
+        strict = " qname-minimisation: yes\n qname-minimisation-strict: yes\n"
+        async with running(*unbound_command(tmp_path, port, agent, strict)):
             if as_consul:
                 assert (await ask(port, "web.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
                 return
@@ -116,6 +107,11 @@ def test_glibc_musl_and_nginx(tmp_path: Path) -> None:
         assert seen[f"{libc} failed AAAA"] == ["127.0.0.2"]
         assert seen[f"{libc} reverse"] == ["example.com"]
         assert seen[f"{libc} ndots:1"] == ["192.0.2.9"] * 2
+    # The client is 10.0.1.21/24, and has the longest prefix in common with 10.0.1.22.
+    assert seen["glibc in the subnet, a_record_limit 0"] == {"10.0.1.22": 300}
+    limited = seen["glibc in the subnet, a_record_limit 1"]
+    assert len(limited) == 3
+    assert min(limited.values()) >= 90
     assert seen["nginx"] == ["200"] * 3
     # Without servers, the search domain gives SERVFAIL, which ends musl's search.
     assert (seen["glibc ndots:2"], seen["musl ndots:2"]) == (["192.0.2.9"] * 2, ["try again", "192.0.2.9"])
