@@ -7,6 +7,9 @@ To pass the time of its next permit on, a leaving member acquires the lock once 
 its purpose, as in "1 per second, next permit at 1797933720.500000", and the servers keep that grant
 among the lock's last holders. This needs no further permission, and no version counts such a holder
 as a member. The time is the cluster's, so the clocks of hosts need not agree.
+
+Members that join later wait until the recorded time. Members that stay keep their smaller share until
+then (`Reservations`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,6 +25,7 @@ from coordd.client._async.permissions import AsyncAccessMonitor
 from coordd.client._async.requests import AsyncRequests, timeout_of
 from coordd.client._async.retrying import for_timeout, retry
 from coordd.client.background import TaskStatus
+from coordd.client.recipes.reservations import Reservations
 from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.lock import AcquireLocks, LockHolder, ReleaseLocks, WantedLock
@@ -38,7 +42,16 @@ class AsyncMembers:
     """One member of a group, between `join` and `leave`. `number` and `unit` say what the group is
     for, such as 12 "shards". All members must give the same number."""
 
-    def __init__(self, client: AsyncRequests, name: str, ttl: float, number: float, unit: str) -> None:
+    def __init__(
+        self,
+        client: AsyncRequests,
+        name: str,
+        ttl: float,
+        number: float,
+        unit: str,
+        reservations: Reservations | None = None,
+    ) -> None:
+        """`reservations` is updated with each list of members."""
         self.lock: AsyncLock = client.lock(name, ttl=ttl, shared=True, purpose=f"{number:.12g} {unit}")
         self._client = client
         self._purpose = f"{number:.12g} {unit}"
@@ -47,6 +60,7 @@ class AsyncMembers:
         self._record_prefix = f"{self._purpose}, next permit at "
         self._past: list[LockHolder] = []
         """The lock's last holders when this member joined."""
+        self._reservations = reservations
         self._grant: LockHolder | None = None
         self._granted_at = 0.0
         """The time of `_grant` by the local clock."""
@@ -81,13 +95,18 @@ class AsyncMembers:
     def next_permit_at(self) -> float:
         """Return the latest time that earlier members have recorded, by the local clock, or 0."""
         latest = 0.0
-        for holder in self._past:
-            if self._grant is not None and holder.user.purpose.startswith(self._record_prefix):
+        for holder, at in self._records(self._past):
+            if self._grant is not None:
                 now = max(self._grant.since, holder.since) / 1e9  # the cluster's clock may have been set back
-                with suppress(ValueError):
-                    delay = float(holder.user.purpose.removeprefix(self._record_prefix)) - now
-                    latest = max(latest, self._granted_at + delay)
+                latest = max(latest, self._granted_at + (at - now))
         return latest
+
+    def _records(self, holders: Iterable[LockHolder]) -> Iterator[tuple[LockHolder, float]]:
+        """Yield the holders that are records, each with its time by the cluster's clock."""
+        for holder in holders:
+            if holder.user.purpose.startswith(self._record_prefix):
+                with suppress(ValueError):
+                    yield holder, float(holder.user.purpose.removeprefix(self._record_prefix))
 
     async def record_next_permit(self, at: float) -> None:
         """Replace this member's grant with the record of a future time by the local clock. `leave`
@@ -118,14 +137,19 @@ class AsyncMembers:
                 raise ConflictError(f"{self.lock.name!r} is used for {purpose} by others, not for {self._purpose}")
 
     async def _holders(self, wait: float) -> Iterator[LockHolder]:
-        query = ListLocks(self.lock.name, past=not self._index)
+        query = ListLocks(self.lock.name, past=not self._index or self._reservations is not None)
         result = await self._client.read(query, index=self._index, wait=wait if self._index else 0.0)
         locks = request_types.expect(result.value, Locks).locks
-        if query.past:
-            self._past = [past.holder for lock in locks for past in lock.past]
+        holders = [holder for lock in locks for holder in lock.holders]
+        past = [past.holder for lock in locks for past in lock.past]
+        if not self._index:
+            self._past = past
+        if self._reservations is not None:
+            delays = {holder.session: at - holder.since / 1e9 for holder, at in self._records(holders + past)}
+            self._reservations.update(self._members(holders), delays, clock())
         self._index = result.index
         await self._access.check(result)
-        return (holder for lock in locks for holder in lock.holders)
+        return iter(holders)
 
     def _members(self, holders: Iterable[LockHolder]) -> tuple[str, ...]:
         return tuple(

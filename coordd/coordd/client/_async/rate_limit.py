@@ -7,7 +7,8 @@
 With 4 processes, each may send 25 mails per second. `wait` needs no request, because the cluster only
 counts the processes, and keeps the time at which a process that has left was due its next permit.
 A process that joins begins at that time. If it leaves before then, it records the same time again,
-because the cluster keeps only the last few records.
+because the cluster keeps only the last few records. The processes that stay keep their smaller part
+until that time.
 """
 
 import math
@@ -21,6 +22,7 @@ from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, sleep, start, wait
 from coordd.client.arguments import as_number, as_str, optional
+from coordd.client.recipes.reservations import Reservations
 from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
@@ -51,7 +53,8 @@ class AsyncRateLimit:
         self.per_second = per_second
         self.members = 1
         self._client = client
-        self._group = AsyncMembers(client, name, ttl, per_second, "per second")
+        self._reservations = Reservations()
+        self._group = AsyncMembers(client, name, ttl, per_second, "per second", self._reservations)
         self._mutex = threading.Lock()
         self._next_at = 0.0
         self._waiters: OrderedDict[Event, None] = OrderedDict()
@@ -114,7 +117,7 @@ class AsyncRateLimit:
 
     @property
     def _interval(self) -> float:
-        return self.members / self.per_second
+        return max(self.members, self._reservations.group_size(clock())) / self.per_second
 
     async def _take_permit(self, turn: Event, began: float, deadline: float) -> None:
         """Wait for the earlier callers, and then for the next permit. Only the first waiter changes

@@ -1,6 +1,7 @@
 """Counts the owners, permits and deliveries of recipes as an application sees them, on virtual time."""
 
 import asyncio
+import random
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, aclosing, suppress
@@ -15,6 +16,7 @@ from coordd.messages.client import Read, ReplyBody, Request, Write
 from coordd.messages.command import KvDeleteTree, KvPut, command_decoder
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.query import KvGet, KvList, ListLocks
+from tests.support.seeds import seeds
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import Forward, command_of, query_of
@@ -284,6 +286,42 @@ async def test_short_jobs_together_keep_the_rate(other: AsyncClient, per_second:
     await asyncio.gather(*(run_jobs(0.3 * number) for number in range(parallel)))
     assert (permits[-1] - permits[0]) * per_second == pytest.approx(len(permits) - 1, abs=parallel - 0.8)
     assert not await locked(other)
+
+
+@seeds(12)
+async def test_workers_and_short_jobs_keep_the_rate_and_no_worker_starves(
+    cluster: UnitCluster, other: AsyncClient, seed: int
+) -> None:
+    rng = random.Random(seed)
+    rate, workers, schedules = rng.choice([0.5, 1, 4]), rng.choice([1, 1, 2]), (1, 3, 6)[seed % 3]
+    members, intervals = workers + schedules, 120
+    period, patience = rng.uniform(0, 1.5 * members) / rate, rng.choice([None, None, 0, 1 / rate])
+    jitter, work = rng.choice([0, 0, period]), rng.choice([0, 0, members / rate / 2])
+    permits: list[int | None] = []
+
+    async def run_worker(number: int) -> None:
+        async with AsyncRateLimit(other, "api", rate, ttl=60) as limit:
+            while True:
+                await limit.wait()
+                permits.append(number)
+
+    async def run_jobs() -> None:
+        while True:
+            await asyncio.sleep(0.2 / rate + period + rng.uniform(-jitter, jitter))
+            with suppress(TimedOutError):
+                async with AsyncRateLimit(other, "api", rate, ttl=60) as limit:
+                    await limit.wait(patience)
+                    permits.append(None)
+                    await asyncio.sleep(rng.uniform(0, work))
+
+    tasks = [
+        cluster.spawn(call) for call in (*map(run_worker, range(workers)), *(run_jobs() for _ in range(schedules)))
+    ]
+    await asyncio.sleep(intervals / rate)
+    assert all(task.cancel() for task in tasks)
+    await asyncio.wait(tasks)
+    assert 0.8 * intervals <= len(permits) <= intervals + members
+    assert min(map(permits.count, range(workers))) >= intervals // members - 1
 
 
 async def test_jobs_without_a_permit_neither_use_nor_free_capacity(other: AsyncClient) -> None:
