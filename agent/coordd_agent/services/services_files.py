@@ -119,9 +119,8 @@ def _definitions(path: Path, document: Any) -> FileContent:
     if "name" in parts and not parts.keys() & _PARTS:
         raise ConfigError(f'{path}: a definition must be wrapped in its type, as in {{"service": {{"name": …}}}}')
     if others := sorted(parts.keys() - _PARTS):
-        log.warning(
-            "%s: only services and checks are read; ignoring %s", path, ", ".join(map(_with_suggestion, others))
-        )
+        names = [_with_suggestion(key) if isinstance(parts[key], Mapping | list) else key for key in others]
+        log.warning("%s: only services and checks are read; ignoring %s", path, ", ".join(names))
     services: list[ServiceWithChecks] = []
     checks: list[LocalCheck] = []
     for part, shape in _PARTS.items():
@@ -202,7 +201,7 @@ def _as_list(value: Any) -> list[Any]:
 
 def _as_in_requests(definition: Any) -> Any:
     """Convert a file's definition to the form used in requests. In files, `checks` and `check`
-    merge into one list in that order, and missing weights default to 1."""
+    merge into one list in that order, a single block is a list of one, and missing weights default to 1."""
     if not isinstance(definition, Mapping):
         return definition
     fitted = _with_units(_lowercase_keys(definition))
@@ -211,6 +210,8 @@ def _as_in_requests(definition: Any) -> Any:
         fitted["checks"] = [
             _with_units(_lowercase_keys(check)) if isinstance(check, Mapping) else check for check in checks
         ]
+    if isinstance(fitted.get("ports"), Mapping):
+        fitted["ports"] = [fitted["ports"]]
     weights = special.get("weights")
     if isinstance(weights, list) and len(weights) == 1:
         weights = weights[0]

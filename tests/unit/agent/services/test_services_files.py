@@ -336,3 +336,19 @@ def test_named_ports_are_the_same_in_each_format(tmp_path: Path) -> None:
     assert "the port name A is used twice (line 3)" in errors["d.toml"]
     assert "'8080' is not NAME=PORT" in errors["e.toml"]
     assert "as in main=80=default" in errors["f.toml"]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_block_is_a_list_of_one(tmp_path: Path, count: int) -> None:
+    ports = "".join(
+        f'ports {{\nname = "p{n}"\nport = {80 + n}\ndefault = {json.dumps(not n)}\n}}\n' for n in range(count)
+    )
+    checks = 'checks {\nttl = "1s"\n}\n' * count
+    known, errors = load(tmp_path, a_hcl=f'services {{\nname = "a"\n{ports}{checks}}}')
+    assert not errors
+    assert "p0=80=default" in repr(known)
+
+
+def test_only_a_block_is_taken_for_a_misspelled_definition(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    load(tmp_path, a_hcl='server = true\nservce {\nname = "a"\n}')
+    assert "ignoring servce (did you mean service?), server\n" in caplog.text
