@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 from coordd.messages.check import CheckSpec
 from coordd.settings.config import split_host_port
 from coordd_agent.checks.schedule import Outcome
-from coordd_agent.checks.tls import tls_context
+from coordd_agent.checks.tls import python_restricts_ciphers, tls_context
 from coordd_agent.settings import CheckSettings
 
 T = TypeVar("T")
@@ -153,11 +153,22 @@ class Network:
     async def _open(
         self, addresses: Sequence[Address], spec: CheckSpec, tls: bool, server_name: str, alpn: str
     ) -> Stream:
+        try:
+            return await self._open_once(addresses, spec, tls, server_name, alpn, older_ciphers=False)
+        except (ssl.SSLError, ConnectionResetError) as error:
+            if not tls or isinstance(error, ssl.SSLCertVerificationError) or not python_restricts_ciphers():
+                raise
+        # If older ciphers were offered at once, a server could prefer one that then fails, as with a short DH key.
+        return await self._open_once(addresses, spec, tls, server_name, alpn, older_ciphers=True)
+
+    async def _open_once(
+        self, addresses: Sequence[Address], spec: CheckSpec, tls: bool, server_name: str, alpn: str, older_ciphers: bool
+    ) -> Stream:
         connected = await _connect_first(addresses, spec.timeout_ms / 1000 / len(addresses))
         secured: Mapping[str, Any] = {}
         if tls:
             secured = {
-                "ssl": tls_context(spec, alpn, self._tls),
+                "ssl": tls_context(spec, alpn, self._tls, older_ciphers),
                 "server_hostname": server_name,
                 "ssl_handshake_timeout": spec.timeout_ms / 1000,
             }
@@ -172,6 +183,8 @@ class Network:
 
 def split_target(text: str) -> tuple[str, int]:
     """Split `host:port`. As in Go, `:port` means this host. Raises: ValueError."""
+    if text.startswith("::"):
+        raise ValueError(f"{text} needs brackets around the IPv6 address, as in [::1]:9000")
     try:
         return split_host_port(f"localhost{text}" if text.startswith(":") else text)
     except ValueError as error:

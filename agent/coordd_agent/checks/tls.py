@@ -5,6 +5,7 @@ import functools
 import os
 import ssl
 import stat
+import sysconfig
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +17,8 @@ from coordd_agent.settings import CheckSettings
 
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 _DAY_S = 24 * 3600
+_SYSTEM_CIPHERS = 2
+"""The value of `PY_SSL_DEFAULT_CIPHERS` in a Python that leaves the choice of ciphers to OpenSSL."""
 
 
 class _File(NamedTuple):
@@ -24,11 +27,17 @@ class _File(NamedTuple):
     """The inode and the modification time, which only serve as a cache key."""
 
 
-def tls_context(spec: CheckSpec, alpn: str, settings: CheckSettings) -> ssl.SSLContext:
-    """Return the TLS context for a check. Raises: OSError if a file can't be used."""
+def python_restricts_ciphers() -> bool:
+    """Return whether this Python was built with a cipher list of its own, in place of the system's."""
+    return bool(sysconfig.get_config_var("PY_SSL_DEFAULT_CIPHERS") != _SYSTEM_CIPHERS)
+
+
+def tls_context(spec: CheckSpec, alpn: str, settings: CheckSettings, older_ciphers: bool = False) -> ssl.SSLContext:
+    """Return the TLS context for a check. With `older_ciphers`, it offers OpenSSL's default ciphers in
+    place of Python's. Raises: OSError if a file can't be used."""
     ca = None if spec.tls_skip_verify else _file(spec.tls_ca_file or settings.tls_ca_file)
     cert, key = _file(settings.tls_cert_file), _file(settings.tls_key_file)
-    return _tls_context(spec.tls_skip_verify, ca, cert, key, alpn, int(time.time() / _DAY_S))
+    return _tls_context(spec.tls_skip_verify, ca, cert, key, alpn, int(time.time() / _DAY_S), older_ciphers)
 
 
 def require_usable(settings: CheckSettings) -> None:
@@ -52,7 +61,13 @@ def _file(path: str | Path | None) -> _File | None:
 
 @functools.lru_cache(maxsize=64)  # loading the system's certificates takes milliseconds
 def _tls_context(
-    skip_verify: bool, ca: _File | None, cert: _File | None, key: _File | None, alpn: str, day: int
+    skip_verify: bool,
+    ca: _File | None,
+    cert: _File | None,
+    key: _File | None,
+    alpn: str,
+    day: int,
+    older_ciphers: bool = False,
 ) -> ssl.SSLContext:
     """Create a TLS context. `day` only serves as a cache key, so that the system's CAs are reloaded
     daily."""
@@ -73,6 +88,8 @@ def _tls_context(
             context.load_cert_chain(cert.path, key.path, password="")
         except OSError as error:
             raise _unusable(f"client certificate {cert.path} with key {key.path}", error) from error
+    if older_ciphers:
+        context.set_ciphers("DEFAULT")
     if alpn:
         context.set_alpn_protocols([alpn])
     return context

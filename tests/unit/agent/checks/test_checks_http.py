@@ -137,6 +137,8 @@ async def test_target_without_a_host_means_localhost() -> None:
     async with listening(answering("200 OK", b"")) as port:
         assert (await http(CheckSpec(http=f"http://:{port}/"), NETWORK)).status == "passing"
         assert (await tcp(CheckSpec(tcp=f":{port}"), NETWORK)).status == "passing"
+        with pytest.raises(ValueError, match="brackets"):
+            await tcp(CheckSpec(tcp=f"::1:{port}"), NETWORK)
     with pytest.raises(ValueError, match=r"^h has no host, or no port"):
         await tcp(CheckSpec(tcp="h"), NETWORK)
 

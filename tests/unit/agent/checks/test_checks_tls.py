@@ -1,11 +1,13 @@
-"""Checks of services that require a client certificate."""
+"""Checks of services that require a client certificate or older ciphers."""
 
 import asyncio
 import shutil
 import ssl
+import sysconfig
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -13,7 +15,7 @@ from grpc_health.v1 import health, health_pb2_grpc
 
 from coordd.errors import ConfigError
 from coordd.messages.check import CheckSpec
-from coordd_agent.checks import http2
+from coordd_agent.checks import http2, tls
 from coordd_agent.checks.http import http
 from coordd_agent.checks.network import Network, tcp
 from coordd_agent.checks.tls import require_usable
@@ -90,3 +92,39 @@ def test_unusable_files_are_named(certificate: Path, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match=rf"\[checks\].*{key}"):
             require_usable(CheckSettings(tls_cert_file=certificate, tls_key_file=key))
     assert [name for name, _ in CheckSettings(tls_cert_file=certificate).conflicts()] == ["tls_key_file"]
+
+
+@pytest.fixture
+def upstream_python(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Give checks the ciphers of a Python that was built with the default options, as conda-forge's 3.12 is."""
+    load = tls.load_trusted_cas  # type: ignore[attr-defined]
+
+    def restrict(context: ssl.SSLContext, *paths: Any) -> None:
+        context.set_ciphers("ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:DHE+AES:!aNULL:!eNULL:!aDSS:!SHA1:!AESCCM")
+        load(context, *paths)
+
+    monkeypatch.setattr(tls, "load_trusted_cas", restrict)
+    monkeypatch.setitem(sysconfig.get_config_vars(), "PY_SSL_DEFAULT_CIPHERS", 1)
+    tls._tls_context.cache_clear()
+    yield
+    tls._tls_context.cache_clear()
+
+
+@pytest.mark.usefixtures("upstream_python")
+@pytest.mark.parametrize(
+    ("offered", "suffix"), [("ECDHE+AES256+SHA1", "-SHA"), ("ECDHE+SHA1:ECDHE+AES256+AESGCM", "-SHA384")]
+)
+async def test_older_ciphers_are_used_only_if_the_server_has_no_others(
+    certificate: Path, offered: str, suffix: str
+) -> None:
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(certificate, certificate.with_name("key.pem"))
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers(offered)
+    async with listening(answering("200 OK"), tls=context) as port:
+        spec = CheckSpec(tls_ca_file=str(certificate), **OPTIONS)
+        async with Network(False).connect("127.0.0.1", port, spec, tls=True) as stream:
+            assert stream.writer.get_extra_info("cipher")[0].endswith(suffix)
+        with pytest.raises(ssl.SSLCertVerificationError):
+            async with Network(False).connect("127.0.0.1", port, CheckSpec(**OPTIONS), tls=True):
+                pass
