@@ -86,6 +86,9 @@ def _apply(call: Call, transactions: list[list[Change]]) -> int:
             raise reworded(error, f"{error}; {advice}") from error
         if indexes:
             raise reworded(error, f"{error}; to resume, repeat the command") from error
+        if isinstance(error, ConflictError):
+            advice = "if another client has changed a key, repeat the command, first without --apply"
+            raise reworded(error, f"{error}; {advice}") from error
         raise
     return indexes[-1]
 

@@ -216,21 +216,25 @@ def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[Signin
     static = config.get("JWTValidationPubKeys")
     algorithm, key_id = _read_header(config, bearer)
     candidates = [key.public_key for key in fetched if algorithm in key.algorithms and (not key_id or key.id == key_id)]
-    reason = ""
+    reason = key_error = ""
     for key in static or candidates:
         try:
             claims = _decode(config, bearer, public_key(key) if static else key, algorithm)
         except Exception as error:  # anyone may send a token, so any error is possible
-            if not isinstance(error, jwt.InvalidSignatureError):
+            if isinstance(error, jwt.InvalidSignatureError):
+                reason = reason or ("no key fits" if static else "")
+            elif isinstance(error, jwt.InvalidTokenError):
                 reason = str(error) or type(error).__name__
+            else:  # usually a key of another type, which says nothing about the token
+                key_error = str(error) or type(error).__name__
             continue
         if not config.get("BoundAudiences") and claims.get("aud"):
             raise refusal("the token is for an audience (aud), and the auth method names none in BoundAudiences")
         if config.get(DISCOVERY_URL) and claims.get("iss") != config[DISCOVERY_URL]:
             raise refusal(f"the token's issuer (iss) is not the {DISCOVERY_URL}")
         return map_claims(config, claims)
-    if reason or static:
-        raise refusal(reason or "no key fits")
+    if reason or key_error:
+        raise refusal(reason or key_error)
     raise refusal("no key of the identity provider verifies the signature", UnknownKeyError)
 
 

@@ -194,6 +194,10 @@ def test_each_algorithm_is_verified_among_static_keys_of_other_types() -> None:
     for signer, own in zip(signers, pems, strict=True):
         config, token = {"JWTValidationPubKeys": pems, "ClaimMappings": {"sub": "sub"}}, signer.token(sub="ann")
         assert identity_of(config, token).value == {"sub": "ann"}
+        with pytest.raises(DeniedError, match="expired"):
+            identity_of(config, signer.token(exp=1))
+        with pytest.raises(DeniedError, match="no key fits"):
+            identity_of(config, f"{token.rpartition('.')[0]}.{signer.token(sub='bob').rpartition('.')[2]}")
         with pytest.raises(DeniedError):
             identity_of(config | {"JWTValidationPubKeys": [pem for pem in pems if pem != own]}, token)
         with pytest.raises(DeniedError, match="alg"):

@@ -308,5 +308,7 @@ def test_source_stays_if_its_identical_destination_changes(
 ) -> None:
     put(server, "a/x", "b/x")
     with before_each_commit(lambda: server.seed(change)):
-        assert "nothing was changed" in cli("kv", "move", "a/", "b/", "--apply", status=1)
+        output = cli("kv", "move", "a/", "b/", "--apply", status=1)
+    assert "nothing was changed" in output
+    assert "repeat the command" in output
     assert cli("kv", "get", "a/x") == "1"
