@@ -74,13 +74,13 @@ MAX_HEAD_BYTES = limits.HTTP_HEAD.size
 CONNECTION_WINDOW = 4 * 1024 * 1024
 """The connection's flow-control window for incoming data."""
 WRITE_S = 60.0
-"""A client that is too slow to read its replies is disconnected after this time."""
+"""Time for a client to read a reply. With full buffers, a connection may be evicted after this time."""
 KEEPALIVE_S = 20.0
 """Keepalive interval of a connection with streams. A client that was silent for one interval gets a
 PING, which also keeps idle watches open through proxies."""
 _PING_TIMEOUT_S = 15 * 60.0
-"""Time for the reply to a PING, about as long as Linux retransmits. A client that is disconnected during
-a network outage may never notice, and then waits for its watches forever."""
+"""Time for the reply to a PING, or for a full socket to drain: about as long as Linux retransmits. A client
+that is disconnected during a network outage may never notice, and then waits for its watches forever."""
 
 _DATA, _HEADERS, _PRIORITY_FRAME, _RESET, _SETTINGS, _PUSH, _PING, _GOAWAY, _WINDOW, _CONTINUATION = range(10)
 _ACK = 0x1
@@ -112,6 +112,7 @@ class Http2(asyncio.Protocol):
         self.max_frame = MAX_FRAME
         self.is_slow = False
         """Whether the client is too slow to read its replies."""
+        self._slow_since = 0.0
         self._on_request = on_request
         self._idle_s = idle_s
         self._on_begin = on_begin
@@ -193,8 +194,8 @@ class Http2(asyncio.Protocol):
         self._write_out()
 
     def pause_writing(self) -> None:
-        self.is_slow = True
-        self.deadline = time.monotonic() + WRITE_S
+        self.is_slow, self._slow_since = True, time.monotonic()
+        self.deadline = self._slow_since + WRITE_S
         self._pause()
 
     def resume_writing(self) -> None:
@@ -571,8 +572,11 @@ class Http2(asyncio.Protocol):
     def expire(self) -> None:
         """Handle the deadline: close an idle connection, abort an unresponsive one, or check the
         streams."""
-        if self.is_slow or self._transport is None or self._transport.is_closing():
+        is_closing = self._transport is None or self._transport.is_closing()
+        if is_closing or self._is_slow_for(_PING_TIMEOUT_S) or self._must_evict_for_memory():
             self.abort()
+        elif self.is_slow:
+            self.deadline = time.monotonic() + KEEPALIVE_S
         elif not self._streams:
             self.close()
         elif self._is_paused:  # whatever the client has sent is still unread
@@ -597,9 +601,19 @@ class Http2(asyncio.Protocol):
     def _is_ping_overdue(self, timeout_s: float) -> bool:
         return self._received_at < self._pinged_at <= time.monotonic() - timeout_s
 
+    def _is_slow_for(self, seconds: float) -> bool:
+        return self.is_slow and self._slow_since + seconds <= time.monotonic()
+
+    def _must_evict_for_memory(self) -> bool:
+        """Return whether memory is scarce, and replies wait for a client that has not responded for `WRITE_S`."""
+        is_stuck = self._is_slow_for(WRITE_S) or (
+            bool(self._blocked) and not self._is_paused and self._is_ping_overdue(WRITE_S)
+        )
+        return is_stuck and any(stream.is_memory_scarce for stream in self._streams.values())
+
     def is_silent(self) -> bool:
-        """Return whether a PING has been unanswered for a whole keepalive interval."""
-        return self._is_ping_overdue(KEEPALIVE_S)
+        """Return whether a PING has been unanswered for a keepalive interval, or the socket full for `WRITE_S`."""
+        return self._is_ping_overdue(KEEPALIVE_S) or self._is_slow_for(WRITE_S)
 
     def evict(self, reply: Reply) -> bool:
         """Abort the connection if it is still silent, and return whether it was."""

@@ -259,6 +259,21 @@ async def test_silent_client_is_pinged_and_then_disconnected(client: GrpcClient)
         assert client.closed == is_closed
 
 
+async def test_client_with_a_full_socket_is_disconnected_after_15_minutes(client: GrpcClient) -> None:
+    client.begin("count")
+    client.flush()
+    client.server.pause_writing()
+    for elapsed_s, is_silent, is_closed in (
+        (50, False, False),
+        (11, True, False),
+        (13 * 60, True, False),
+        (60, True, True),
+    ):
+        client.server._slow_since -= elapsed_s
+        client.server.expire()
+        assert (client.server.is_silent(), client.closed) == (is_silent, is_closed)
+
+
 async def test_window_updates_flush_streams_once_per_read(client: GrpcClient) -> None:
     """One SETTINGS frame may set the initial window thousands of times."""
     for _ in range(100):
