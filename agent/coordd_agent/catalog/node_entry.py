@@ -60,6 +60,8 @@ async def _read_pages(cluster: ClusterClient, node: str, after: str | None) -> C
             checks += entry.checks
         if not (after := page.next):
             break
+    if page.entries and page.entries[0].node.node != node:
+        services, checks = [], []  # the name differs in case, and a rename removes these with the old node
     copy = catalog_copy(CatalogEntry(page.entries[0].node, tuple(services), tuple(checks)) if page.entries else None)
     copy.is_filtered = is_filtered
     return copy
@@ -75,6 +77,8 @@ async def _read_partially(
     as filtered. A service keeps its previous definition if one of its checks shows that it exists."""
     nodes = expect((await cluster.read(ListNodes(node.node_id))).value, Nodes).nodes
     info = next((info for info in nodes if info.node.lower() == node.name.lower()), None)
+    if info is not None and info.node != node.name:  # as in `_read_pages`
+        return catalog_copy(CatalogEntry(info, (), ()))
     checks = await _read_checks(cluster, node.name, {*registry.catalog_checks(), *previous.checks})
     services = await _read_overridable(cluster, node.name, registry)
     copy = catalog_copy(CatalogEntry(info or NodeInfo(node.name, "", "", {}, {}, 0, 0), tuple(services), tuple(checks)))

@@ -1,6 +1,7 @@
 """A whole agent repairs its catalog entry after a restore, and removes services that its token can't read."""
 
 import asyncio
+import dataclasses
 import io
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -178,6 +179,19 @@ async def test_entry_that_exceeds_one_response_is_synced(
     expected = {key: value for key, value in expected.items() if not key.startswith(("a0", "a1-0"))}
     await asyncio.sleep(10.0)
     assert in_catalog(cluster) == expected
+
+
+@pytest.mark.parametrize("name", ["H1", "other"])
+async def test_renamed_node_keeps_its_services(cluster: UnitCluster, name: str) -> None:
+    host = await cluster.start_agent("h1", sync=NO_FULL_SYNCS)
+    await register(host, "web", "web-alive")
+    await host.stop()
+    host.settings = dataclasses.replace(host.settings, node=name)
+    await host.start()
+    await asyncio.sleep(5.0)
+    (entry,) = cluster.state.get(Catalog, NodeCatalog(name)).entries
+    assert (entry.node.node, [info.service.id for info in entry.services]) == (name, ["web"])
+    assert [info.check.id for info in entry.checks] == [NODE_CHECK, "web-alive"]
 
 
 async def test_report_reaches_only_checks_that_were_registered_with_its_id(cluster: UnitCluster) -> None:
