@@ -89,11 +89,16 @@ class Metrics:
         return f"rejected in services_dir: {files[0]}{more}; `coordctl reload` shows why"
 
     @property
+    def _frozen_view(self) -> str:
+        failures = self.cache.failures().items()
+        return next((f"DNS answers for {_name(query)} are frozen: {error}" for query, error in failures), "")
+
+    @property
     def _problem(self) -> str:
         """Return the problem that is most likely the cause of any others, or ""."""
         admission = self.guard.problem or self._enrolment_problem
         catalog = self.anti_entropy.problem or (self.unwritable.problem if self.unwritable is not None else "")
-        servers = self.cache.problem or self._detour or self.join_check.problem
+        servers = self.cache.problem or self._frozen_view or self._detour or self.join_check.problem
         return admission or catalog or servers or self._rejected_files
 
     def info(self) -> Info:

@@ -108,7 +108,7 @@ async def _duplicates(cluster: ClusterClient, node: LocalNode, former_id: str) -
 
 
 async def _is_alive(cluster: ClusterClient, node: str) -> bool:
-    value = (await cluster.read(NodeCatalog(node))).value
+    value = (await cluster.read(NodeCatalog(node, brief_checks=True, without_services=True))).value
     checks = value.entries[0].checks if isinstance(value, Catalog) and value.entries else ()
     return any((info.check.id, info.check.status) == (NODE_CHECK, "passing") for info in checks)
 

@@ -5,7 +5,7 @@
 
 DNS has no way to report an error, so it keeps a view's last result if the subscription is denied or
 replaced. That result keeps its own `Freshness`, and ages from then on. A result that a valid token
-may no longer read is dropped.
+may no longer read is dropped, and so is a list of service names that can no longer be updated.
 
 A result is never replaced by one with a lower index from the same cluster, unless a server that has
 since been in contact with a leader confirms that one: a remote datacenter, for example, may have been
@@ -30,6 +30,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from coordd.backoff import Backoff
 from coordd.client import settings as client_settings
 from coordd.client.freshness import Freshness
@@ -37,7 +39,7 @@ from coordd.errors import CoorddError, DeniedError
 from coordd.messages import reasons
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.prepared_query import OUTLINE, FindPreparedQuery, PreparedQueries, PreparedQueryInfo
-from coordd.messages.query import Health, QueryResult, ServiceHealth
+from coordd.messages.query import Health, ListServices, NodeCatalog, QueryResult, ServiceHealth
 from coordd.services.query_selection import select_instances
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S
@@ -101,6 +103,8 @@ class _Pin:
         self.denial = ""
         """Why the servers have denied the view since `denied_at`, or ""."""
         self.denied_at = math.inf
+        self.failure = ""
+        """The permanent error, other than a denial, that has ended the subscription since the last result, or ""."""
         self.backoff = Backoff(RETRY_S, MAX_RETRY_S)
         self.settled = asyncio.Event()
         """Set when there is a result, or when there will be none for now."""
@@ -234,6 +238,10 @@ class Cache:
         """Return a message if the servers deny a view that DNS still serves, or ""."""
         denial = next((pin.denial for pin in self._present.values() if pin.denial), "")
         return denial and f"DNS answers are frozen, because the servers deny its token: {denial}"
+
+    def failures(self) -> dict[AnyQuery, str]:
+        """Return the views that DNS still serves after a permanent error other than a denial, with the errors."""
+        return {pin.query: pin.failure for pin in self._present.values() if pin.failure}
 
     def crowded(self) -> bool:
         """Return whether the negative cache is full."""
@@ -385,7 +393,7 @@ class Cache:
 
     def _open(self, pin: _Pin) -> None:
         pin.cancel_recheck()
-        pin.release = self._subscriptions.pin(pin.query, self.token, partial(self._changed, pin))
+        pin.release = self._subscriptions.pin(_narrowed(pin.query), self.token, partial(self._changed, pin))
 
     def _changed(self, pin: _Pin, shared: SharedView) -> None:
         pin.cancel_recheck()
@@ -396,8 +404,13 @@ class Cache:
                 self._evict(pin)
             elif isinstance(shared.error, DeniedError):
                 self._deny(pin, str(shared.error))
+            elif not shared.error.retryable:
+                pin.failure = str(shared.error)
+                if isinstance(pin.query, ListServices):  # a frozen list would prove that new services don't exist
+                    self._store(pin, None, 0, Freshness())
             pin.settle()
         elif shared.view is not None:
+            pin.failure = ""
             cluster_id = self._foreign_cluster() or shared.cluster_id
             self._take_unless_outdated(pin, shared.view, shared, cluster_id, self._confirmed_at(shared))
 
@@ -499,7 +512,7 @@ class Cache:
         if pin.is_templated and not pin.absent:
             self._templated[pin.query] = pin
 
-    def _store(self, pin: _Pin, value: QueryResult, size: int, freshness: Freshness) -> None:
+    def _store(self, pin: _Pin, value: QueryResult | None, size: int, freshness: Freshness) -> None:
         if changed := pin.value != value:
             pin.version = next(self._versions)
         changed |= self.max_age_s < math.inf and pin.freshness is not freshness
@@ -546,6 +559,13 @@ class Cache:
         pin.settled.set()
         pin.release()
         self._on_change(pin.query)
+
+
+def _narrowed(query: AnyQuery) -> AnyQuery:
+    """Return the query for only what DNS uses of a view. A node's whole entry may exceed one response."""
+    if isinstance(query, RemoteQuery) and isinstance(query.query, NodeCatalog):
+        return replace(query, query=_narrowed(query.query))
+    return replace(query, brief_checks=True, without_services=True) if isinstance(query, NodeCatalog) else query
 
 
 def _definition_query(query: AnyQuery) -> AnyQuery:

@@ -48,7 +48,7 @@ _FILE_TTL_S = 7 * 24 * 3600.0
 _NEW_FIELDS: dict[type, dict[str, object]] = {
     KvList: {"since": 0},
     ListChecks: {"servers": False},
-    NodeCatalog: {"after": None},
+    NodeCatalog: {"after": None, "brief_checks": False, "without_services": False},
 }
 """The query fields that 0.7.0 lacks, with their defaults. Keys omit these defaults, so that the file
 still serves after an upgrade or a rollback."""

@@ -82,6 +82,10 @@ class NodeCatalog(Wire, frozen=True, tag="qo"):
     node: str
     after: str | None = None
     """As in `KvList`. Each page repeats the node. Servers up to 0.7 ignore this."""
+    brief_checks: bool = False
+    """Return only the checks of the node itself, without their output, notes and definition."""
+    without_services: bool = False
+    """Omit the services. Servers up to 0.8 ignore this and `brief_checks`."""
 
 
 class ListServices(Wire, frozen=True, tag="qs"):

@@ -147,12 +147,19 @@ def _node_catalog(rows: Rows, query: q.NodeCatalog, authorizer: Authorizer, acce
     where = "{} AND +node = ?"  # before feature level 3 two nodes could differ only in case
     last_service, last_check = pages.entry_position(query.after or "")
     service_rows = pages.of_node(
-        rows.services, where.format(own_services.text), (*own_services.values, node.node), last_service
+        rows.services,
+        where.format(own_services.text),
+        (*own_services.values, node.node),
+        None if query.without_services else last_service,
     )
+    if query.brief_checks:
+        where += " AND +service_id = ''"
     check_rows = pages.of_node(rows.checks, where.format(own_checks.text), (*own_checks.values, node.node), last_check)
     services = (views.service(rows, row) for row in service_rows if authorizer.sees(row.node, row.name))
     seen = filter(_check_seen(rows, authorizer), check_rows)
     checks = (views.check(rows, row, views.service_of(rows, row)) for row in seen)
+    if query.brief_checks:
+        checks = (replace(info, check=replace(info.check, output="", notes=""), definition="") for info in checks)
     if query.after is not None:
         return pages.node_entry(views.node(rows, node), services, checks)
     return q.Catalog((q.CatalogEntry(views.node(rows, node), tuple(services), tuple(checks)),))

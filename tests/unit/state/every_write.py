@@ -142,6 +142,7 @@ _VARIANTS: list[q.Query] = [
     q.ListNodes(NODE_ID),
     q.ListNodes(address="10.1.0.1"),
     q.NodeCatalog("N1"),
+    q.NodeCatalog("n1", brief_checks=True, without_services=True),
     q.ListServices(),
     q.ListServices((("rack", "1"),)),
     q.ListServices(instances=True),

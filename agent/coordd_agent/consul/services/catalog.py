@@ -227,7 +227,7 @@ async def _one_node(
         services = [documents.service(info) for info in known]
         return {"Node": documents.node(entry.node, request.agent.datacenter), "Services": shape(services)}
 
-    return Read(NodeCatalog(name), show, filter="service of a node")
+    return Read(NodeCatalog(name, brief_checks=True), show, filter="service of a node")
 
 
 def _own(request: Request, entry: CatalogEntry, authorizer: Authorizer) -> list[Any]:
@@ -239,7 +239,7 @@ def _own(request: Request, entry: CatalogEntry, authorizer: Authorizer) -> list[
 
 async def _name_of(request: Request, name: str) -> str:
     """Return the name of the node with this name, or else with this id."""
-    if (await request.cluster.find(NodeCatalog(name), Catalog)).entries:
+    if (await request.cluster.find(NodeCatalog(name, brief_checks=True, without_services=True), Catalog)).entries:
         return name
     result = await request.cluster.find(ListNodes(name.lower() if is_id(name) else ""), Nodes)
     node = find_by_id(result.nodes, name, lambda info: info.node_id)

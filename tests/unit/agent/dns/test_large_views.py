@@ -1,0 +1,93 @@
+"""DNS and the catalog's routes when a result exceeds one response."""
+
+import asyncio
+
+import pytest
+
+from coordd.messages.client import Info, InfoRequest
+from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.query import ListServices
+from coordd.server.requests import client_handler
+from tests.correctness.sim.agents.host import SimulatedHost
+from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def small_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_handler, "MAX_FRAME_BYTES", 50_000)
+
+
+def enlarge(cluster: UnitCluster, node: str, address: str, part: str) -> None:
+    """Register the service `web` with too much of this part."""
+    cluster.state.done(Register(node, address, services=(ServiceDefinition("web", "web"),)))
+    for key in map(str, range(20)):
+        if part == "services":
+            service = ServiceDefinition(key, "web", tags=tuple(f"{key}-{n:0200}" for n in range(20)))
+            cluster.state.done(Register(node, address, services=(service,)))
+        else:
+            check = CheckDefinition(key, key, "passing", "web" if part == "service checks" else "", "x" * 4000)
+            cluster.state.done(Register(node, address, checks=(check,)))
+
+
+async def problem(host: SimulatedHost) -> str:
+    info = await host.client().request(InfoRequest())
+    assert isinstance(info, Info)
+    return str(info.figures["problem"])
+
+
+@pytest.mark.parametrize("part", ["services", "service checks", "node checks"])
+async def test_large_node_has_its_current_address(cluster: UnitCluster, part: str) -> None:
+    await cluster.enable_acls()
+    rules = {"node_prefix": {"": "read"}, "node": {"h1": "write"}, "service": {"web": "read"}}
+    await cluster.put_token("restricted", rules)
+    host = await cluster.start_agent("h1", "restricted")
+    cluster.state.done(Register("seen", "10.0.0.1"))
+    assert await host.resolve("seen.node.coord") == ["10.0.0.1"]
+    for node in ("seen", "unseen"):
+        enlarge(cluster, node, "10.0.0.1", part)
+        cluster.state.done(Register(node, "10.0.0.2"))
+    await asyncio.sleep(1.0)
+    for node in ("seen", "unseen"):
+        assert await host.resolve(f"{node}.node.coord") == ["10.0.0.2"]
+    for route in ("node", "node-services") if part != "services" else ():
+        response = await host.http("GET", f"/v1/catalog/{route}/seen", token="restricted")
+        assert response.status == 200
+        assert (response.json["Node"]["Address"], len(response.json["Services"])) == ("10.0.0.2", 1)
+    assert not await problem(host)
+
+
+async def test_large_remote_node_has_its_current_address(cluster: UnitCluster, start_cluster: StartCluster) -> None:
+    Gateway(cluster).remotes["dc2"] = dc2 = await start_cluster()
+    host = await cluster.start_agent()
+    enlarge(dc2, "far", "10.2.0.1", "service checks")
+    assert await host.resolve("far.node.dc2.coord") == ["10.2.0.1"]
+
+
+async def test_problem_names_a_frozen_view(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = await cluster.start_agent()
+    cluster.state.done(Register("n1", "10.0.0.1"))
+    assert await host.resolve("n1.node.coord") == ["10.0.0.1"]
+    with monkeypatch.context() as patch:
+        patch.setattr(client_handler, "MAX_FRAME_BYTES", 5_000)
+        cluster.state.done(Register("n1", "10.0.0.2", meta={f"k{n}": "x" * 500 for n in range(20)}))
+        await asyncio.sleep(5.0)
+        assert await host.resolve("n1.node.coord") == ["10.0.0.1"]
+        assert (await problem(host)).startswith("DNS answers for node.n1 are frozen: the response has ")
+    await asyncio.sleep(30.0)
+    assert await host.resolve("n1.node.coord") == ["10.0.0.2"]
+    assert not await problem(host)
+
+
+async def test_frozen_list_of_services_does_not_hide_a_new_one(cluster: UnitCluster) -> None:
+    host = await cluster.start_agent()
+    host.loop.call_soon(host.agent._cache.prefetch, [ListServices()])  # as in a flood of unknown names
+    await asyncio.sleep(1.0)
+    enlarge(cluster, "n1", "10.0.0.1", "services")
+    await asyncio.sleep(1.0)
+    cluster.state.done(Register("n2", "10.0.0.2", services=(ServiceDefinition("new", "new"),)))
+    await asyncio.sleep(1.0)
+    assert await host.resolve("new.service.coord") == ["10.0.0.2"]
