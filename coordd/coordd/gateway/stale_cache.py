@@ -46,7 +46,7 @@ _UNUSED_S = 600.0
 _FILE_TTL_S = 7 * 24 * 3600.0
 """How long a result stays in the file without an update."""
 _NEW_FIELDS: dict[type, dict[str, object]] = {
-    KvList: {"since": 0},
+    KvList: {"since": 0, "with_scope": False},
     ListChecks: {"servers": False},
     NodeCatalog: {"after": None, "brief_checks": False, "without_services": False},
 }
