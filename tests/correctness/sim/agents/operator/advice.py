@@ -38,6 +38,10 @@ def add_peer(admin: Admin, advice: Advice) -> bool:
     host = _subject(admin, advice)
     if host is None or not host.up or admin.member_of(host) or host in admin.unwanted:
         return True
+    words = advice.match["command"].split()
+    replaced = words[words.index("--replaces") + 1] if "--replaces" in words and "--standby" not in words else ""
+    if any(member.name == replaced and member.standby and not member.promote for member in admin.members):
+        return True  # a standby has just taken the voter's place, and the manual says to use the last command
     return admin.leader is not None and admin.attempt(advice.match["command"])
 
 
