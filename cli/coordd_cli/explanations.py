@@ -12,6 +12,7 @@ from coordd.errors import CoorddError
 from coordd.messages.client import Consistency, Info, ServerInfo
 from coordd.messages.definition import in_maintenance
 from coordd.messages.diagnosis import explain_no_leader
+from coordd.messages.local import DRAINED_BY_RESTART
 from coordd.messages.query import Query
 from coordd.messages.results import CheckInfo, Trouble
 from coordd.messages.server_health import GetServerStatuses, ServerStatuses
@@ -71,6 +72,11 @@ def _check_note(info: CheckInfo) -> str:
     check, instance = info.check, info.check.service_id
     effect = f", so {instance} on this node is not in DNS" if instance else ", so its services are not in DNS"
     if in_maintenance(check.id) is not None:
+        if instance and check.notes == DRAINED_BY_RESTART:
+            abandon = shell_command("coordctl services restart {} --abandon", instance)
+            return (
+                f"{instance} is drained by a restart{effect}; if that has failed, repeat it, or run `{abandon}` there"
+            )
         end = "coordctl maint --disable"
         if instance:
             end = shell_command("coordctl maint --service {} --disable", instance)

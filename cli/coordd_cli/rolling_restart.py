@@ -8,6 +8,8 @@ import time
 from dataclasses import dataclass
 from typing import Literal, Protocol, TypeAlias
 
+from msgspec.structs import replace
+
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.durations import format_duration
 from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
@@ -58,6 +60,7 @@ class Options:
     command_timeout_s: float = 900.0
     min_healthy: int = 1
     ignore: tuple[str, ...] = ()
+    observe_s: float = 0.0
 
     def poll(self, step: Literal["turn", "command", "refresh", "checks"]) -> PollRestart:
         return PollRestart(self.service_id, self.run, step, self.min_healthy, int(self.drain_s * 1000), self.ignore)
@@ -65,39 +68,90 @@ class Options:
 
 async def restart(host: Host, command: Command, options: Options) -> None:
     """Take the turn, run the command, and wait for the checks. Raises: RestartError, CoorddError."""
-    failure = "coordctl was interrupted"
+    outcome = "removed"  # what a stop would leave, in case the agent does not say
     try:
         await _take_turn(host, options)
-        try:
-            await _run_command(host, command, options)
-            await _return_to_dns(host, options)
-        except (RestartError, CoorddError) as error:
-            failure = str(error)
-            abandon = shell_command("coordctl services restart {} --abandon", options.service_id)
-            raise RestartError(
-                error.status if isinstance(error, RestartError) else ExitCode.ERROR,
-                f"the restart of {options.service_id} has failed: {failure}",
-                f"It stays out of DNS, and other hosts won't restart. Repeat this command, or run `{abandon}`",
-            ) from error
+        outcome = "drained"
+        await _run_command(host, command, options)
+        await _await_checks(host, options)
+        if options.observe_s:
+            outcome = "serving"
+            await _observe(host, options)
+        await _finish(host, options)
+    except (RestartError, CoorddError) as error:
+        has_had_turn = outcome != "removed"
+        outcome = await _stop(host, options, str(error), outcome)
+        if not has_had_turn:
+            raise
+        status = error.status if isinstance(error, RestartError) else ExitCode.ERROR
+        text = f"the restart of {options.service_id} has failed: {error}"
+        raise RestartError(status, text, _advice(options, outcome)) from error
     except BaseException:
-        with contextlib.suppress(CoorddError):  # the agent stops the restart itself once the polls cease
-            await host.ask(ChangeRestart(options.service_id, options.run, "stop", failure))
+        failure = "coordctl was interrupted"
+        try:
+            outcome = await _stop(host, options, failure, outcome)
+        finally:  # a second Ctrl-C must not hide the state
+            if advice := _advice(options, outcome):
+                host.warn(f"the restart of {options.service_id} has failed: {failure}. {advice}")
         raise
+
+
+async def _stop(host: Host, options: Options, failure: str, expected: str) -> str:
+    """Give up the restart, and return its `RestartProgress.outcome`."""
+    try:
+        reply = await host.ask(ChangeRestart(options.service_id, options.run, "stop", failure))
+    except CoorddError:  # the agent stops the restart itself once the polls cease
+        return expected
+    return reply.outcome or ("drained" if expected == "serving" else expected)  # version 0.8 always drains
+
+
+def _advice(options: Options, outcome: str) -> str:
+    if outcome == "removed":
+        return ""
+    state = "It stays in DNS while its checks pass, but" if outcome == "serving" else "It stays out of DNS, and"
+    command = shell_command("coordctl services restart {} --abandon", options.service_id)
+    return f"{state} other hosts won't restart. Repeat this command, or run `{command}`"
+
+
+async def abandon(host: Host, options: Options) -> None:
+    """Remove a failed restart, once the other hosts have had time to see it. Raises: RestartError, CoorddError."""
+    request = ChangeRestart(options.service_id, options.run, "abandon", may_wait=True)
+    deadline = time.monotonic() + max(options.within_s, _MAX_POLL_S)  # the agent reads its ticket once a second
+    while (progress := await host.ask(request)).state != "done":
+        if progress.state == "blocked" and time.monotonic() >= deadline:
+            raise RestartError(ExitCode.NOT_NOW, f"the restart was not abandoned: {progress.text}", progress.advice)
+        host.show(progress.text)
+        await host.sleep(POLL_S)
+    if progress.text:
+        host.warn(progress.text)
 
 
 async def _ask(host: Host, request: Request) -> RestartProgress:
     """Send a request, and report an outage as blocked. Raises: `PERMANENT_ERRORS`."""
     try:
-        return await host.ask(request)
+        progress = await host.ask(request)
     except PERMANENT_ERRORS:
         raise
     except CoorddError as error:
         return RestartProgress("blocked", str(error), "`coordctl info` and `coordctl members` show what is down.")
+    if (
+        isinstance(request, PollRestart)
+        and request.observe_ms
+        and not progress.is_observing
+        and progress.state != "lost"
+    ):
+        return RestartProgress("lost", "the agent was replaced by a version that does not support --observe")
+    return progress
 
 
 async def _take_turn(host: Host, options: Options) -> None:
-    """Wait until the instance is drained. Only the time in which no host makes progress is limited."""
+    """Wait until the instance is drained. Only the time in which no host makes progress is limited.
+
+    A failure from before this run may be repaired meanwhile. A later failure ends the wait, because this
+    run's command probably deploys the same release.
+    """
     has_begun, deadline = False, time.monotonic() + options.within_s
+    tolerated: int | None = None  # the index of the failure that this run began behind, or 0
     while True:
         request = options.poll("turn") if has_begun else ChangeRestart(options.service_id, options.run, "begin")
         progress = await _ask(host, request)
@@ -106,16 +160,26 @@ async def _take_turn(host: Host, options: Options) -> None:
                 return
             has_begun = True
             continue
+        failure = _failure_index(progress)
+        if failure and tolerated is None:
+            tolerated = failure
+        elif not failure and (progress.state == "wait" or progress.ahead):
+            tolerated = 0
         if progress.state == "lost":  # this process was suspended
             has_begun = False
         elif progress.state == "wait":
             deadline = time.monotonic() + options.within_s
-        elif progress.state == "alone" or time.monotonic() >= deadline:
+        elif progress.state == "alone" or failure > (tolerated or 0) or time.monotonic() >= deadline:
             status = ExitCode.NO_REDUNDANCY if progress.state == "alone" else ExitCode.NOT_NOW
             age = f" (its ticket is {_duration(progress.ticket_age_s)} old)" if progress.ticket_age_s >= 0 else ""
             raise RestartError(status, f"the command was not run: {progress.text}{age}", progress.advice)
         host.show(progress.text)
         await host.sleep(min(_MAX_POLL_S, POLL_S * max(1, progress.ahead / 2)))
+
+
+def _failure_index(progress: RestartProgress) -> int:
+    """Return `failure_index`. An agent of version 0.8 sends none, but advises --abandon only for a failure."""
+    return progress.failure_index or int(progress.state == "blocked" and " --abandon" in progress.advice)
 
 
 async def _run_command(host: Host, command: Command, options: Options) -> None:
@@ -136,10 +200,18 @@ async def _run_command(host: Host, command: Command, options: Options) -> None:
         raise RestartError(ExitCode.ERROR, f"the command {ending}")
 
 
-async def _return_to_dns(host: Host, options: Options) -> None:
+async def _await_checks(host: Host, options: Options) -> None:
     deadline = time.monotonic() + options.within_s
     for step in ("refresh", "checks"):
         await repeat(host, options.poll(step), deadline)
+
+
+async def _observe(host: Host, options: Options) -> None:
+    request = replace(options.poll("checks"), observe_ms=max(1, int(options.observe_s * 1000)))
+    await repeat(host, request, time.monotonic() + options.observe_s + options.within_s)
+
+
+async def _finish(host: Host, options: Options) -> None:
     with contextlib.suppress(NotFoundError):  # a reply was lost, and the old id went with the restart
         finish = ChangeRestart(options.service_id, options.run, "finish")
         await repeat(host, finish, time.monotonic() + options.within_s)

@@ -82,9 +82,11 @@ async def run_check(
     *,
     soon: bool = True,
     current: Callable[[], CheckStatus] | None = None,
+    wake: asyncio.Event | None = None,
 ) -> None:
     """Run a check repeatedly until cancelled. `status` is the initial status. `soon` requests an
-    early first run. `current` returns the current status, if other code can change it."""
+    early first run. `current` returns the current status, if other code can change it. Setting
+    `wake` requests one additional run."""
     loop = asyncio.get_running_loop()
     interval = spec.interval_ms / 1000
     thresholds = Thresholds(spec, status)
@@ -100,10 +102,26 @@ async def run_check(
         await asyncio.sleep(first - loop.time())
         await run()
     while True:
-        await asyncio.sleep(due - loop.time())
+        is_due = await _sleep(due - loop.time(), wake)
         await run()
-        # Skip runs that were missed because a run was slow or the host was suspended.
-        due = max(due + interval, loop.time() + min(interval, 1.0) * 0.1)
+        if is_due:
+            # Skip runs that were missed because a run was slow or the host was suspended.
+            due = max(due + interval, loop.time() + min(interval, 1.0) * 0.1)
+
+
+async def _sleep(seconds: float, wake: asyncio.Event | None) -> bool:
+    """Sleep, and return False if `wake` has ended the sleep early."""
+    if wake is None:
+        await asyncio.sleep(seconds)
+        return True
+    try:
+        async with asyncio.timeout(seconds):
+            await wake.wait()
+    except TimeoutError:
+        return True
+    finally:
+        wake.clear()
+    return False
 
 
 async def _try(spec: CheckSpec, probe: Probe) -> Outcome:

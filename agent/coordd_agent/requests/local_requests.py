@@ -15,6 +15,7 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.client import Ok, ReadResult, ReplyBody
 from coordd.messages.command import CheckStatus, ServiceDefinition
 from coordd.messages.local import (
+    OBSERVED_RESTARTS,
     RESTARTS,
     DeregisterService,
     Leave,
@@ -180,7 +181,7 @@ class LocalRequests:
         notes: list[str] = []
         match body:
             case ListLocalServices(with_owners=True):
-                return ReadResult(1, self._registered((RESTARTS,) if body.with_features else ()))
+                return ReadResult(1, self._registered((RESTARTS, OBSERVED_RESTARTS) if body.with_features else ()))
             case ListLocalServices():
                 return ReadResult(1, Catalog((local_entry(self.anti_entropy.node, self.registry),)))
             case ListLocalChecks(service_id=service_id):

@@ -1,14 +1,15 @@
 """Handles the requests of `coordctl services restart` and `maintenance off --wait`.
 
 The caller polls, and each poll reads the catalog and applies `services/restarts.py`. A restart whose
-caller stops polling is stopped. Only the `Restart` is saved: after a restart of the agent, the drain
-and the count of passes begin again.
+caller stops polling is stopped. Only the `Restart` is saved: after a restart of the agent, the drain,
+the count of passes, the observation and the time for which a failure is shown begin again.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Collection
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias, TypeVar
 
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import DeniedError, RequestError
+from coordd.errors import CoorddError, DeniedError, RequestError
 from coordd.messages.definition import in_maintenance
 from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
 from coordd.messages.node_check import NODE_CHECK
@@ -40,6 +41,17 @@ RestartRequest: TypeAlias = ChangeRestart | PollRestart | PollChecks
 SILENCE_S = 15
 """How long a restart lasts without a request from its caller."""
 _PUSH_S = 2.0
+_READ_S = 5.0
+
+
+@dataclass
+class _Observed:
+    """An instance that has returned to DNS, while its restart keeps the turn."""
+
+    restart: Restart
+    since: float | None = None
+    """Since when the instance has been in DNS and passing."""
+    failure: str = ""
 
 
 class Restarts:
@@ -62,9 +74,48 @@ class Restarts:
         """Seconds since the last poll, by service name. They are ticks, so a paused agent counts none."""
         self._drained_at: dict[str, tuple[Restart, float]] = {}
         """When the catalog first showed the drain of this very record, by service name."""
+        self._shown_s: dict[str, int] = {}
+        """For how many seconds in a row the catalog has shown a failed ticket, by the ticket's id."""
+        self._observed: dict[str, _Observed] = {}
+        """By service name in lower case."""
+        runner.on_change = self._update_observed
 
     async def run(self) -> None:
-        """Stop the restarts whose callers have gone, until cancelled."""
+        """Stop the restarts whose callers have gone, and time the failed ones, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._time_failures())
+            await self._time_silence()
+
+    async def _time_failures(self) -> None:
+        while True:
+            await asyncio.sleep(1)
+            tickets = map(ticket_of, self._registry.registered.restarts.values())
+            failed = {ticket.id for ticket in tickets if ticket.notes == "failed"}
+            self._shown_s = {key: seconds for key, seconds in self._shown_s.items() if key in failed}
+            if recent := tuple(key for key in sorted(failed) if not self._is_failure_shown(key)):
+                published = await self._published_failures(recent)
+                for key in recent:
+                    seconds = self._shown_s.pop(key, -1)
+                    if key in published:
+                        self._shown_s[key] = seconds + 1
+
+    async def _published_failures(self, ticket_ids: tuple[str, ...]) -> set[str]:
+        """Return those of this host's tickets that the catalog shows as failed, or none in an outage."""
+        query = ListChecks(node=self._anti_entropy.node.name, ids=ticket_ids)
+        try:
+            result = await self._control.client.ask(
+                request_types.read(query, consistency="consistent", timeout=_READ_S)
+            )
+        except CoorddError:
+            return set()
+        return {
+            info.check.id for info in request_types.expect(result.value, Checks).checks if info.check.notes == "failed"
+        }
+
+    def _is_failure_shown(self, ticket_id: str) -> bool:
+        return self._shown_s.get(ticket_id, 0) >= restarts.FAILURE_SHOWN_S
+
+    async def _time_silence(self) -> None:
         while True:
             await asyncio.sleep(1)
             active = {
@@ -105,6 +156,9 @@ class Restarts:
             return DONE
         if body.step == "command":
             return RestartProgress("wait")
+        if body.step == "checks" and body.observe_ms > 0:
+            progress = await self._poll_observed(restart, body, authorizer, budget_s)
+            return replace(progress, is_observing=True)
         return self._poll_instance(restart, authorizer, refresh=body.step == "refresh")
 
     async def _change(self, body: ChangeRestart, authorize: PermissionCheck, budget_s: float) -> RestartProgress:
@@ -116,6 +170,10 @@ class Restarts:
             "abandon": partial(restarts.abandon, service_id=service_id),
         }[body.action]
         name = restarts.service_name_of(self._registry.registered, service_id).lower()
+        if body.action == "abandon" and body.may_wait:
+            change(self._registry.registered)  # an error comes before the wait
+            if not self._is_failure_shown(restarts.TICKET_PREFIX + name):
+                return self._await_failure(restarts.TICKET_PREFIX + name)
         await self._registrar.change(authorized(authorize, change))
         restart = self._registry.registered.restarts.get(name)
         if body.action == "begin" and restart is not None:
@@ -126,19 +184,37 @@ class Restarts:
         if body.action == "finish" and restart is not None and restart.run == run:
             return _lost(restart, run)
         problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s), service_id)).problem
-        return RestartProgress("done", problem and f"the catalog does not know yet: {problem}")
+        outcome = _outcome(restart, run) if body.action == "stop" else ""
+        return RestartProgress("done", problem and f"the catalog does not know yet: {problem}", outcome=outcome)
+
+    def _await_failure(self, ticket_id: str) -> RestartProgress:
+        if ticket_id in self._shown_s:
+            return restarts.SHOWING_FAILURE
+        self._anti_entropy.request_full_sync()  # somebody else may have removed the ticket
+        advice = "`coordctl info` and `coordctl members` show what is down."
+        return RestartProgress("blocked", "the catalog does not show the failure yet", advice)
 
     # --- before the command -------------------------------------------------------------------------------------------
 
     async def _poll_turn(
         self, restart: Restart, request: PollRestart, authorizer: Authorizer, deadline: float
     ) -> RestartProgress:
-        if not restart.is_drained and self._registry.registered.instance_of(restart) is None:
+        if (
+            not (restart.is_drained or restart.has_run_command)
+            and self._registry.registered.instance_of(restart) is None
+        ):
             raise unknown_service(restart.service_id)
         pushed = await self._anti_entropy.push(min(_PUSH_S, (deadline - time.monotonic()) / 2), restart.instance_id)
         seen = await self._observe(restart, request.ignore, authorizer, deadline)
-        decision = restarts.decide(restart, request, seen, is_drain_over=self._is_drain_over(restart, request, seen))
+        decision = restarts.decide(
+            restart,
+            request,
+            seen,
+            is_drain_over=self._is_drain_over(restart, request, seen),
+            is_failure_shown=self._is_failure_shown(ticket_of(restart).id),
+        )
         if decision.phase != restart.phase:
+            self._shown_s.pop(ticket_of(restart).id, None)  # the next failure may come before the next tick
             changed = restarts.in_phase(self._registry.registered, restart, decision.phase)
 
             def advance(known: Registrations) -> Registrations:
@@ -181,6 +257,7 @@ class Restarts:
                 is_older=own is None or _position(info) < _position(own),
                 is_silent=info.node in silent,
                 age_s=max(0, int(time.time() - info.since / 1e9)) if info.since else -1,
+                modify_index=info.modify_index,
             )
             for info in others
         ]
@@ -244,6 +321,7 @@ class Restarts:
             return DONE
         if service_id and service_id not in known.services:
             return RestartProgress("wait", f"waiting for {service_id} to register again")
+        self._runner.hurry([key for key in checks if not self._runner.is_fresh(key)])
         for key, check in checks.items():
             if not self._runner.is_fresh(key):
                 owner = known.services.get(check.service_id)
@@ -252,6 +330,69 @@ class Restarts:
         if all(check.spec.alias or check.spec.alias_node for check in checks.values()):
             return RestartProgress("done", f"{service_id or 'this host'} has no checks, so it may not be ready yet")
         return DONE
+
+    # --- observation --------------------------------------------------------------------------------------------------
+
+    async def _poll_observed(
+        self, restart: Restart, request: PollRestart, authorizer: Authorizer, budget_s: float
+    ) -> RestartProgress:
+        service_id, run, name = request.service_id, request.run, restart.service_name.lower()
+        if not restart.has_returned:
+            if (progress := self._poll_instance(restart, authorizer, refresh=False)).state != "done":
+                return progress
+            await self._registrar.change(partial(restarts.return_to_dns, service_id=service_id, run=run))
+        self._update_observed()
+        self._runner.hurry(restarts.checks_to_pass(self._registry.registered, restart.instance_id))
+        problem = ""
+        if name in self._observed and self._observed[name].since is None:
+            problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s), restart.instance_id)).problem
+        if (observed := self._observed.get(name)) is None or observed.restart.run != run:
+            return _lost(self._registry.registered.restarts.get(name), run)
+        if failure := observed.failure:
+            await self._registrar.change(
+                partial(restarts.stop, service_id=service_id, run=run, failure=failure, drain=True)
+            )
+            return RestartProgress("lost", failure)
+        if problem:
+            return RestartProgress("blocked", f"the catalog does not know yet: {problem}")
+        if not self._is_passing(observed.restart):
+            return RestartProgress("wait", f"waiting for {restart.instance_id} to be in DNS, with passing checks")
+        if observed.since is None:
+            observed.since = time.monotonic()
+        if time.monotonic() - observed.since < request.observe_ms / 1000:
+            return RestartProgress("wait", f"observing {restart.instance_id}")
+        return DONE
+
+    def _update_observed(self) -> None:
+        """Follow every change of the checks, because a check may be critical only between two polls."""
+        known, before = self._registry.registered, self._observed
+        self._observed = {
+            name: before[name] if name in before and before[name].restart == row else _Observed(row)
+            for name, row in known.restarts.items()
+            if row.phase == "running" and row.has_returned
+        }
+        for observed in self._observed.values():
+            if known.instance_of(observed.restart) is None:
+                observed.failure = observed.failure or "the instance deregistered during the observation"
+            elif "critical" in self._own_statuses(observed.restart):
+                observed.failure = observed.failure or "a check turned critical during the observation"
+            elif not self._is_passing(observed.restart):
+                observed.since = None
+
+    def _own_statuses(self, restart: Restart) -> set[str]:
+        """Return the statuses of the instance's checks, without the aliases, which may still mirror the drain."""
+        checks = restarts.checks_to_pass(self._registry.registered, restart.instance_id)
+        own = (key for key, check in checks.items() if not (check.spec.alias or check.spec.alias_node))
+        return {self._registry.checks[key].status for key in own}
+
+    def _is_passing(self, restart: Restart) -> bool:
+        return self._is_healthy(restart) and self._own_statuses(restart) <= {"passing"}
+
+
+def _outcome(restart: Restart | None, run: str) -> str:
+    if restart is None or restart.run != run:
+        return "removed"
+    return "drained" if restart.is_drained else "serving"
 
 
 def _position(ticket: CheckInfo) -> tuple[int, str]:
@@ -267,5 +408,7 @@ def _lost(restart: Restart | None, run: str) -> RestartProgress:
 def _behind_sibling(restart: Restart) -> RestartProgress:
     subject = f"the restart of {restart.service_id} on this host"
     if restart.phase == "failed":
-        return RestartProgress("blocked", f"{subject} has failed", f"First {restarts.remedy(restart.service_id)}")
+        return RestartProgress(
+            "blocked", f"{subject} has failed", f"First {restarts.remedy(restart.service_id)}", failure_index=1
+        )
     return RestartProgress("wait", f"waiting for {subject}")

@@ -27,6 +27,7 @@ import msgspec
 from coordd import limits
 from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, StorageError
 from coordd.messages.command import FieldValue, LaterFields, ServiceDefinition
+from coordd.messages.local import DRAINED_BY_RESTART as DRAINED_BY_RESTART
 from coordd.messages.local import CheckSpec
 from coordd.messages.validation import (
     CHECK_ID_LENGTH,
@@ -45,8 +46,6 @@ MAX_SERVICES = limits.AGENT_SERVICES.size
 MAX_CHECKS = limits.AGENT_CHECKS.size
 _MAX_CHECKS_PER_SERVICE = limits.SERVICE_CHECKS.size
 HEALTHCHECK_NAME = "HEALTHCHECK of the container"
-DRAINED_BY_RESTART = "drained by `coordctl services restart`"
-"""The maintenance reason of an instance that a restart has drained. It is saved, so it must not change."""
 _T = TypeVar("_T")
 
 
@@ -71,18 +70,23 @@ class Restart(msgspec.Struct, frozen=True):
 
     service_name: str
     service_id: str
-    """The id with which the restart began."""
+    """The id, or the service's name, with which the restart began."""
     instance_id: str
-    """The same id, or that of its successor."""
+    """The id of the instance, or of its successor."""
     run: str
     phase: Literal["waiting", "draining", "running", "failed"] = "waiting"
     failure: str = ""
     """Why the restart has failed. It stays set while the restart is resumed."""
     siblings: tuple[str, ...] = ()
     """The ids of the service's other instances on this host, which are no successors."""
+    has_returned: bool = False
+    """Whether the instance has returned to DNS for observation since the last command. Version 0.8
+    ignores this field, and so keeps the instance drained."""
 
     @property
     def is_drained(self) -> bool:
+        if self.has_returned:
+            return self.phase == "draining"
         return self.phase != "waiting" or bool(self.failure)
 
     @property

@@ -13,6 +13,10 @@ restart keeps blocking the others.
 
 A resumed restart keeps its `failure`. So it stays drained, its ticket says failed while it waits,
 and it fails again if it is stopped.
+
+Observation is no phase, because version 0.8 must be able to read the record and the ticket. A running
+restart that `has_returned` is not drained. It stays so if it is stopped, and when it is resumed, it
+is drained only from the phase draining on.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,24 +34,37 @@ from coordd_agent.services.registrations import LocalCheck, Registrations, Resta
 TICKET_PREFIX = "_restart:"
 MAX_RESTARTS = 256
 """Per agent. Each ticket is a node check, and so enlarges the health of every instance on its host."""
+FAILURE_SHOWN_S = 10
+"""How long the catalog shows a failure before it can be repaired. Waiting hosts poll at least every 4 s."""
 _MAX_RUN = 64
 _MAX_FAILURE = 200
 _HIDDEN_NODE = "another node"
 
 DONE = RestartProgress("done")
+SHOWING_FAILURE = RestartProgress(
+    "wait", f"waiting until the other hosts have had {FAILURE_SHOWN_S} s to see the failure"
+)
 
 
 # --- the record -------------------------------------------------------------------------------------------------------
 
 
 def service_name_of(known: Registrations, service_id: str) -> str:
-    """Return the service of the restart with this id, or else of the instance. Raises: NotFoundError."""
+    """Return the service of the restart with this id, or else of the instance. An unknown id may be the
+    name of a service that has a restart, or exactly one instance. Raises: NotFoundError."""
     for restart in known.restarts.values():
         if service_id in (restart.service_id, restart.instance_id):
             return restart.service_name
-    if (service := known.services.get(service_id)) is None:
-        raise unknown_service(service_id)
-    return service.definition.name
+    if service_id not in known.services and (named := known.restarts.get(service_id.lower())):
+        return named.service_name
+    return known.services[_instance_id(known, service_id)].definition.name
+
+
+def _instance_id(known: Registrations, id_or_name: str) -> str:
+    matches = [id_or_name] if id_or_name in known.services else _ids_of(known, id_or_name)
+    if len(matches) != 1:
+        raise unknown_service(id_or_name)
+    return matches[0]
 
 
 def restart_of(known: Registrations, service_id: str) -> Restart | None:
@@ -75,14 +92,20 @@ def _successor(known: Registrations, restart: Restart) -> str:
 
 
 def _is_about(known: Registrations, restart: Restart, service_id: str) -> bool:
-    return service_id in (restart.service_id, restart.instance_id, _successor(known, restart))
+    is_name = service_id not in known.services and service_id.lower() == restart.service_name.lower()
+    return is_name or service_id in (restart.service_id, restart.instance_id, _successor(known, restart))
 
 
 def with_successors(known: Registrations) -> Registrations:
     """Let each restart whose instance is gone adopt one new id, unless it has failed or has not begun to
     drain. Apply this with every change, so that a successor is drained from its registration on."""
     for restart in known.restarts.values():
-        if restart.is_drained and restart.phase != "failed" and (successor := _successor(known, restart)):
+        is_resumed = restart.phase == "waiting" and restart.has_run_command
+        if (
+            (restart.is_drained or is_resumed)
+            and restart.phase != "failed"
+            and (successor := _successor(known, restart))
+        ):
             siblings = tuple(key for key in _ids_of(known, restart.service_name) if key != successor)
             known = with_restart(known, replace(restart, instance_id=successor, siblings=siblings))
     return known
@@ -97,9 +120,9 @@ def begin(known: Registrations, service_id: str, run: str) -> Registrations:
     if restart is None:
         if len(known.restarts) >= MAX_RESTARTS:
             raise BusyError(f"this agent has {MAX_RESTARTS} restarts, which is its limit; abandon some")
-        name = service_name_of(known, service_id)
-        siblings = tuple(key for key in _ids_of(known, name) if key != service_id)
-        return with_restart(known, Restart(name, service_id, service_id, run, siblings=siblings))
+        name, instance_id = service_name_of(known, service_id), _instance_id(known, service_id)
+        siblings = tuple(key for key in _ids_of(known, name) if key != instance_id)
+        return with_restart(known, Restart(name, service_id, instance_id, run, siblings=siblings))
     if not _is_about(known, restart, service_id):
         return known
     if restart.phase == "failed":
@@ -119,7 +142,7 @@ def begin(known: Registrations, service_id: str, run: str) -> Registrations:
 def in_phase(known: Registrations, restart: Restart, phase: Literal["waiting", "draining", "running"]) -> Restart:
     """Return the restart in its next phase. An id that was added before any command ran is no successor."""
     if restart.has_run_command or not known.instance_of(restart):
-        return replace(restart, phase=phase)
+        return replace(restart, phase=phase, has_returned=restart.has_returned and phase != "running")
     siblings = tuple(key for key in _ids_of(known, restart.service_name) if key != restart.instance_id)
     return replace(restart, phase=phase, siblings=siblings)
 
@@ -135,16 +158,28 @@ def checks_to_pass(known: Registrations, service_id: str) -> dict[str, LocalChec
     return checks
 
 
-def stop(known: Registrations, service_id: str, run: str, failure: str) -> Registrations:
-    """Give up this run's restart: it has failed if a command may have run. Raises: NotFoundError."""
+def return_to_dns(known: Registrations, service_id: str, run: str) -> Registrations:
+    """End the drain of this run's restart, but keep its turn. Raises: NotFoundError."""
+    restart = restart_of(known, service_id)
+    if restart is None or (restart.run, restart.phase) != (run, "running"):
+        return known
+    return with_restart(known, replace(restart, has_returned=True))
+
+
+def stop(known: Registrations, service_id: str, run: str, failure: str, *, drain: bool = False) -> Registrations:
+    """Give up this run's restart: it has failed if a command may have run. With `drain`, an instance that
+    has returned to DNS is drained again. Raises: NotFoundError."""
     restart = restart_of(known, service_id)
     if restart is None or restart.run != run or restart.phase == "failed":
         return known
     if not restart.has_run_command:
         return _without(known, restart)
     if restart.phase == "running":
-        printable = "".join(filter(str.isprintable, failure[:_MAX_FAILURE]))
-        restart = replace(restart, failure=printable or "it was stopped")
+        printable = "".join(filter(str.isprintable, failure[:_MAX_FAILURE])) or "it was stopped"
+        # The id is part of the failure, because a successor must not change the failed ticket.
+        if restart.instance_id.lower() != restart.service_name.lower():
+            printable += f" (instance {restart.instance_id})"
+        restart = replace(restart, failure=printable, has_returned=restart.has_returned and not drain)
     return with_restart(known, replace(restart, phase="failed"))
 
 
@@ -217,6 +252,7 @@ class Ticket(NamedTuple):
     is_silent: bool = False
     """Whether its node has failed."""
     age_s: int = -1
+    modify_index: int = 0
 
 
 class Observation(NamedTuple):
@@ -240,11 +276,14 @@ class Decision(NamedTuple):
     progress: RestartProgress
 
 
-def decide(restart: Restart, request: PollRestart, seen: Observation, *, is_drain_over: bool) -> Decision:
+def decide(
+    restart: Restart, request: PollRestart, seen: Observation, *, is_drain_over: bool, is_failure_shown: bool = True
+) -> Decision:
     """Return the next phase of a restart that is waiting or draining, and the reply.
 
     1. It starts to drain only if the catalog has its ticket, every other ticket is waiting, and none is
        older. A resumed restart need not be the oldest: its failed ticket has stopped the others.
+       But it waits until the catalog has shown that ticket for `FAILURE_SHOWN_S`.
     2. It drains only while `min_healthy` other instances serve, unless this one is unhealthy anyway.
     3. It runs only if the catalog shows its ticket as running and its instance as drained, the drain
        is over, every other ticket is still waiting, and rule 2 still holds.
@@ -258,6 +297,8 @@ def decide(restart: Restart, request: PollRestart, seen: Observation, *, is_drai
     ahead = tickets_ahead(restart, seen.tickets)
     if obstacle := _behind(ahead) or _lack_of_instances(restart.service_name, request.min_healthy, seen):
         return Decision("waiting", obstacle)
+    if phase == "waiting" and restart.failure and not is_failure_shown:
+        return Decision(phase, SHOWING_FAILURE)
     if phase == "draining" and not seen.is_drain_published:
         return Decision(phase, RestartProgress("blocked", "the catalog does not show the maintenance yet"))
     if phase == "draining" and is_drain_over:
@@ -279,7 +320,8 @@ def _behind(ahead: Sequence[Ticket]) -> RestartProgress | None:
     skip = "To disregard that host, add " + (shell_command("--ignore {}", node) if ticket.node else "--ignore NODE")
     if _has_failed(ticket):
         advice = f"On {node}, repeat the restart, or run it with --abandon. {skip}"
-        return RestartProgress("blocked", f"the restart on {node} has failed", advice, ticket.age_s, len(ahead))
+        index = max(row.modify_index for row in ahead if _has_failed(row))
+        return RestartProgress("blocked", f"the restart on {node} has failed", advice, ticket.age_s, len(ahead), index)
     if ticket.is_silent:
         advice = f"Start that agent, or remove its node with `coordctl nodes deregister`. {skip}"
         text = f"the agent on {node} has a ticket, but is not responding"

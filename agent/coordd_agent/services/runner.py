@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 
 Probe: TypeAlias = Callable[[CheckSpec, Network], Awaitable[Outcome]]
 """Runs a check once. Any exception counts as a failed check."""
+_HURRIED_S = 4.0
+"""With two polls a second, a hurried check runs at least every 5 s."""
 _MODULES = {
     "host": ("disk", "listener", "load", "memory", "process"),
     "http": ("http",),
@@ -66,6 +68,10 @@ class CheckRunner:
         self._timers: dict[str, TtlTimer] = {}
         self._passes: dict[str, int] = {}
         """Each check's consecutive passes since its task began, or since `refresh`."""
+        self._wakes: dict[str, tuple[asyncio.Event, float]] = {}
+        """For each repeated check, the event that runs it early, and when its last run or its task began."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called after every change of a check or of the registrations."""
         self.holders = HolderLeases(registry, self.renew)
 
     def reconcile(self, wall_now: float) -> None:
@@ -85,6 +91,7 @@ class CheckRunner:
                 self._aliases.pop(check_id, None)
                 self._readers.pop(check_id, None)
                 self._passes.pop(check_id, None)
+                self._wakes.pop(check_id, None)
                 changed.add(check_id)
                 # Only a longer TTL renews: a sidecar may keep registering an application that has died.
                 if now is not None and 0 < state.spec.ttl_ms < now.spec.ttl_ms:
@@ -106,6 +113,13 @@ class CheckRunner:
                 self._tasks.pop(check_id)[1].cancel()
         self.reconcile(time.time())
 
+    def hurry(self, check_ids: Collection[str]) -> None:
+        """Run those of these checks now that have not run in the last seconds."""
+        for check_id in self._wakes.keys() & check_ids:
+            wake, began_at = self._wakes[check_id]
+            if time.monotonic() - began_at >= _HURRIED_S:
+                wake.set()
+
     def count_result(self, check_id: str, *, has_passed: bool) -> None:
         if has_passed:
             self._passes[check_id] = self._passes.get(check_id, 0) + 1
@@ -122,7 +136,8 @@ class CheckRunner:
         return state.status == "passing" and self._passes.get(check_id, 0) >= required
 
     def checks_changed(self) -> None:
-        """Wake the alias checks."""
+        """Wake the alias checks, and call `on_change`."""
+        self.on_change()
         for event in self._aliases.values():
             event.set()
 
@@ -152,7 +167,11 @@ class CheckRunner:
         if kind.files_only and not self._may_run_scripts(check_id):
             log.warning("check %s is not run and %s: checks.scripts is %s", check_id, effect, self._settings.scripts)
 
+        wake = asyncio.Event()
+        self._wakes[check_id] = (wake, time.monotonic())
+
         async def probe() -> Outcome:
+            self._wakes[check_id] = (wake, time.monotonic())
             # Checked on every run, because a file may replace a request's registration.
             may_run = not kind.files_only or self._may_run_scripts(check_id)
             has_passed = False
@@ -166,7 +185,7 @@ class CheckRunner:
         def current() -> CheckStatus:
             return self._registry.checks[check_id].status
 
-        return run_check(check_id, spec, state.status, probe, self._report, soon=soon, current=current)
+        return run_check(check_id, spec, state.status, probe, self._report, soon=soon, current=current, wake=wake)
 
     def _alias(self, check_id: str, spec: CheckSpec) -> Coroutine[None, None, None]:
         def report(outcome: Outcome) -> None:

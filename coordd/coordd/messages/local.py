@@ -60,6 +60,10 @@ class ListLocalServices(Wire, frozen=True, tag="lsl"):
 
 RESTARTS = "restarts"
 """The feature of an agent that answers `ChangeRestart`, `PollRestart` and `PollChecks`."""
+OBSERVED_RESTARTS = "observed-restarts"
+"""The feature of an agent that knows `PollRestart.observe_ms`."""
+DRAINED_BY_RESTART = "drained by `coordctl services restart`"
+"""The maintenance reason of an instance that a restart has drained. It is saved, so it must not change."""
 
 
 class ListLocalChecks(Wire, frozen=True, tag="lcl"):
@@ -128,6 +132,9 @@ class ChangeRestart(Wire, frozen=True, tag="lrc"):
     action: Literal["begin", "finish", "stop", "abandon"]
     failure: str = ""
     """With stop: why, for the ticket."""
+    may_wait: bool = False
+    """With abandon: change nothing, and reply wait or blocked, until the other hosts have had time to
+    see the failure. A caller of version 0.8 takes every reply for success, and does not set this."""
 
 
 class PollRestart(Wire, frozen=True, tag="lrp"):
@@ -146,6 +153,9 @@ class PollRestart(Wire, frozen=True, tag="lrp"):
     drain_ms: int = 0
     ignore: tuple[str, ...] = ()
     """The nodes whose tickets are disregarded."""
+    observe_ms: int = 0
+    """With checks: return the instance to DNS, and be done once it has served and passed for this long.
+    An agent of version 0.8 ignores this, so the caller must check `RestartProgress.is_observing`."""
 
 
 class PollChecks(Wire, frozen=True, tag="lcp"):

@@ -352,6 +352,13 @@ class RestartProgress(Wire, frozen=True, tag="rrp"):
     """The age of the ticket that `text` names, or -1."""
     ahead: int = 0
     """The number of hosts whose turn comes first."""
+    failure_index: int = 0
+    """Positive if a failed restart blocks this one. A later failure on another host has a higher index."""
+    is_observing: bool = False
+    """Whether the agent has understood `PollRestart.observe_ms`."""
+    outcome: str = ""
+    """After stop: "drained" or "serving" if the run's restart has failed, or else "removed". An agent
+    of version 0.8 leaves it empty."""
 
 
 class TokenChanges(Row, frozen=True):

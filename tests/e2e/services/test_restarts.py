@@ -1,10 +1,12 @@
 """`coordctl services restart` and `maintenance --wait`, with real processes."""
 
 import json
+import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -150,18 +152,22 @@ def test_restart_reports_each_outcome(agent: AgentProcess) -> None:
     wait_for(lambda: not tickets(agent))
 
 
-def test_interrupted_restart_over_http_has_failed(agent: AgentProcess, tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_interrupted_restart_over_http_has_failed(agent: AgentProcess, tmp_path: Path, number: int) -> None:
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_HTTP": f"http://127.0.0.1:{agent.http_port}"}
     options = ["--min-healthy", "0", "--drain", "0", "--", "sh", "-c", RESTART, str(request := tmp_path / "request")]
     with ExitStack() as stack:
         command = python_command("coordctl", ["services", "restart", "web", *options])
-        process = stack.enter_context(subprocess.Popen(command, env=environment))
+        process = stack.enter_context(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
         stack.callback(request.unlink, missing_ok=True)
         stack.callback(process.kill)
         wait_for(request.exists, "the command", timeout_s=3 * TIMEOUT_S)
-        process.terminate()
-        assert process.wait(TIMEOUT_S) == 143
+        process.send_signal(number)
+        assert process.wait(TIMEOUT_S) == 128 + number
+        request.unlink()
+        assert "It stays out of DNS, and other hosts won't restart. Repeat" in process.communicate(timeout=TIMEOUT_S)[1]
         wait_for(lambda: tickets(agent) == ["failed"])
+    assert "`coordctl services restart web --abandon` there" in services(agent, "list web").stderr
 
 
 def test_maintenance_waits_for_the_checks_and_for_the_catalog(agent: AgentProcess) -> None:
@@ -202,3 +208,22 @@ def test_rollback_keeps_the_drain_and_forgets_the_restart(
     assert agent.services()["web"].maintenance
     run_coordctl(agent.cluster, "services", "maintenance", "off", "web", agent=agent)
     assert (agent.services()["web"].maintenance, tickets(agent)) == (None, [])
+
+
+@pytest.mark.needs("history")
+def test_rollback_during_the_observation_fails_the_restart(agent: AgentProcess, tmp_path: Path) -> None:
+    (tmp_path / "released").mkdir()
+    source, line = released.unpack(tmp_path / "released", "0.8.0"), "restart web --min-healthy 0 --drain 0"
+    with ThreadPoolExecutor() as pool:
+        observing = pool.submit(services, agent, f"{line} --observe 20s -- true", 1)
+        wait_for(lambda: '"has_returned":true' in (agent.data / "services.json").read_text(), "the observation")
+        agent.stop()
+        agent.source = source
+        agent.start()
+        assert all(part in observing.result().stderr for part in ("does not support --observe", "stays out of DNS"))
+    wait_for(lambda: tickets(agent) == ["failed"])
+    assert agent.services()["web"].maintenance
+    services(agent, "restart web --abandon")
+    assert "version 0.9 or later" in services(agent, f"{line} --observe 1s -- true", 1).stderr
+    assert not agent.services()["web"].maintenance
+    services(agent, f"{line} -- true")

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd.client.request_types import expect
-from coordd.errors import ConflictError, TimedOutError
+from coordd.errors import ConflictError, DeniedError, TimedOutError
 from coordd.messages.client import Ok, ReadResult
-from coordd.messages.local import RESTARTS, ChangeRestart, ListLocalServices, PollChecks, SetMaintenance
+from coordd.messages.local import OBSERVED_RESTARTS, RESTARTS, ListLocalServices, PollChecks, SetMaintenance
 from coordd.messages.results import Registered, RestartProgress
 from coordd.processes.advice import shell_command
 from coordd_cli import rolling_restart
@@ -31,13 +31,19 @@ _REQUEST_S = 5.0
 """The timeout of one poll. The agent stops a restart after 15 s without one."""
 _DAY_S = 86_400
 _MAX_HEALTHY = 1_000_000
+_FIRST_VERSIONS = {RESTARTS: "0.8", OBSERVED_RESTARTS: "0.9"}
 _ERROR_CODES = {ExitCode.NOT_NOW: "not-now", ExitCode.NO_REDUNDANCY: "no-redundancy", ExitCode.TIMED_OUT: "timed-out"}
 
 
 @command
 def restart(
     call: Call,
-    id: Annotated[str, typer.Argument(help="The service's id.", autocompletion=completion.instances)],
+    id: Annotated[
+        str,
+        typer.Argument(
+            help="The service's id, or its name if this host has one instance.", autocompletion=completion.instances
+        ),
+    ],
     arguments: Annotated[
         list[str] | None,
         typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command that restarts the instance."),
@@ -63,6 +69,12 @@ def restart(
     abandon: Annotated[
         bool, typer.Option("--abandon", help="Remove a failed restart, so that only the checks decide again.")
     ] = False,
+    observe: Annotated[
+        float,
+        duration_in(
+            "s", "Keep the turn until the instance has served and passed for this long; 0 by default.", maximum=_DAY_S
+        ),
+    ] = 0.0,
 ) -> None:
     """Restart an instance of this host while it is out of DNS: coordctl services restart ID -- COMMAND.
 
@@ -74,13 +86,14 @@ def restart(
     _validate(id, arguments or [], abandon=abandon)
     _require_support(call, "`services restart`", "use `services maintenance on` and `off` around the command")
     host, run = _Host(call), os.urandom(8).hex()
+    options = Options(id, run, drain, within, command_timeout, min_healthy, tuple(ignore or ()), observe)
     if abandon:
-        if warning := call.link.local_read(ChangeRestart(id, run, "abandon"), RestartProgress).text:
-            host.warn(warning)
+        _complete(call, rolling_restart.abandon(host, options))
         call.render.done(f"the restart of {id} is abandoned", id=id, abandoned=True)
         return
+    if observe:
+        _require_support(call, "`services restart --observe`", "omit --observe", OBSERVED_RESTARTS)
     exit_on_sigterm()
-    options = Options(id, run, drain, within, command_timeout, min_healthy, tuple(ignore or ()))
     _complete(call, rolling_restart.restart(host, _Command(arguments or [], is_json=call.render.json), options))
     call.render.done(f"{id} has restarted", id=id, restarted=True)
 
@@ -117,13 +130,13 @@ def wait_for_checks(call: Call, id_: str, wait_s: float) -> None:
         _complete(call, waiting, "The maintenance stays on. `coordctl checks list --local` shows the results.")
 
 
-def _require_support(call: Call, subject: str, alternative: str) -> None:
-    """Raise ConflictError if the agent is too old. It would not answer the requests at all."""
+def _require_support(call: Call, subject: str, alternative: str, feature: str = RESTARTS) -> None:
+    """Raise ConflictError if the agent is too old. It would ignore the option, or not answer at all."""
     listed = call.link.local(ListLocalServices(with_owners=True, with_features=True), ReadResult).value
-    if not isinstance(listed, Registered) or RESTARTS not in listed.features:
+    if not isinstance(listed, Registered) or feature not in listed.features:
         raise ConflictError(
-            f"{subject} needs an agent of version 0.8 or later: upgrade and restart this host's coordd-agent, "
-            f"or {alternative}"
+            f"{subject} needs an agent of version {_FIRST_VERSIONS[feature]} or later: "
+            f"upgrade and restart this host's coordd-agent, or {alternative}"
         )
 
 
@@ -135,6 +148,11 @@ def _complete(call: Call, steps: Coroutine[None, None, None], advice: str = "") 
     except RestartError as error:
         call.render.error(error.text, _ERROR_CODES.get(error.status, "error"), error.status, error.advice or advice)
         raise typer.Exit(error.status) from error
+    except DeniedError as error:
+        if not error.text.startswith("the agent's own token"):
+            raise
+        call.render.error(error.text, error.code, ExitCode.DENIED, "")  # the usual advice is about the caller's token
+        raise typer.Exit(ExitCode.DENIED) from error
 
 
 class _Host:

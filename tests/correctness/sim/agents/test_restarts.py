@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncIterator, Callable
 from typing import Any, cast
 
+import msgspec
 import pytest
 
 from coordd.client import request_types
@@ -23,7 +24,9 @@ from coordd.messages.local import (
     UpdateTtlCheck,
 )
 from coordd.messages.query import ListChecks, RestartProgress, ServiceHealth
+from coordd_agent.checks.schedule import Outcome
 from coordd_agent.requests.restarts import Restarts
+from coordd_agent.services import runner
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, with_named_checks
 from coordd_agent.services.registry import Registry
 from coordd_cli import rolling_restart
@@ -72,7 +75,7 @@ class Run:
         self.on_step: Callable[[str], None] = lambda step: None
         self.error = self.shown = ""
         self.warnings: list[str] = []
-        self.is_killed = False
+        self.is_killed = self.has_old_agent = False
         self._client = app.host.client(token)
         app.fleet.runs += 1
         options = {"service_id": app.id, "drain_s": 1.0, "within_s": 20.0, **options}
@@ -98,7 +101,10 @@ class Run:
         if self.is_killed and step == "stop":
             raise TransportError("killed")
         reply: Any = await self._client.ask(request_types.request(cast(Body, request), 5.0))
-        return cast(RestartProgress, reply.value)
+        progress = cast(RestartProgress, reply.value)
+        if self.has_old_agent:
+            return RestartProgress(*msgspec.structs.astuple(progress)[:5])
+        return progress
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -450,3 +456,197 @@ async def test_one_token_cannot_use_up_the_restarts(fleet: Fleet) -> None:
         await begin(names[-1])
     await begin(names[0])
     assert await Run(fleet.apps[0], token="web").task == 0
+
+
+# --- a failure stops the rollout --------------------------------------------------------------------------------------
+
+
+async def abandon(app: App, service_id: str = "") -> None:
+    caller = Run(app)
+    caller.task.cancel()  # only its connection is used
+    await rolling_restart.abandon(caller, Options(service_id or app.id, "operator", within_s=20.0))
+
+
+@seeds(12, in_the_gate=2)
+@pytest.mark.parametrize("repair", ["resume", "abandon"])
+async def test_no_waiting_host_deploys_a_release_that_has_failed(fleet: Fleet, repair: str, seed: int) -> None:
+    """The waiting hosts poll as rarely as the reference allows, and the operator repairs at a random moment."""
+    rng = random.Random(f"{repair}/{seed}")
+    first, *others = rng.sample(fleet.apps, 3)
+    fault = rng.choice(("command", "check", "interrupt", "observation"))
+    bad = Run(
+        first, code=int(fault == "command"), boot_s=25.0 if fault == "check" else 3.0, drain_s=5.0, observe_s=30.0
+    )
+    await eventually(lambda: bad.shown.startswith("draining"))
+    waiting = [Run(app, within_s=120.0) for app in others]
+    for run in waiting:
+        run.has_old_agent = rng.random() < 0.3
+        run.sleep = lambda seconds: asyncio.sleep(rng.uniform(seconds, 4))  # type: ignore[method-assign]
+    if fault in ("interrupt", "observation"):
+        await eventually(lambda: bad.shown.startswith("observing"), timeout_s=60)
+        if fault == "interrupt":
+            bad.task.cancel()
+        else:
+            await first.send(UpdateTtlCheck(f"service:{first.id}", "critical"))
+    assert await bad.task != 0
+    await asyncio.sleep(rng.choice((0, 0, rng.uniform(0, 15))))
+    if rng.random() < 0.3:
+        await kill("agent", bad, 0.1)
+    if repair == "abandon":
+        await abandon(first)
+    else:
+        assert await Run(first, drain_s=0.0).task == 0
+    assert [(await run.task, run.app.commands) for run in waiting] == [(9, 0), (9, 0)]
+    assert not await fleet.tickets()
+
+
+@pytest.mark.parametrize(("code", "expected"), [(0, [0, 0, 0]), (1, [1, 9, 9])])
+async def test_repeating_on_all_hosts_continues_unless_it_fails_again(
+    fleet: Fleet, code: int, expected: list[int]
+) -> None:
+    first, *others = fleet.apps
+    assert await Run(first, code=1).task == 1
+    runs = [Run(app, within_s=120.0) for app in others]
+    await eventually(lambda: "has failed" in runs[1].shown)
+    resumed = Run(first, code=code)
+
+    async def miss_the_running_ticket(seconds: float) -> None:
+        await asyncio.wait([resumed.task])
+        await asyncio.sleep(seconds)
+
+    if code:
+        runs[1].sleep = miss_the_running_ticket  # type: ignore[method-assign]
+    if await resumed.task:
+        await abandon(first)
+    assert [await run.task for run in (resumed, *runs)] == expected
+
+
+async def test_instance_that_waits_on_the_same_host_exits_too(fleet: Fleet) -> None:
+    app = fleet.apps[0]
+    await app.send(RegisterService(ServiceDefinition("web-h1-b", "web")))
+    bad = Run(app, code=1)
+    await eventually(lambda: bad.shown.startswith("draining"))
+    sibling = Run(app, service_id="web-h1-b")
+    await bad.task
+    await abandon(app)
+    assert (await sibling.task, app.commands) == (9, 1)
+
+
+async def test_failure_that_the_catalog_does_not_show_is_not_abandoned(fleet: Fleet) -> None:
+    run = Run(app := fleet.apps[0], code=1)
+    await eventually(lambda: app.commands)
+    fleet.cluster.partition(["h1"], ["s1"])
+    await run.task
+    with pytest.raises(RestartError, match="does not show the failure") as caught:
+        await abandon(app)
+    assert caught.value.status == 9
+
+
+@pytest.mark.parametrize(
+    ("shown", "state", "serving"), [("draining", "", 3), ("running", "out of DNS", 2), ("observing", "in DNS", 3)]
+)
+async def test_interruption_prints_the_state_and_both_remedies(
+    fleet: Fleet, shown: str, state: str, serving: int
+) -> None:
+    run = Run(fleet.apps[0], observe_s=30.0)
+    await eventually(lambda: run.shown.startswith(shown), timeout_s=60)
+    run.task.cancel()
+    await run.task
+    await kill("agent", run, 0.1)
+    await asyncio.sleep(5)
+    assert (len(await fleet.serving()), await fleet.tickets()) == (serving, {"h1": "failed"} if state else {})
+    assert len(run.warnings) == bool(state)
+    assert all(part in text for text in run.warnings for part in (f"stays {state}", "Repeat", "web-h1 --abandon"))
+
+
+async def test_name_of_the_service_stands_for_its_restart_or_only_instance(fleet: Fleet) -> None:
+    app = fleet.apps[0]
+    await fleet.cluster.put_token("web", {"service": {"web": "write"}})
+    for service_id in ("web", "web-h1"):
+        assert await Run(app, service_id=service_id, token="web", code=1).task == 1
+        listed: Any = (await fleet.cluster.client().read(ListChecks(ids=("_restart:web",)))).value
+        assert ("web-h1" in listed.checks[0].check.output, "web-h1" in await fleet.serving()) == (True, False)
+        await app.send(DeregisterService("web-h1"))
+        await abandon(app, "web")
+        await app.register("web-h1")
+    assert await Run(app, code=1).task == 1
+    await app.send(DeregisterService("web-h1"))
+    resumed = Run(app, service_id="web", token="web")
+    await eventually(lambda: app.commands == 4, timeout_s=60)
+    await app.register("web-h1-b")
+    assert await resumed.task == 0
+    await app.register("web-h1-c")
+    with pytest.raises(NotFoundError):
+        await Run(app, service_id="web").task
+
+
+async def test_check_with_a_long_interval_runs_often_only_while_it_is_awaited(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, probes = fleet.apps[0], []
+
+    async def probe(*_: object) -> Outcome:
+        probes.append(app.is_up)
+        return Outcome("passing" if app.is_up else "critical", "")
+
+    monkeypatch.setattr(runner, "probe_of", lambda kind: probe)
+    check = CheckSpec(tcp="127.0.0.1:80", interval_ms=86_400_000, success_before_passing=2)
+    await app.send(RegisterService(ServiceDefinition(app.id, "web"), (check,)))
+    assert await Run(app, boot_s=8.0).task == 0
+    probes.clear()
+    await asyncio.sleep(20)
+    assert not probes
+
+
+# --- observation ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("event", ["nothing", "warning", "maintenance", "agent"])
+async def test_observation_keeps_the_turn_for_an_unbroken_time(fleet: Fleet, event: str) -> None:
+    run, clock = Run(app := fleet.apps[0], observe_s=15.0), asyncio.get_running_loop().time
+    await eventually(lambda: run.shown.startswith("observing"), timeout_s=60)
+    since = clock() - 0.1
+    assert (len(await fleet.serving()), await fleet.tickets()) == (3, {"h1": "running"})
+    if event != "nothing":
+        await asyncio.sleep(8)
+        since = clock()
+    if event == "warning":
+        for status in ("warning", "passing"):
+            await app.send(UpdateTtlCheck("service:web-h1", status))
+    elif event == "maintenance":
+        for reason in ("own", None):
+            await app.send(SetMaintenance("", reason))
+    await kill(event, run, 1.0)
+    assert (await run.task, await fleet.tickets()) == (0, {})
+    assert clock() - since >= 15
+
+
+@pytest.mark.parametrize(
+    ("event", "code"), [("critical", 1), ("deregistered", 1), ("maintenance", 124), ("rollback", 1)]
+)
+async def test_observation_fails(fleet: Fleet, event: str, code: int) -> None:
+    run = Run(app := fleet.apps[0], observe_s=15.0)
+    await eventually(lambda: run.shown.startswith("observing"), timeout_s=60)
+    if event == "critical":  # between two polls
+        for status in ("critical", "passing"):
+            await app.send(UpdateTtlCheck("service:web-h1", status))
+    elif event == "deregistered":
+        await app.send(DeregisterService(app.id))
+        await app.register(app.id)
+    elif event == "maintenance":
+        await app.send(SetMaintenance(app.id, "own"))
+    run.has_old_agent = event == "rollback"
+    assert (await run.task, await fleet.tickets()) == (code, {"h1": "failed"})
+    if event != "rollback":  # only the replies are those of version 0.8
+        await app.send(SetMaintenance(app.id))
+        is_drained = event != "maintenance"
+        assert (app.id not in await fleet.serving(), "stays out of DNS" in run.error) == (is_drained, is_drained)
+
+
+async def test_instance_of_an_interrupted_observation_serves_until_its_next_drain(fleet: Fleet) -> None:
+    run = Run(app := fleet.apps[0], observe_s=15.0)
+    await eventually(lambda: run.shown.startswith("observing"), timeout_s=60)
+    run.task.cancel()
+    await run.task
+    assert (await Run(app, min_healthy=3).task, len(await fleet.serving())) == (10, 3)
+    assert (await Run(app, code=1).task, len(await fleet.serving())) == (1, 2)
