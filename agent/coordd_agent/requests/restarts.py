@@ -15,6 +15,7 @@ from typing import TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
 from coordd.errors import CoorddError, DeniedError, RequestError
@@ -93,7 +94,7 @@ class Restarts:
             failed = {ticket.id for ticket in tickets if ticket.notes == "failed"}
             self._shown_s = {key: seconds for key, seconds in self._shown_s.items() if key in failed}
             if recent := tuple(key for key in sorted(failed) if not self._is_failure_shown(key)):
-                published = await self._published_failures(recent)
+                published = await self._published_failures(recent[: limits.QUERY_CHECK_IDS.size])
                 for key in recent:
                     seconds = self._shown_s.pop(key, -1)
                     if key in published:

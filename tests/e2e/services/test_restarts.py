@@ -192,7 +192,7 @@ def test_rollback_keeps_the_drain_and_forgets_the_restart(
         agent.ask(DeregisterService("web"))
     agent.stop()
     (tmp_path / "released").mkdir()
-    agent.source = released.unpack(tmp_path / "released")
+    agent.source = released.unpack(tmp_path / "released", "0.7.0")
     agent.start()
     wait_for(lambda: not tickets(agent), "the removal of the ticket")
     wait_for(lambda: "restarts" not in json.loads((agent.data / "services.json").read_text()), "the rewritten file")
@@ -227,3 +227,35 @@ def test_rollback_during_the_observation_fails_the_restart(agent: AgentProcess, 
     assert "version 0.9 or later" in services(agent, f"{line} --observe 1s -- true", 1).stderr
     assert not agent.services()["web"].maintenance
     services(agent, f"{line} -- true")
+
+
+def test_rollback_of_the_first_host_does_not_release_the_waiting_one(manual: ManualCluster, tmp_path: Path) -> None:
+    manual.shell("coordctl acl token create --service-identity api --out api.token")
+    hosts = [manual.agents[0], manual.new_agent("h2")]
+    hosts[1].start()
+    coordctl_ = f"coordctl --token-file {manual.directory / 'api.token'} services"
+    for host in hosts:
+        manual.shell(f"{coordctl_} register api --id api-{host.name} --port 80", host)
+    first, second = (f"{coordctl_} restart api-{host.name} --drain 0" for host in hosts)
+    request, deployed = tmp_path / "request", tmp_path / "deployed"
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        stack.callback(request.unlink, missing_ok=True)
+        failing = pool.submit(manual.shell, f"{first} -- sh -c '{RESTART}; false' {request}", hosts[0], 1)
+        wait_for(request.exists, "the command", timeout_s=3 * TIMEOUT_S)
+        waiting = pool.submit(manual.shell, f"{second} -- touch {deployed}", hosts[1], 9)
+        wait_for(lambda: "is waiting" in manual.shell("coordctl checks list -o json"), "the second ticket")
+        request.unlink()
+        failing.result()
+        manual.shell(f"{first} -- true", hosts[0])
+        waiting.result()
+    assert not deployed.exists()
+
+
+def test_refusal_for_the_agents_token_does_not_ask_for_the_callers(manual: ManualCluster) -> None:
+    manual.shell("coordctl acl token create --node-identity h2 --out h2.token")
+    agent = manual.new_agent("h2")
+    agent.edit(token_file=manual.directory / "h2.token")
+    agent.start()
+    manual.shell("coordctl services register api --port 80", agent)
+    printed = manual.shell("coordctl services restart api -- true", agent, 4)
+    assert ("the agent's own token" in printed, "--token-file" in printed) == (True, False)

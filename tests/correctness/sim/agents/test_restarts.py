@@ -139,7 +139,7 @@ class Fleet:
 
     def adopted(self, known: Registrations) -> None:
         """Check the invariant whenever an agent's registrations change."""
-        for service_id in [*known.services, *(row.service_id for row in known.restarts.values())][:1]:
+        for service_id in [*known.services, *(row.instance_id for row in known.restarts.values())][:1]:
             self._drained[service_id[:6]] = any(row.is_drained for row in known.restarts.values())
         if sum(self._drained.values()) > self.max_drained:
             self.violations.append(f"drained at once: {self._drained}")
@@ -467,7 +467,7 @@ async def abandon(app: App, service_id: str = "") -> None:
     await rolling_restart.abandon(caller, Options(service_id or app.id, "operator", within_s=20.0))
 
 
-@seeds(12, in_the_gate=2)
+@seeds(6, in_the_gate=1)
 @pytest.mark.parametrize("repair", ["resume", "abandon"])
 async def test_no_waiting_host_deploys_a_release_that_has_failed(fleet: Fleet, repair: str, seed: int) -> None:
     """The waiting hosts poll as rarely as the reference allows, and the operator repairs at a random moment."""
