@@ -23,6 +23,7 @@ from coordd.messages.definition import in_maintenance
 from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
 from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.query import CheckInfo, Checks, Health, ListChecks, Query, RestartProgress, ServiceHealth
+from coordd.messages.reasons import AGENT_READS_FILTERED
 from coordd_agent.access.local_permissions import PermissionCheck, authorized, may_see_node, may_see_service
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.dns.resolver import Resolver
@@ -298,7 +299,8 @@ class Restarts:
         if result.filtered:
             raise DeniedError(
                 "the agent's own token may not read all nodes and services, so it could miss another host's "
-                "restart; give that token node:read and service:read for all names"
+                "restart; give that token node:read and service:read for all names",
+                reason=AGENT_READS_FILTERED,
             )
         return request_types.expect(result.value, kind)
 

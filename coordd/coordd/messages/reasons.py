@@ -31,6 +31,8 @@ from coordd.messages.command import Failure
 from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound
 from coordd.messages.results import StepError
 
+AGENT_READS_FILTERED = "AGENT_READS_FILTERED"
+"""A restart is denied because the agent's own token, and not the caller's, lacks a permission."""
 AGENT_TOO_OLD = "AGENT_TOO_OLD"
 """The agent doesn't know the request. The client raises this error itself."""
 COMMAND_TOO_LARGE = "COMMAND_TOO_LARGE"

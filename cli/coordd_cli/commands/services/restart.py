@@ -14,6 +14,7 @@ from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, TimedOutError
 from coordd.messages.client import Ok, ReadResult
 from coordd.messages.local import OBSERVED_RESTARTS, RESTARTS, ListLocalServices, PollChecks, SetMaintenance
+from coordd.messages.reasons import AGENT_READS_FILTERED
 from coordd.messages.results import Registered, RestartProgress
 from coordd.processes.advice import shell_command
 from coordd_cli import rolling_restart
@@ -149,7 +150,7 @@ def _complete(call: Call, steps: Coroutine[None, None, None], advice: str = "") 
         call.render.error(error.text, _ERROR_CODES.get(error.status, "error"), error.status, error.advice or advice)
         raise typer.Exit(error.status) from error
     except DeniedError as error:
-        if not error.text.startswith("the agent's own token"):
+        if error.reason != AGENT_READS_FILTERED:
             raise
         call.render.error(error.text, error.code, ExitCode.DENIED, "")  # the usual advice is about the caller's token
         raise typer.Exit(ExitCode.DENIED) from error
