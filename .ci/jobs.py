@@ -199,7 +199,8 @@ SUBJECTS = (
         20,
         (
             "systemd",
-            *below("docs", "install.md production.md backup.md monitoring.md packages.md"),
+            "configs/containers/coordd-address",
+            *below("docs", "install.md production.md backup.md monitoring.md packages.md containers.md"),
             *below("docs", "upgrade.md python.md agents.md dns.md cron.md"),
             *below("docs/reference", "manual-installation.md setup.md"),
             *cli("commands/host setup"),
@@ -573,7 +574,7 @@ JOBS = (
         "DNS follows the containers of real Docker and Podman",
         "python -m tests.compat.engines",
         minutes=9,
-        paths=agent("containers services") + tests("compat/engines"),
+        paths=("configs/containers", "docs/containers.md", *agent("containers services"), *tests("compat/engines")),
         packages=f"{ENGINES} busybox-static docker.io slirp4netns",
         conda_forge="micromamba",
     ),

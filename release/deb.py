@@ -40,6 +40,9 @@ SCRIPTS = ("postinst", "prerm", "postrm")
 NEEDRESTART = "etc/needrestart/conf.d/coordd.conf"
 FILES = {
     "configs/agent.toml": "usr/share/coordd/agent.toml",
+    "configs/containers/coordd-address": "usr/share/coordd/containers/coordd-address",
+    "configs/containers/coordd-address.conf": "usr/share/coordd/containers/coordd-address.conf",
+    "configs/containers/coordd-address.nft": "usr/share/coordd/containers/coordd-address.nft",
     "configs/coordctl.toml": "usr/share/coordd/coordctl.toml",
     "configs/grafana.json": "usr/share/coordd/grafana.json",
     "configs/prometheus-rules.yml": "usr/share/coordd/prometheus-rules.yml",
@@ -158,7 +161,8 @@ def _add_launchers(tree: Path, environment: Path, build_name: str) -> None:
 
 def _add_files(tree: Path, environment: Path) -> None:
     for source, target in FILES.items():
-        _write(tree / target, (ROOT / source).read_text(encoding="utf-8"))
+        text = (ROOT / source).read_text(encoding="utf-8")
+        _write(tree / target, text, 0o755 if text.startswith("#!") else 0o644)
     for unit in (ROOT / "systemd").iterdir():
         if unit.suffix in (".service", ".timer"):
             text = unit.read_text(encoding="utf-8").replace("/usr/local/bin/", "/usr/bin/")

@@ -15,6 +15,7 @@ import dns.query
 import dns.rdatatype
 
 from tests.compat.engines import scenario
+from tests.compat.engines.guide import check_guide
 from tests.compat.engines.hosts import ENGINES, HOST_ADDRESS, ISOLATED, Engine, fetch, prepare_host, programs_of
 from tests.compat.engines.recording import Recorder
 from tests.compat.engines.rollout import check_rollout
@@ -135,15 +136,23 @@ def main() -> int:
     parser.add_argument("engines", nargs="*", default=ENGINES, metavar="ENGINE", help=", ".join(ENGINES))
     parser.add_argument("--record", action="store_true", help="save the replies for the gate")
     parser.add_argument("--only-rollout", action="store_true", help="stop after the rolling restart")
+    parser.add_argument("--only-guide", action="store_true", help="run only the recipe of docs/containers.md")
     parser.add_argument("--source", default="", help="the PYTHONPATH of another version of the agent")
     parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="seconds to wait for a right answer")
-    parser.add_argument("--inside", nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--inside", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.inside:
         assert os.getppid() == 1, "this is not the isolated host"
-        return 0 if run_scenario(options.inside[0], Path(options.inside[1]), options) else 1
+        part, name, directory = options.inside
+        if part == "guide":
+            check_guide(name, Path(directory))
+            return 0
+        return 0 if run_scenario(name, Path(directory), options) else 1
     if unknown := set(options.engines) - set(ENGINES):
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
+    parts = ["guide"] if options.only_guide else ["scenario"]
+    if not (options.only_guide or options.only_rollout or options.record or options.source):
+        parts.append("guide")
     statuses = set()
     for name in options.engines:
         try:
@@ -152,9 +161,10 @@ def main() -> int:
             print(missing)
             statuses.add(LEFT_OUT)
             continue
-        with tempfile.TemporaryDirectory() as directory:
-            command = [sys.executable, "-m", __package__, *sys.argv[1:], "--inside", name, directory]
-            statuses.add(int(subprocess.run([*ISOLATED, *command], check=False).returncode != 0))
+        for part in parts:
+            with tempfile.TemporaryDirectory() as directory:
+                command = [sys.executable, "-m", __package__, *sys.argv[1:], "--inside", part, name, directory]
+                statuses.add(int(subprocess.run([*ISOLATED, *command], check=False).returncode != 0))
     return 1 if 1 in statuses else max(statuses)
 
 

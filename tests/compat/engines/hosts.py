@@ -79,6 +79,7 @@ def fetch(address: str, port: int, *, from_neighbour: bool) -> str:
 class Engine:
     def __init__(self, name: str, directory: Path) -> None:
         self.socket = directory / "engine.sock"
+        self.containers_conf = directory / "containers.conf"
         self._log = directory / "engine.log"
         programs = programs_of(name)
         self._environment = {"PATH": f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": str(directory)}
@@ -87,9 +88,8 @@ class Engine:
             options = ["--host", f"unix://{self.socket}", "--bip", "10.88.0.1/16", "--default-ulimit", "nofile=4096"]
             self._daemon = ["/usr/sbin/dockerd", *options]
         else:
-            settings = directory / "containers.conf"
-            settings.write_text(_CONTAINERS_CONF.format(programs=programs))
-            self._environment |= {"CONTAINERS_CONF": str(settings), "PODMAN_IGNORE_CGROUPSV1_WARNING": "1"}
+            self.containers_conf.write_text(_CONTAINERS_CONF.format(programs=programs))
+            self._environment |= {"CONTAINERS_CONF": str(self.containers_conf), "PODMAN_IGNORE_CGROUPSV1_WARNING": "1"}
             self._client = [str(programs / "podman"), "--network-config-dir", "/var/lib/networks"]
             self._daemon = [*self._client, "system", "service", "--time", "0", f"unix://{self.socket}"]
         self._process: subprocess.Popen[bytes] | None = None

@@ -10,6 +10,8 @@ from coordd.settings.config import build
 from coordd.settings.environment import AGENT, SERVER, unknown_variables
 from coordd_agent.settings import AgentSettings
 from package_version import PACKAGED
+from release import deb
+from release.tools import PYPROJECT
 from tests.support.helm import server_settings
 from tests.unit.settings.examples import CONFIGS
 
@@ -52,3 +54,12 @@ def test_image_overrides_no_kubernetes_setting() -> None:
 def test_dockerignore_admits_all_packaged_files() -> None:
     taken = (CONFIGS.parent / ".dockerignore").read_text(encoding="utf-8").splitlines()
     assert {f"!{name}" for name in PACKAGED} <= set(taken)
+
+
+def test_wheel_and_debian_package_have_the_files_that_the_guide_installs() -> None:
+    names = re.findall(r"(?m)^install .* (coordd-address\S*)", PAGES[0].read_text(encoding="utf-8"))
+    assert len(names) == 3
+    for name in names:
+        source, target = f"configs/containers/{name}", f"share/coordd/containers/{name}"
+        assert PYPROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"][source] == target
+        assert deb.FILES[source] == f"usr/{target}"
