@@ -22,6 +22,8 @@ Request: TypeAlias = ChangeRestart | PollRestart | PollChecks
 POLL_S = 0.5
 _MAX_POLL_S = 4.0
 """Hosts far back in the queue poll less often. With a request's timeout, this is below the agent's 15 s."""
+_ABANDON_PATIENCE_S = 15.0
+"""How long abandoning waits for the catalog to show the failure. An outage must not keep an instance drained."""
 PERMANENT_ERRORS = (ConflictError, DeniedError, InvalidError, NotFoundError)
 
 
@@ -114,12 +116,14 @@ def _advice(options: Options, outcome: str) -> str:
 
 
 async def abandon(host: Host, options: Options) -> None:
-    """Remove a failed restart, once the other hosts have had time to see it. Raises: RestartError, CoorddError."""
+    """Remove a failed restart, once the other hosts have had time to see it. Raises: CoorddError."""
     request = ChangeRestart(options.service_id, options.run, "abandon", may_wait=True)
-    deadline = time.monotonic() + max(options.within_s, _MAX_POLL_S)  # the agent reads its ticket once a second
+    deadline = time.monotonic() + _ABANDON_PATIENCE_S
     while (progress := await host.ask(request)).state != "done":
         if progress.state == "blocked" and time.monotonic() >= deadline:
-            raise RestartError(ExitCode.NOT_NOW, f"the restart was not abandoned: {progress.text}", progress.advice)
+            progress = await host.ask(replace(request, may_wait=False))
+            host.warn("other hosts may have missed the failure. Stop their restarts, unless the release is good")
+            break
         host.show(progress.text)
         await host.sleep(POLL_S)
     if progress.text:

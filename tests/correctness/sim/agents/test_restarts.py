@@ -461,10 +461,12 @@ async def test_one_token_cannot_use_up_the_restarts(fleet: Fleet) -> None:
 # --- a failure stops the rollout --------------------------------------------------------------------------------------
 
 
-async def abandon(app: App, service_id: str = "") -> None:
+async def abandon(app: App, service_id: str = "") -> list[str]:
+    """Return the warnings."""
     caller = Run(app)
     caller.task.cancel()  # only its connection is used
-    await rolling_restart.abandon(caller, Options(service_id or app.id, "operator", within_s=20.0))
+    await rolling_restart.abandon(caller, Options(service_id or app.id, "operator"))
+    return caller.warnings
 
 
 @seeds(6, in_the_gate=1)
@@ -532,14 +534,14 @@ async def test_instance_that_waits_on_the_same_host_exits_too(fleet: Fleet) -> N
     assert (await sibling.task, app.commands) == (9, 1)
 
 
-async def test_failure_that_the_catalog_does_not_show_is_not_abandoned(fleet: Fleet) -> None:
+async def test_abandoning_works_in_an_outage_with_a_warning(fleet: Fleet) -> None:
     run = Run(app := fleet.apps[0], code=1)
     await eventually(lambda: app.commands)
     fleet.cluster.partition(["h1"], ["s1"])
     await run.task
-    with pytest.raises(RestartError, match="does not show the failure") as caught:
+    assert "other hosts may have missed the failure" in (await abandon(app))[0]
+    with pytest.raises(NotFoundError, match="no failed restart"):
         await abandon(app)
-    assert caught.value.status == 9
 
 
 @pytest.mark.parametrize(
