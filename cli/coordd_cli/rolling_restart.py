@@ -84,6 +84,8 @@ async def restart(host: Host, command: Command, options: Options) -> None:
         has_had_turn = outcome != "removed"
         outcome = await _stop(host, options, str(error), outcome)
         if not has_had_turn:
+            if advice := _advice(options, outcome):  # a repeated restart
+                host.warn(f"the restart of {options.service_id} stays failed. {advice}")
             raise
         status = error.status if isinstance(error, RestartError) else ExitCode.ERROR
         text = f"the restart of {options.service_id} has failed: {error}"

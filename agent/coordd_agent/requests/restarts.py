@@ -410,7 +410,7 @@ def _lost(restart: Restart | None, run: str) -> RestartProgress:
 
 def _behind_sibling(restart: Restart) -> RestartProgress:
     subject = f"the restart of {restart.service_id} on this host"
-    if restart.phase == "failed":
+    if ticket_of(restart).notes == "failed":  # also while a repeated restart waits
         return RestartProgress(
             "blocked", f"{subject} has failed", f"First {restarts.remedy(restart.service_id)}", failure_index=1
         )

@@ -523,15 +523,24 @@ async def test_repeating_on_all_hosts_continues_unless_it_fails_again(
     assert [await run.task for run in (resumed, *runs)] == expected
 
 
-async def test_instance_that_waits_on_the_same_host_exits_too(fleet: Fleet) -> None:
+@pytest.mark.parametrize("repair", ["resume", "abandon"])
+async def test_instance_that_waits_on_the_same_host_exits_too(fleet: Fleet, repair: str) -> None:
     app = fleet.apps[0]
     await app.send(RegisterService(ServiceDefinition("web-h1-b", "web")))
     bad = Run(app, code=1)
     await eventually(lambda: bad.shown.startswith("draining"))
-    sibling = Run(app, service_id="web-h1-b")
+    await asyncio.sleep(0.35)  # the repair then begins between two polls of the sibling
+    sibling = Run(app, service_id="web-h1-b", within_s=120.0)
     await bad.task
-    await abandon(app)
-    assert (await sibling.task, app.commands) == (9, 1)
+    await (abandon(app) if repair == "abandon" else Run(app).task)
+    assert (await sibling.task, app.commands) == (9, 1 + (repair == "resume"))
+
+
+async def test_refused_repetition_says_that_the_instance_stays_drained(fleet: Fleet) -> None:
+    assert await Run(fleet.apps[0], code=1).task == 1
+    repeated = Run(fleet.apps[0], min_healthy=3)
+    assert await repeated.task == 10
+    assert "stays out of DNS" in repeated.warnings[0]
 
 
 async def test_abandoning_works_in_an_outage_with_a_warning(fleet: Fleet) -> None:
