@@ -53,7 +53,7 @@ class AsyncRateLimit:
         self.per_second = per_second
         self.members = 1
         self._client = client
-        self._reservations = Reservations()
+        self._reservations = Reservations(per_second)
         self._group = AsyncMembers(client, name, ttl, per_second, "per second", self._reservations)
         self._mutex = threading.Lock()
         self._next_at = 0.0

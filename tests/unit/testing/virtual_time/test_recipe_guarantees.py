@@ -324,6 +324,19 @@ async def test_workers_and_short_jobs_keep_the_rate_and_no_worker_starves(
     assert min(map(permits.count, range(workers))) >= intervals // members - 1
 
 
+async def test_worker_that_leaves_does_not_reserve_the_shares_of_a_past_crowd(other: AsyncClient) -> None:
+    async with AsyncRateLimit(other, "api", 1, ttl=60) as staying:
+        async with AsyncRateLimit(other, "api", 1, ttl=60) as leaving:
+            async with AsyncExitStack() as crowd:
+                for _ in range(20):
+                    await crowd.enter_async_context(AsyncRateLimit(other, "api", 1, ttl=60))
+            await asyncio.sleep(30)
+            await leaving.wait()
+        await asyncio.sleep(0.5)
+        for _ in range(2):
+            await staying.wait(timeout=2.5)
+
+
 async def test_jobs_without_a_permit_neither_use_nor_free_capacity(other: AsyncClient) -> None:
     async with AsyncRateLimit(other, "api", 0.05):
         pass
