@@ -59,8 +59,14 @@ PARTS = {
             "consul/test_import_consul.py::test_host_without_a_detectable_address_gets_advice",
             # These patch the library in the test's process, while the command runs in another.
             "backups/test_backup.py::test_save_keeps_a_backup_that_took_its_name_meanwhile",
+            "sync/test_transfer.py::test_interrupted_move_resumes_and_is_reversed",
+            "sync/test_transfer.py::test_keys_created_during_a_move_stay",
+            "sync/test_transfer.py::test_move_loses_no_write_and_revives_no_key",
+            "sync/test_transfer.py::test_source_stays_if_its_identical_destination_changes",
+            "sync/test_transfer.py::test_unknown_outcome_advises_a_preview",
             "test_explanations.py::test_errors_of_an_outage_point_to_members",
             "test_explanations.py::test_failed_explanation_is_left_out",
+            "test_several_requests.py::test_deletion_succeeds_if_the_read_for_its_message_times_out",
             # These mostly wait for TTLs and a terminal's job control.
             "locks/test_like_flock.py",
             "locks/test_lock.py::test_command_is_terminated_before_the_ttl_expires",
