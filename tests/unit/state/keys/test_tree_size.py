@@ -45,3 +45,8 @@ def test_scan_ends_early_on_request() -> None:
     state = filled(257)
     assert state.machine.keys_per_step == 256
     assert (count(state), count(state, is_late=True), count(state, one_step=True)) == (257, None, None)
+
+
+@pytest.mark.parametrize(("keys", "max_keys", "expected"), [(300, 300, 300), (301, 300, None), (10_001, 20_000, None)])
+def test_setting_only_lowers_the_bound(keys: int, max_keys: int, expected: int | None) -> None:
+    assert filled(keys).machine.count_small_tree("a/b/", lambda: False, max_keys=max_keys) == expected
