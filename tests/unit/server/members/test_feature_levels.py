@@ -146,8 +146,8 @@ def test_versions_read_each_others_hellos() -> None:
         hello(sid("s2")), level=NEW, raft_address="10.0.0.2:8310", zone="z", client_address="c"
     )
     envelope = msgspec.msgpack.decode(encode_peer("", greeting))
-    assert envelope[2][-9:] == [NEW, "10.0.0.2:8310", "z", "c", "", False, False, False, 0]
-    older = [*envelope[:2], envelope[2][:-9]]
+    assert envelope[2][-10:] == [NEW, "10.0.0.2:8310", "z", "c", "", False, False, False, 0, False]
+    older = [*envelope[:2], envelope[2][:-10]]
     assert decode_peer(msgspec.msgpack.encode(older)).message == msgspec.structs.replace(
         hello(sid("s2")), level=levels.FIRST
     )
