@@ -36,6 +36,7 @@ from coordd.state.file import meter
 from coordd.state.limits import Limits
 from coordd.state.machine import StateView
 from coordd.state.services.catalog import MAX_PARTS
+from tests.support.runner.installed_copy import ROOT
 from tests.support.server.builders import write
 from tests.support.server.harness import RequestHarness, upgrade
 from tests.support.state.harness import entry, hashed
@@ -347,7 +348,7 @@ def test_work_does_not_grow_unless_it_is_listed(measured: Measured) -> None:
 
 
 def test_listed_work_grows_and_is_documented(measured: Measured) -> None:
-    design = (SERVER / "DESIGN.md").read_text()
+    design = (ROOT / "coordd/coordd/server/DESIGN.md").read_text()
     assert not [place for place in LISTED if place not in measured.grown or f"`{place.split(':')[1]}`" not in design]
 
 
