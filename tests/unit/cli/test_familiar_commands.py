@@ -28,6 +28,7 @@ WORKS = """
 session
 kv put a b | kv get a | kv -o json get a | kv delete -recurse a | -output json kv | operator raft | acl token | lock list
 kv put -cas new v | event -name deploy -service web x | event
+operator autopilot get-config | operator autopilot set-config -cleanup-dead-servers=false
 """
 NAMED = """
 catalog services: services | catalog nodes: nodes | kv get -recurse a: kv list PREFIX | kv get -keys a: kv list PREFIX --keys
@@ -35,8 +36,7 @@ kv get -detailed a: -o json | kv ls: kv list | kv rm a: kv delete | kv del a: kv
 members -format=json: -o json | members -http-addr=x: CONSUL_HTTP_ADDR | members -token=x: COORD_TOKEN
 force-leave n: nodes deregister | join h: add-peer | intention list: no service mesh
 connect ca: no service mesh | config list: no service mesh | keyring -list: keygen generate | acl role list: /v1/acl/role
-acl token read: acl token list | operator autopilot get-config: Use: coordctl operator autopilot
-operator autopilot set-config -cleanup-dead-servers=false: /v1/operator/autopilot/configuration
+acl token read: acl token list
 snapshot agent: backup follow | rtt a b: resolve | agent -dev: dev | exec ls: watch | operator usage: sql | get a: kv get KEY
 put a b: kv put KEY VALUE | del a: kv delete KEY | get a --prefix: kv get KEY | member list: operator raft list-peers
 endpoint health: members | endpoint status: members | lease list: session | lease revoke x: session destroy

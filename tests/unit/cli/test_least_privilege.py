@@ -73,6 +73,7 @@ CASES = {
     "members": [Case("", "n1")],
     "info": [Case("role", "leader")],
     "operator autopilot": [Case("", "leader")],
+    "operator autopilot get-config": [Case("", "min")],
     "operator raft list-peers": [Case("", "leader")],
     "operator raft can-stop": [Case("SERVER", "never", status=10)],
     "operator raft log": [Case("--first 1 --count 2", "term")],
@@ -94,6 +95,7 @@ WITHOUT_CASE = {
         checks pass, checks warn, checks fail, nodes deregister,
         operator raft bootstrap, operator raft add-peer, operator raft remove-peer, operator raft move-peer,
         operator raft change-key, operator raft transfer-leader, operator upgrade hold, operator upgrade finalize,
+        operator raft promote, operator autopilot set-config,
         backup restore, snapshot restore, group add, group move, group merge, group remove, datacenter invite,
         datacenter join, datacenter leave, acl bootstrap, acl join-token, acl token create, acl token update,
         acl token delete, acl policy put, acl policy write, acl policy delete, reload, leave, import consul,
@@ -123,6 +125,8 @@ def commands(group: Any, words: tuple[str, ...] = ()) -> Iterator[str]:
     if not hasattr(group, "list_commands"):
         yield " ".join(words)
         return
+    if words == ("operator", "autopilot"):  # both a command and a group
+        yield " ".join(words)
     context = group.make_context("coordctl", [], resilient_parsing=True)
     for name in group.list_commands(context):
         yield from commands(group.get_command(context, name), (*words, name))
