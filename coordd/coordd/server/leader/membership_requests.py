@@ -447,7 +447,10 @@ class MembershipRequests:
         return True
 
     def _reply_once_added(self, waiter: Waiter, new: Member, old: Member | None, now: float) -> None:
-        """A hello shows only that the new server reaches the leader, so also wait briefly for the other direction."""
+        """Reply once the addition is committed, with a warning if the leader can't connect to the new server.
+
+        The server's hello has shown only that it can connect to the leader.
+        """
         lost, clock, warn_at = self._lost(), self._deps.clock, now + _CONNECT_S
         text = f"{new.id} is a learner" + (" and becomes a voter when caught up" if new.promote else "")
 

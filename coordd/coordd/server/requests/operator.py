@@ -89,7 +89,10 @@ class Operator:
         return None
 
     def _would_receive_promotion(self, waiter: Waiter) -> bool:
-        """A client that needs a forwarder may choose another follower for its next request."""
+        """Return whether this client's `PromoteServerRequest` would reach the leader.
+
+        A client that sends through a follower may choose another one next time, so all must know the request.
+        """
         if type(waiter.connection) is not ForwardedConnection:
             return True
         running = (member for member in self._node.members if not self._health.is_down(member.id))
