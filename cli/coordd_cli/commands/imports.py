@@ -315,23 +315,12 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
 
 
 def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
-    from coordd.resolver.host_address import is_assigned
-    from coordd_cli.consul.addresses import find_address, interfaces
-    from coordd_cli.consul.config_files import read_certificates
-    from coordd_cli.consul.conversion import Host, convert
+    from coordd_cli.consul.conversion import convert
+    from coordd_cli.consul.this_host import this_host
 
-    known = list(interfaces())
     servers = tuple((server.address, server.public_key) for server in call.resolved.servers)
-    host = Host(
-        socket.gethostname(),
-        lambda text: find_address(text or address, known),
-        public_key,
-        servers,
-        read_certificates,
-        lambda own: not is_ip(own) or is_assigned(own),
-    )
     try:
-        return convert(config.settings, host)
+        return convert(config.settings, this_host(address, public_key, servers))
     except ValueError as error:
         raise UsageError(f"this host's own address is not known: {error}") from error
 

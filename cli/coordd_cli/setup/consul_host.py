@@ -17,16 +17,15 @@ from coordd import limits
 from coordd.errors import ConfigError, NoLeaderError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_directory, is_file
-from coordd.resolver.host_address import is_assigned
-from coordd.settings.formats import is_ip, split_host_port
+from coordd.settings.formats import split_host_port
 from coordd_cli.commands.host.validate import run_as
 from coordd_cli.connect import tls_of
-from coordd_cli.consul.addresses import find_address, interfaces
-from coordd_cli.consul.config_files import ConsulConfig, read_certificates, read_directories
-from coordd_cli.consul.conversion import Converted, Host, convert
+from coordd_cli.consul.config_files import ConsulConfig, read_directories
+from coordd_cli.consul.conversion import Converted, convert
 from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.output_files import CONSUL_UNIT, drop_in_lines, drop_in_path
 from coordd_cli.consul.source_state import ConsulApi, connected
+from coordd_cli.consul.this_host import this_host
 from coordd_cli.setup import cluster, host, plan
 from coordd_cli.setup.migration import Process
 from coordd_cli.setup.plan import File
@@ -117,18 +116,12 @@ def _require_version(process: psutil.Process) -> None:
 def read_consul(process: Process, *, has_acl: bool = True) -> Consul:
     """Read and convert Consul's settings. Without ACLs, its leftover tokens are dropped, since coordd would refuse
     them. Raises: ConfigError."""
-    flags, known = read_flags(process.arguments, Path(process.directory)), list(interfaces())
+    flags = read_flags(process.arguments, Path(process.directory))
     config = read_directories(flags.paths, "utf-8", flags.overrides)
     settings = {name: value for name, value in config.settings.items() if has_acl or name not in _TOKEN_SETTINGS}
     settings["node_name"] = settings.get("node_name") or socket.gethostname()
-    facts = Host(
-        socket.gethostname(),
-        lambda text: find_address(text, known),
-        read_directory=read_certificates,
-        has_address=lambda address: not is_ip(address) or is_assigned(address),
-    )
     try:
-        return Consul(process, config, convert(settings, facts))
+        return Consul(process, config, convert(settings, this_host()))
     except ValueError as error:
         raise ConfigError(f"Consul's settings can't be converted: {error}") from error
 

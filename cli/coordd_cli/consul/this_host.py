@@ -1,0 +1,22 @@
+"""Reads the facts about this host that the conversion of Consul's settings needs."""
+
+import socket
+
+from coordd.resolver.host_address import is_assigned
+from coordd.settings.formats import is_ip
+from coordd_cli.consul.addresses import find_address, interfaces
+from coordd_cli.consul.config_files import read_certificates
+from coordd_cli.consul.conversion import Host
+
+
+def this_host(address: str = "", public_key: str = "", servers: tuple[tuple[str, str], ...] = ()) -> Host:
+    """`address` is used if Consul's settings name none."""
+    known = list(interfaces())
+    return Host(
+        socket.gethostname(),
+        lambda text: find_address(text or address, known),
+        public_key,
+        servers,
+        read_certificates,
+        lambda own: not is_ip(own) or is_assigned(own),
+    )
