@@ -269,6 +269,17 @@ MOVED: Mapping[str, Mapping[str, str]] = {
     "coordd_agent.services.registrations": {"apply_files": "coordd_agent.services.file_definitions:apply_files"},
     "coordd_agent.services.store": {"MAX_FILE_BYTES": "coordd.limits:AGENT_STATE_FILE.size"},
     "coordd_cli.main": {"app": "coordd_cli.program:app", "options": "coordd_cli.program:options"},
+    "coordd_cli.setup.plan": {
+        "DNS_PORT": "coordd_cli.setup.layout:DNS_PORT",
+        "Daemon": "coordd_cli.setup.layout:Daemon",
+        "ETC": "coordd_cli.setup.layout:ETC",
+        "FROM_CONSUL": "coordd_cli.setup.layout:FROM_CONSUL",
+        "lost_data": "coordd_cli.setup.states:lost_data",
+    },
+    "coordd_cli.setup.restore": {
+        "adopt": "coordd_cli.setup.host:adopt",
+        "overwrite": "coordd_cli.setup.host:overwrite",
+    },
     "coordd_cli.sync.source": {
         "MAX_ENTRIES": "coordd.limits:SYNC_ENTRIES.size",
         "MAX_SOURCE_BYTES": "coordd.limits:SYNC_BYTES.size",

@@ -23,6 +23,8 @@ from coordd.services.check_kinds import NODE_CHECK
 Document = dict[str, Any]
 """An object of Consul's API."""
 HIDDEN = "<hidden>"
+SERVERS_PROBE, UNKNOWN_TOKEN = "operator/raft/configuration", "ACL not found"
+"""A request that only Consul's servers authorize, and their answer to a random token if they enforce ACLs."""
 _HTTP_TIMEOUT_S = 60
 _FORBIDDEN, _NO_ACL, _NOT_FOUND, _MOVED = 403, 401, 404, 301
 _REPLACEMENT, _INVALID_BYTE = "\ufffd", "\udcff"
@@ -156,7 +158,7 @@ def probe_servers(address: str, token: str, tls: Tls) -> str:
     error message, or "" if it succeeds."""
     with closing(ConsulApi(address, token, tls)) as consul:
         try:
-            consul.get("operator/raft/configuration", absent=())
+            consul.get(SERVERS_PROBE, absent=())
         except CoorddError as error:
             return str(error)
     return ""

@@ -13,6 +13,5 @@
   id to that file and to the ticket. Each host updates `cluster-id` when its part is done.
 - **A migration from Consul** builds an empty cluster as a restore does. `migration.py` has its rules.
 
-`tickets.py` has the format of tickets, `host.py`, `cluster.py` and `restore.py` do the I/O, and
-`steps.py` puts them in order.
+ARCHITECTURE.md describes the modules, and `states.py` names the states of a host.
 """

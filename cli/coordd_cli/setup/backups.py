@@ -16,12 +16,12 @@ from coordd.settings.config import read_text, without_quotes
 from coordd_cli.backups.copies import backups_of
 from coordd_cli.backups.files import opened, record, save_in
 from coordd_cli.backups.rclone import Remote
-from coordd_cli.setup import cluster, host, plan
-from coordd_cli.setup.plan import File
+from coordd_cli.setup import cluster, host, layout, plan
+from coordd_cli.setup.layout import File
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import ServerTicket
 
-RCLONE_CONFIG, COPY_ENV = plan.ETC / "rclone.conf", plan.ETC / "backup-copy.env"
+RCLONE_CONFIG, COPY_ENV = layout.ETC / "rclone.conf", layout.ETC / "backup-copy.env"
 _SAVE, _SAVE_TIMER, _FOLLOW = "coordd-backup.service", "coordd-backup.timer", "coordd-backup-log.service"
 _COPY, _COPY_TIMER = "coordd-backup-copy.service", "coordd-backup-copy.timer"
 ENABLED_UNITS = (_SAVE_TIMER, _FOLLOW, _COPY_TIMER)
@@ -53,7 +53,7 @@ def copy_variables(remote: str) -> File:
 
 def set_up_backups(run: Run, copy_to: str = "") -> None:
     """Run `coordctl setup backups`."""
-    facts = host.read_facts(plan.SERVER)
+    facts = host.read_facts(layout.SERVER)
     stored = plan.stored_ticket(facts)
     check_copies(copy_to := copy_to or _copy_target())
     if (members := cluster.find(cluster.via_loopback(stored, facts))) is None:
@@ -106,7 +106,7 @@ def _start(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str, *, sav
     for file in (files := _missing_files(ticket, copy_to)):
         run.create(file)
     if copy_to and host.share_with_daemons(RCLONE_CONFIG):
-        run.changed(f"made {RCLONE_CONFIG} readable only for its owner and the group {plan.USER}")
+        run.changed(f"made {RCLONE_CONFIG} readable only for its owner and the group {layout.USER}")
     if saves or has_new_token or not _has_valid_backup(cluster_id):
         _save(run, ticket, cluster_id)
     if host.has_systemd():
@@ -187,7 +187,7 @@ def _save(run: Run, ticket: ServerTicket, cluster_id: str) -> None:
     if host.has_systemd():
         host.start(_SAVE)
     else:
-        host.make_directory(plan.BACKUPS, 0o700, plan.USER, plan.USER)
+        host.make_directory(plan.BACKUPS, 0o700, layout.USER, layout.USER)
         with cluster.connect(ticket, _secret_in(plan.BACKUP_TOKEN) or ticket.token, _REQUEST_S) as link:
             meta = save_in(link, plan.BACKUPS)[1]
             if not exists(COPY_ENV):

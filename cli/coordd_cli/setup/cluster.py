@@ -34,7 +34,8 @@ from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCR
 from coordd_cli.connect import Link
 from coordd_cli.settings import CliSettings, Resolved
 from coordd_cli.setup import migration, plan
-from coordd_cli.setup.plan import ETC, SERVER, Facts
+from coordd_cli.setup.layout import ETC, SERVER, Facts
+from coordd_cli.setup.run import NotYetError
 from coordd_cli.setup.tickets import AgentTicket, LocalTicket, ServerTicket, join_ports
 
 TICKET_HOURS = 24.0
@@ -281,12 +282,12 @@ def agent_metrics(facts: Facts) -> Mapping[str, Any]:
 
 
 def joined_agent(facts: Facts) -> Mapping[str, Any]:
-    """Return the metrics of this host's agent. Raises: NoLeaderError until it has registered its node."""
+    """Return the metrics of this host's agent. Raises: NotYetError until it has registered its node."""
     metrics = agent_metrics(facts)
     if metrics["servers_connected"] and metrics["last_sync_ms"] >= 0 and metrics["token"] != _DENIED:
         return metrics
     missing = "" if metrics["servers_connected"] else unreachable(facts.settings.get("join", ()))
-    raise NoLeaderError(missing or metrics["problem"] or "the agent has not registered its node yet")
+    raise NotYetError(missing or metrics["problem"] or "the agent has not registered its node yet")
 
 
 def utc(seconds: int) -> str:

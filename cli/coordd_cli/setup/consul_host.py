@@ -24,12 +24,12 @@ from coordd_cli.consul.config_files import ConsulConfig, read_directories
 from coordd_cli.consul.conversion import Converted, convert
 from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.output_files import CONSUL_UNIT, drop_in_lines, drop_in_path
-from coordd_cli.consul.source_state import ConsulApi, connected
+from coordd_cli.consul.source_state import SERVERS_PROBE, UNKNOWN_TOKEN, ConsulApi, connected
 from coordd_cli.consul.this_host import this_host
 from coordd_cli.setup import cluster, host, plan
+from coordd_cli.setup.layout import File
 from coordd_cli.setup.migration import Process
-from coordd_cli.setup.plan import File
-from coordd_cli.setup.run import FOR_DAEMONS_S, Run
+from coordd_cli.setup.run import FOR_DAEMONS_S, NotYetError, Run
 
 _MIN_VERSION = (1, 8)
 _PROBE_S = 3.0
@@ -146,7 +146,7 @@ def read_records(consul: Consul) -> dict[str, dict[str, str]]:
 def enforces_acl(run: Run, consul: Consul) -> bool:
     """Ask the servers, because a client's own settings may differ from theirs."""
     with consul.connect(run, str(uuid.uuid4())) as api:
-        return "ACL not found" in _answer(api, "GET", "operator/raft/configuration")
+        return UNKNOWN_TOKEN in _answer(api, "GET", SERVERS_PROBE)
 
 
 def may_write_node(api: ConsulApi, node: str) -> bool:
@@ -160,7 +160,7 @@ def may_read_any_service(api: ConsulApi) -> bool:
 
 
 def _is_allowed(answer: str) -> bool:
-    return "Permission denied" not in answer and "ACL not found" not in answer
+    return "Permission denied" not in answer and UNKNOWN_TOKEN not in answer
 
 
 def _answer(api: ConsulApi, method: str, path: str, body: Any = None) -> str:
@@ -219,7 +219,7 @@ def kill(run: Run, unit: str) -> None:
 
     def require_exit() -> None:
         if is_running(unit):
-            raise NoLeaderError(f"{unit} has not exited yet")
+            raise NotYetError(f"{unit} has not exited yet")
 
     add_drop_in(run, File(drop_in_path(unit), "".join(f"{line}\n" for line in drop_in_lines(unit))))
     if host.unit_property(unit, "Restart") != ["no"]:
@@ -238,7 +238,7 @@ def start(run: Run, consul: Consul) -> None:
 
     def require_api() -> None:
         if not cluster.answers(consul.url.partition("://")[2]):
-            raise NoLeaderError(f"{unit} does not answer at {consul.url} yet")
+            raise NotYetError(f"{unit} does not answer at {consul.url} yet")
 
     remove_drop_in(run, drop_in_path(unit))
     if not is_running(unit):

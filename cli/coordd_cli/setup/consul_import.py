@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from coordd.access.token_file import secret_of
-from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, NoLeaderError
+from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages.acl import AclConfigure
 from coordd.messages.command import Done
 from coordd_cli import progress
@@ -25,10 +25,11 @@ from coordd_cli.consul.state_changes import Change
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.render import shortened
 from coordd_cli.settings import Resolved
-from coordd_cli.setup import cluster, consul_host, host, migration, plan, prepare
+from coordd_cli.setup import cluster, consul_host, host, layout, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
 from coordd_cli.setup.migration import ACCESSOR, Record
-from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, Run
+from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
+from coordd_cli.setup.states import START_AGAIN, decide, not_first_host
 
 _MAX_NAMED = 50
 _GO_BACK = "run `coordctl setup switch --back` on Consul's other servers"
@@ -49,10 +50,10 @@ class _Import(NamedTuple):
 
 
 def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> None:
-    facts, record = host.read_facts(plan.SERVER), migration.read_record()
+    facts, record = migration.read_host(host.read_facts(layout.SERVER))
     if record is None or not record.is_first or facts.root_token not in facts.files:
-        raise ConfigError("run this command on the host that has run `coordctl setup cluster` with --from-consul")
-    migration.require_not_abandoned(record)
+        raise not_first_host(facts)
+    is_killed = decide("import", facts) == "resume"
     token = secret_of(facts.files[facts.root_token], str(facts.root_token))
     ticket = cluster.via_loopback(plan.stored_ticket(facts), facts)
     with cluster.connect(ticket, token, FOR_DAEMONS_S) as link:
@@ -62,14 +63,14 @@ def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> No
         else:
             consul = consul_host.read_consul(prepare.current_process(record))
             job = _Import(run, record, consul, consul_token, link, cluster.settings_for(ticket, token, FOR_DAEMONS_S))
-            _import(job, is_copied=stage == "copied", drops_auth_methods=drops_auth_methods)
+            _import(job, is_copied=stage == "copied", is_killed=is_killed, drops_auth_methods=drops_auth_methods)
     run.result["finished"] = stage == "final" or not run.dry_run
 
 
-def _import(job: _Import, *, is_copied: bool, drops_auth_methods: bool) -> None:
+def _import(job: _Import, *, is_copied: bool, is_killed: bool, drops_auth_methods: bool) -> None:
     run, unit = job.run, job.consul.process.unit
     is_switching = is_copied and not _all_answer(job.record.other_servers)
-    is_interrupted = consul_host.is_blocked(unit) or (is_copied and not consul_host.is_running(unit))
+    is_interrupted = is_killed or (is_copied and not consul_host.is_running(unit))
     if run.dry_run and (is_switching or is_interrupted):
         run.say("The state is copied, and the switch has begun. This command would continue it.")
         return
@@ -103,7 +104,7 @@ def _check_and_copy(job: _Import, drops_auth_methods: bool) -> Record | None:
 
         def require_leader() -> None:
             if not api.get("status/leader"):
-                raise NoLeaderError(f"Consul has no leader: if its other servers were switched, {_GO_BACK}")
+                raise NotYetError(f"Consul has no leader: if its other servers were switched, {_GO_BACK}")
 
         run.wait(FOR_DAEMONS_S, require_leader)
         about, servers = api.get("agent/self"), api.get("operator/raft/configuration")["Servers"]
@@ -153,7 +154,7 @@ def _check(job: _Import, old: OldState, has_peers: bool, drops_auth_methods: boo
             "Consul has auth methods: accept their loss with --drop-auth-methods, and create them again later"
         )
     if old.has_acl != job.record.origin.has_acl:
-        problems.append(f"Consul's ACLs were enabled or disabled after the preparation: {migration.START_AGAIN}")
+        problems.append(f"Consul's ACLs were enabled or disabled after the preparation: {START_AGAIN}")
     if not run.dry_run:
         problems += _held_keys(old)
     elif held := list(_held_keys(old)):
@@ -200,9 +201,7 @@ def _copy(job: _Import, old: OldState, consul_index: int) -> None:
     migration.set_stage(link, "prepared", origin)
     # Under "allow", only the anonymous token's policies keep anybody out, so the default comes last.
     if link.write(AclConfigure("deny"), Done).index <= consul_index:
-        raise ConflictError(
-            f"the cluster's indexes are below Consul's: set this host's clock, and {migration.START_AGAIN}"
-        )
+        raise ConflictError(f"the cluster's indexes are below Consul's: set this host's clock, and {START_AGAIN}")
     with progress.phase("deleting what Consul lacks"):
         exact_copy.write_all(link, exact_copy.read_removals(link, old, job.token, ACCESSOR))
         refused = _refused(transfer(old, job.target, job.consul_token, dry_run=False))
@@ -226,10 +225,10 @@ def _await_no_quorum(job: _Import) -> None:
 def _require_no_quorum(job: _Import) -> None:
     others = job.record.other_servers
     if running := [name for name, address in others.items() if not consul_host.refuses_connections(address)]:
-        raise NoLeaderError(f"`coordctl setup switch` has yet to stop Consul on {', '.join(running)}")
+        raise NotYetError(f"`coordctl setup switch` has yet to stop Consul on {', '.join(running)}")
     with job.consul.connect(job.run, job.consul_token) as api:
         if api.get("status/leader"):
-            raise NoLeaderError("Consul still reports a leader")
+            raise NotYetError("Consul still reports a leader")
 
 
 def _compare(job: _Import) -> list[str]:

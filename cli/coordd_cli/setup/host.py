@@ -33,7 +33,8 @@ from coordd.types import make_server_id
 from coordd_cli.commands.host.install import programs_directory
 from coordd_cli.commands.host.validate import validate_file
 from coordd_cli.settings import user_file
-from coordd_cli.setup.plan import AGENT, DNS_PORT, ETC, USER, Daemon, Facts, File, Plan
+from coordd_cli.setup.layout import AGENT, DNS_PORT, ETC, USER, Daemon, Facts, File
+from coordd_cli.setup.plan import Plan
 
 _PASTE_GAP_S = 0.5
 """A line break ends a ticket at a terminal, unless more input follows within this time."""
@@ -176,6 +177,14 @@ def write(file: File) -> None:
         raise CoorddError(f"{file.path} can't be written: {error.strerror}") from error
 
 
+def overwrite(file: File) -> bool:
+    """Like `write`, but return False if the file has this content already."""
+    if exists(file.path) and has_content(file.path, file.text.encode()):
+        return False
+    write(file)
+    return True
+
+
 def _finish_file(file: File, descriptor: int) -> None:
     os.fchown(descriptor, *_ids(file.owner, file.group))
     os.fchmod(descriptor, file.mode)
@@ -201,6 +210,21 @@ def make_directory(path: Path, mode: int, owner: str = "root", group: str = "roo
         path.mkdir(mode, parents=True, exist_ok=True)
         os.chown(path, *_ids(owner, group))
         path.chmod(mode)  # whatever the umask
+
+
+def adopt(path: Path, owner: str) -> bool:
+    """Make a secret private to its user, or to root if there is no such user. Return whether that changed it."""
+    ids, status = (0, 0), path.stat()
+    with suppress(KeyError):
+        ids = (user := pwd.getpwnam(owner)).pw_uid, user.pw_gid
+    if path.parent == ETC:  # `cp -a` and tar also put back the directory's owner and mode
+        os.chown(ETC, 0, ids[1])
+        ETC.chmod(ETC.stat().st_mode & 0o755 | 0o750)
+    if status.st_uid == ids[0] and status.st_mode & 0o477 == 0o400:
+        return False
+    path.chmod(0o600)
+    os.chown(path, *ids)
+    return True
 
 
 def share_with_daemons(path: Path) -> bool:
@@ -256,12 +280,7 @@ def unit_property(unit: str, name: str) -> list[str]:
 def systemctl(*arguments: str) -> None:
     """Raises: CoorddError."""
     command = ["systemctl", *arguments]
-    try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_SYSTEMCTL_S, check=False
-        )
-    except subprocess.TimeoutExpired as error:
-        raise TimedOutError(f"`{command_line(command)}` did not finish within {_SYSTEMCTL_S:g} s") from error
+    done = _execute(command, f"`{command_line(command)}` did not finish within {_SYSTEMCTL_S:g} s")
     if done.returncode:
         raise CoorddError(f"`{command_line(command)}` failed: {' '.join(done.stderr.split())}")
 
@@ -297,13 +316,17 @@ def _properties(unit: str) -> set[str]:
 
 def _run(unit: str, command: Sequence[str]) -> str:
     advice = f"`{shell_command('journalctl --unit {}', unit)}` has its log"
-    try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_SYSTEMCTL_S, check=False
-        )
-    except subprocess.TimeoutExpired as error:
-        raise TimedOutError(f"{unit} did not start within {_SYSTEMCTL_S:g} s; {advice}") from error
+    done = _execute(command, f"{unit} did not start within {_SYSTEMCTL_S:g} s; {advice}")
     if done.returncode:
         errors = [line for line in done.stderr.splitlines() if not line.startswith(("Created symlink", "See "))]
         raise CoorddError(f"{unit} did not start ({' '.join(errors)}); {advice}")
     return done.stdout
+
+
+def _execute(command: Sequence[str], timeout_message: str) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_SYSTEMCTL_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise TimedOutError(timeout_message) from error

@@ -15,6 +15,7 @@ the switch, and Consul from its kill until `--back`.
 `prepare.py`, `consul_import.py` and `switch.py` have the commands, and `consul_host.py` their I/O with Consul's process.
 """
 
+import dataclasses
 import hmac
 import re
 from pathlib import Path
@@ -31,7 +32,8 @@ from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_text
 from coordd_cli.connect import Link
-from coordd_cli.setup.plan import ETC, File
+from coordd_cli.setup.layout import AGENT, ETC, Facts, File, Markers
+from coordd_cli.setup.states import START_AGAIN, returned
 from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket
 
 Stage: TypeAlias = Literal["prepared", "copied", "final"]
@@ -43,7 +45,6 @@ AGENT_HOLD = File(
     AGENT_DROP_IN,
     f"# `coordctl setup switch` removes this file.\n[Unit]\nConditionPathExists=!{AGENT_DROP_IN}\n",
 )
-START_AGAIN = "to start again, see `Start again` in reference/consul-migration.md"
 _DESCRIPTION = "Migration from Consul: {}; domain {}, datacenter {}, ACLs {}"
 _FIELDS = re.compile(_DESCRIPTION.format("(prepared|copied|final)", r"(\S+)", r"(\S+)", "(on|off)"))
 
@@ -104,9 +105,24 @@ def read_record() -> Record | None:
     return record
 
 
+def read_host(facts: Facts) -> tuple[Facts, Record | None]:
+    """Return the facts with the migration's markers, and the host's record. Raises: ConfigError."""
+    from coordd_cli.consul.output_files import drop_in_path  # it loads the import, which no other setup needs
+
+    record = read_record()
+    markers = Markers(
+        progress=record.progress if record else "",
+        has_agent_file=exists(AGENT.config),
+        blocks_agent=exists(AGENT_DROP_IN),
+        blocks_consul=record is not None and exists(drop_in_path(record.process.unit)),
+    )
+    return dataclasses.replace(facts, markers=markers), record
+
+
 def require_not_abandoned(record: Record) -> None:
+    """Refuse a record as `states.decide` refuses its host. Only programs for 0.8 call this."""
     if record.progress == "abandoned":
-        raise ConflictError(f"this host has returned to Consul for good: {START_AGAIN}")
+        raise returned(record)
 
 
 def state_token(ticket: ServerTicket) -> str:

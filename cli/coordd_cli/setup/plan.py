@@ -1,7 +1,7 @@
 """Decides which files a host lacks, from a ticket and the host's facts. Every refusal is a ConfigError."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -9,67 +9,32 @@ from coordd.errors import ConfigError
 from coordd.processes.children import toml_lines
 from coordd.settings.formats import JOIN_PORT, is_ip, split_seed, with_port
 from coordd.transport.security import ClusterSecret
+from coordd_cli.setup.layout import (
+    AGENT,
+    CLUSTER_ID,
+    HEADER,
+    JOIN_TOKEN,
+    MANAGEMENT_TOKEN,
+    RESTORE_TICKET,
+    RESTORED,
+    SECRET,
+    SERVER,
+    SERVICES,
+    USER,
+    Facts,
+    File,
+)
+from coordd_cli.setup.layout import BACKUP_ENV as BACKUP_ENV
+from coordd_cli.setup.layout import BACKUP_TOKEN as BACKUP_TOKEN
+from coordd_cli.setup.layout import BACKUPS as BACKUPS
+from coordd_cli.setup.layout import PENDING_TOKEN as PENDING_TOKEN
+from coordd_cli.setup.states import abandon_advice, decide
 from coordd_cli.setup.tickets import AgentTicket, LocalTicket, ServerTicket, encode, join_ports
 
-USER = "coordd"
-ETC = Path("/etc/coordd")
-SECRET, MANAGEMENT_TOKEN, CLUSTER_ID = ETC / "cluster.secret", ETC / "management.token", ETC / "cluster-id"
-BACKUP_TOKEN, BACKUP_ENV, BACKUPS = ETC / "backup.token", ETC / "backup.env", Path("/var/lib/coordd-backups")
-PENDING_TOKEN = ETC / "backup.token.pending"
-"""Becomes `backup.token` once the cluster knows it. Tokens are created only while it exists."""
-RESTORED = ETC / "restored-from"
-"""The options of this host's restore. A second line has the new cluster's id once its data is built."""
-RESTORE_TICKET = ETC / "restore.ticket"
-"""Exists until this server has added itself to the restored cluster."""
-JOIN_TOKEN, SERVICES = ETC / "join.token", ETC / "services.d"
-DNS_PORT = 8600
 RESET_ADVICE = "if the token is lost, see `Without the management token` in reference/recovery.md"
-FROM_CONSUL = "--from-consul"
-"""The options in `restored-from` on the first server of a migration, whose data is built like that of a restore."""
 _CACHE_IDLE_S = 26 * 3600
 """An agent keeps the names that a daily job resolves, so that the job works during an outage."""
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104
-_RESTORING = "a restore has begun on this host: repeat `coordctl setup cluster` with --restore"
-_MIGRATING = "a migration has begun on this host: repeat `coordctl setup cluster` with --from-consul"
-_HEADER = "# Written by `coordctl setup`, which never changes this file again."
-
-
-class Daemon(NamedTuple):
-    name: str
-    """The program and its unit."""
-    config: Path
-    data_dir: Path
-    ports: tuple[int, ...]
-    files: tuple[Path, ...]
-    """The other files that a setup may write to /etc/coordd."""
-
-
-SERVER = Daemon(
-    name="coordd",
-    config=ETC / "server.toml",
-    data_dir=Path("/var/lib/coordd"),
-    ports=(8310, 8311),
-    files=(SECRET, MANAGEMENT_TOKEN, CLUSTER_ID, PENDING_TOKEN, BACKUP_TOKEN, BACKUP_ENV, RESTORED, RESTORE_TICKET),
-)
-AGENT = Daemon(
-    name="coordd-agent",
-    config=ETC / "agent.toml",
-    data_dir=Path("/var/lib/coordd-agent"),
-    ports=(8500, DNS_PORT),
-    files=(JOIN_TOKEN,),
-)
-
-
-class File(NamedTuple):
-    path: Path
-    text: str
-    mode: int = 0o644
-    owner: str = "root"
-    group: str = "root"
-
-    @property
-    def is_secret(self) -> bool:
-        return self.mode == 0o600
 
 
 class Plan(NamedTuple):
@@ -78,68 +43,6 @@ class Plan(NamedTuple):
     ports: Sequence[int] = ()
     """These must be free."""
     warning: str = ""
-
-
-@dataclass(frozen=True)
-class Facts:
-    """What a host has for one daemon."""
-
-    daemon: Daemon
-    host_name: str
-    root_token: Path
-    root_settings: Path
-    files: Mapping[Path, str]
-    """The content of each of the daemon's and root's files that exists."""
-    settings: Mapping[str, Any]
-    """The daemon's file, which its reader has accepted. Empty if there is none."""
-    secret: str
-    """The cluster's secret that the settings lead to, or ""."""
-    has_data: bool
-    address: str = ""
-    """The IP address that a server advertises by default."""
-    server_id: str = ""
-    """The name and incarnation in the data directory, or ""."""
-    joined: str = ""
-    """The id of the cluster to which the data directory belongs, or ""."""
-
-    @property
-    def name(self) -> str:
-        return str(self.settings.get("name") or self.host_name)
-
-    @property
-    def recorded_id(self) -> str:
-        """Return the id of the cluster for which a setup has finished here, or ""."""
-        return self.files.get(CLUSTER_ID, "").strip()
-
-    @property
-    def is_from_setup(self) -> bool:
-        return _HEADER in self.files.get(self.daemon.config, "")
-
-    @property
-    def began_migration(self) -> bool:
-        return self.files.get(RESTORED, "").partition("\n")[0] == FROM_CONSUL
-
-    @property
-    def is_unfinished(self) -> bool:
-        return self.daemon is SERVER and self.is_from_setup and CLUSTER_ID not in self.files
-
-    @property
-    def may_be_abandoned(self) -> bool:
-        """Return whether the server's own files show that it has never joined a cluster."""
-        return self.is_unfinished and not self.joined and bool(self.server_id or not self.has_data)
-
-
-def abandon_advice(facts: Facts) -> str:
-    """Return how to start over, to append to a message, or "" if the server may have a cluster's data."""
-    if not facts.may_be_abandoned:
-        return ""
-    paths = [*(path for path in facts.files if path.parent == ETC), facts.daemon.data_dir]
-    if facts.root_token in facts.files:
-        paths.append(facts.root_token)
-    if _HEADER in facts.files.get(facts.root_settings, ""):
-        paths.append(facts.root_settings)
-    listed = ", ".join(map(str, paths))
-    return f"; to abandon this host's unfinished setup, stop and disable coordd here, and move away {listed}"
 
 
 def stored_ticket(facts: Facts) -> ServerTicket:
@@ -171,43 +74,20 @@ def other_servers(ticket: ServerTicket, name: str) -> list[str]:
 def require_first_host(cluster: str, servers: Sequence[str], facts: Facts) -> None:
     """Refuse `setup cluster`, unless the host is new or that command has begun there with these arguments."""
     _require_own_setup(cluster, servers, facts)
-    if not facts.settings:
-        return
-    # A later quorum recovery changes the cluster's id again.
-    has_restored_data = RESTORED in facts.files and facts.files[RESTORED].splitlines()[1:] in ([], [facts.joined])
-    is_restoring = has_restored_data and facts.joined not in ("", facts.recorded_id)
-    awaits_data = not facts.joined and (RESTORED in facts.files or facts.settings.get("expect") == 0)
-    if is_restoring or (facts.is_unfinished and awaits_data):
-        raise ConfigError(_MIGRATING if facts.began_migration else _RESTORING)
-    if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
-        raise lost_data(facts)
+    decide("cluster", facts)
 
 
 def require_migration_host(cluster: str, servers: Sequence[str], facts: Facts) -> None:
     """Refuse `setup cluster --from-consul`, unless the host is new or that command has begun there."""
     _require_own_setup(cluster, servers, facts)
+    decide("migrate", facts)
     _require_listed_by_name(servers, facts)
-    if CLUSTER_ID in facts.files and not (facts.joined and facts.secret):
-        raise lost_data(facts)
-    has_only_files = not (
-        facts.has_data or facts.settings.get("expect") or facts.files.keys() & {RESTORED, RESTORE_TICKET}
-    )
-    if facts.settings and not (facts.began_migration or has_only_files):
-        raise ConfigError(
-            f"this server was set up without --from-consul, and a migration needs a new cluster{abandon_advice(facts)}"
-        )
 
 
 def _require_own_setup(cluster: str, servers: Sequence[str], facts: Facts) -> None:
-    if not facts.settings:
-        if facts.files.keys() >= {SECRET, facts.root_token} and not facts.has_data:
-            raise ConfigError(
-                "this host has the secrets of an earlier cluster: add --restore with its backups, or move away"
-                f" {SECRET}, {facts.root_token}"
-            )
-        return
+    """Refuse if a setup has written this server's files with other arguments, or for a later server."""
     if not facts.is_from_setup:
-        raise ConfigError(f"{SERVER.config} was written by hand, so this host may belong to a cluster already")
+        return
     if not _describes(facts.settings, cluster, servers):
         raise ConfigError(f"{SERVER.config} has another cluster name or other servers{abandon_advice(facts)}")
     if facts.secret and facts.root_token not in facts.files:
@@ -229,10 +109,7 @@ def require_restorable(cluster: str, servers: Sequence[str], options: str, facts
             f"a restore needs the lost cluster's secrets: put back {' and '.join(map(str, missing))}{advice}"
         )
     _require_listed_by_name(servers, facts)
-    if facts.settings and not facts.is_from_setup:
-        raise ConfigError(
-            f"{SERVER.config} was written by hand: move it away, or use `coordctl operator recover --from`"
-        )
+    decide("restore", facts)
     if facts.settings and not _describes(facts.settings, cluster, servers):
         raise ConfigError(f"{SERVER.config} has another cluster_name or join than this command: correct one of them")
 
@@ -262,14 +139,6 @@ def _not_listed(servers: Sequence[str], facts: Facts) -> ConfigError:
     return ConfigError(
         f"this host, {facts.name}, is not among the initial servers {' '.join(servers)}: each is listed by"
         " its host name, and other hosts join after the bootstrap"
-    )
-
-
-def lost_data(facts: Facts) -> ConfigError:
-    return ConfigError(
-        f"this host has lost its data of the cluster {facts.files[CLUSTER_ID].strip()}, and does not bootstrap another:"
-        " if other servers have theirs, run `coordctl setup server`; otherwise see `Restore after a total loss` in"
-        " recovery.md"
     )
 
 
@@ -309,9 +178,7 @@ def plan_server(
 ) -> Plan:
     """Plan a server. Only the first host has a `backup_token`. If the ticket's cluster runs, `cluster_id`
     is set, and `source` is this host's address towards it."""
-    if facts.files.get(RESTORED, "").splitlines()[1:] == [facts.joined] and facts.recorded_id != facts.joined:
-        # Once the id is recorded, the restore no longer waits for its voters.
-        raise ConfigError(_MIGRATING if facts.began_migration else _RESTORING)
+    decide("server", facts)
     if facts.settings:
         _require_same_cluster(ticket, facts)
         if not facts.is_from_setup:
@@ -361,7 +228,7 @@ def _with_root_settings(
 ) -> Plan:
     ticket, warning = via_loopback(ticket, facts.name, facts.settings or settings), ""
     cli, port = _root_values(ticket, facts, is_first=is_first), ticket.join[0].rpartition(":")[2]
-    if _HEADER in facts.files.get(facts.root_settings, _HEADER):
+    if HEADER in facts.files.get(facts.root_settings, HEADER):
         files = [*files, root_settings(ticket, facts, is_first=is_first)]
     elif not facts.settings:
         warning = f"{facts.root_settings} stays as it is; for this cluster it needs: {'; '.join(toml_lines(cli))}"
@@ -440,4 +307,4 @@ def _missing(files: Sequence[File], ports: Sequence[int], facts: Facts) -> Plan:
 
 
 def _toml(settings: Mapping[str, Any]) -> str:
-    return "\n".join([_HEADER, *toml_lines(settings), ""])
+    return "\n".join([HEADER, *toml_lines(settings), ""])

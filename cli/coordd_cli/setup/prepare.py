@@ -29,9 +29,11 @@ from coordd_cli.consul.output_files import new_files
 from coordd_cli.consul.risks import risks, script_warnings
 from coordd_cli.setup import cluster, consul_host, host, migration, plan
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, START_AGAIN, Process, Record, Stage
-from coordd_cli.setup.plan import AGENT, ETC, SERVER, SERVICES, USER, File, Plan
+from coordd_cli.setup.layout import AGENT, ETC, SERVER, SERVICES, USER, Daemon, File
+from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, Process, Record, Stage
+from coordd_cli.setup.plan import Plan
 from coordd_cli.setup.run import Run
+from coordd_cli.setup.states import START_AGAIN, Action, Command, decide
 from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket
 
 _FIRST_FREE_PORT = 1024
@@ -67,7 +69,8 @@ class Preparation(NamedTuple):
 
 def check_first_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> tuple[Origin, Preparation | None]:
     """Return what the cluster takes from Consul, and this host's preparation unless that is complete."""
-    if (record := _own_record(ticket.key)) and exists(AGENT.config):
+    action, record = _decide("prepare", SERVER, ticket.key)
+    if record and action == "skip":
         return record.origin, None
     consul = consul_host.read_consul(process := _running_consul())
     dns = consul.converted.agent["dns"]
@@ -79,7 +82,8 @@ def check_first_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -
 
 def check_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> Preparation | None:
     """Return this host's preparation, unless that is complete."""
-    if (record := _own_record(ticket.key)) and exists(AGENT.config):
+    action, record = _decide("prepare", SERVER, ticket.key)
+    if action == "skip":
         return None
     return _check_server(run, _new_record(_for_agent(ticket), _running_consul(), record, drops_watches))
 
@@ -107,8 +111,8 @@ def require_one_cluster(peers: Sequence[object], datacenters: Sequence[str], rec
 
 def set_up_agent(run: Run, ticket: AgentTicket | None, *, drops_watches: bool) -> bool:
     """Prepare the agent if the host has Consul. Return False if the ordinary setup applies instead."""
-    record = _own_record(ticket.key if ticket else "")
-    if record and record.progress == "switched":
+    action, record = _decide("agent", AGENT, ticket.key if ticket else "")
+    if action == "skip":
         return False
     if record:
         given = replace(ticket, token="", expires=0) if ticket and ticket.origin else record.ticket
@@ -145,13 +149,13 @@ def current_process(record: Record) -> Process:
     return (consul_host.is_running(record.process.unit) and consul_host.find_process()) or record.process
 
 
-def _own_record(key: str) -> Record | None:
-    """Return this host's record. Raises: CoorddError if it can't continue, or is for another cluster's key."""
-    if record := migration.read_record():
-        migration.require_not_abandoned(record)
-        if key not in ("", record.ticket.key) and record.progress == "prepared":
-            raise ConfigError(f"{RECORD} belongs to a cluster with another secret: {START_AGAIN}")
-    return record
+def _decide(command: Command, daemon: Daemon, key: str) -> tuple[Action, Record | None]:
+    """Also return this host's record. Raises: CoorddError if it can't continue, or is for another cluster's key."""
+    facts, record = migration.read_host(host.read_facts(daemon))
+    action = decide(command, facts)
+    if record and key not in ("", record.ticket.key) and record.progress == "prepared":
+        raise ConfigError(f"{RECORD} belongs to a cluster with another secret: {START_AGAIN}")
+    return action, record
 
 
 def _running_consul() -> Process:

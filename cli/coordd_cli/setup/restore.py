@@ -1,28 +1,23 @@
 """The parts of `setup cluster --restore` that a first setup lacks. `steps.py` puts them in order."""
 
 import io
-import os
-import pwd
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from coordd.access.token_file import secret_of
-from coordd.errors import ConfigError, NoLeaderError
-from coordd.limits.reader import has_content
+from coordd.errors import ConfigError
 from coordd.messages import levels
 from coordd.messages.client import Ok, Servers
 from coordd.processes.advice import command_line
-from coordd.processes.file_access import exists
-from coordd.processes.files import sync_directory, write_atomically
 from coordd.settings.formats import split_seed
 from coordd.transport.security import read_cluster_secret
 from coordd.types import server_name
-from coordd_cli.setup import cluster, plan
-from coordd_cli.setup.plan import Facts, File
+from coordd_cli.setup import cluster, layout, plan
+from coordd_cli.setup.layout import Facts
+from coordd_cli.setup.run import NotYetError
 from coordd_cli.setup.tickets import ServerTicket
 
 _REQUEST_S = 30.0
@@ -46,8 +41,8 @@ class Source(NamedTuple):
 def stored_secrets(facts: Facts) -> tuple[str, str]:
     """Return the cluster's secret and the management token. Raises: ConfigError."""
     if not facts.secret:
-        read_cluster_secret(plan.SECRET)  # for its errors
-    return facts.secret or facts.files[plan.SECRET].strip(), secret_of(
+        read_cluster_secret(layout.SECRET)  # for its errors
+    return facts.secret or facts.files[layout.SECRET].strip(), secret_of(
         facts.files[facts.root_token], str(facts.root_token)
     )
 
@@ -72,7 +67,7 @@ def build_empty(token: str) -> str:
     from coordd.backups.with_groups import Backup
 
     empty = Archive(Meta(format=FORMAT, time=time.time_ns(), feature_level=levels.SUPPORTED), io.BytesIO())
-    return offline_restore.restore(offline_restore.read_settings(plan.SERVER.config), Backup(empty), token).cluster_id
+    return offline_restore.restore(offline_restore.read_settings(layout.SERVER.config), Backup(empty), token).cluster_id
 
 
 def find(ticket: ServerTicket) -> Servers | None:
@@ -86,20 +81,20 @@ def find(ticket: ServerTicket) -> Servers | None:
 
 
 def running(ticket: ServerTicket) -> Servers:
-    """Return the restored cluster's members. Raises: NoLeaderError until it runs."""
+    """Return the restored cluster's members. Raises: NotYetError until it runs."""
     if (members := find(ticket)) is None:
-        raise NoLeaderError(cluster.why_not_found(ticket))
+        raise NotYetError(cluster.why_not_found(ticket))
     return members
 
 
 def with_voters(ticket: ServerTicket, names: list[str]) -> Servers:
-    """Return the members. Raises: NoLeaderError until all of these servers vote."""
+    """Return the members. Raises: NotYetError until all of these servers vote."""
     members = running(ticket)
     votes = {server_name(server.id): server.voter for server in members.servers}
     if absent := [name for name in names if name not in votes]:
-        raise NoLeaderError(f"`coordctl setup server` has yet to add {', '.join(absent)}")
+        raise NotYetError(f"`coordctl setup server` has yet to add {', '.join(absent)}")
     if learners := [name for name in names if not votes[name]]:
-        raise NoLeaderError(f"{', '.join(learners)} must catch up before voting")
+        raise NotYetError(f"{', '.join(learners)} must catch up before voting")
     return members
 
 
@@ -120,35 +115,4 @@ def add_self(ticket: ServerTicket, facts: Facts, members: Servers) -> bool:
         return False
     with cluster.connect(ticket, ticket.token, _REQUEST_S) as link:
         link.request(request, Ok)
-    return True
-
-
-def overwrite(file: File) -> bool:
-    """Write one of root's files atomically and durably. Return False if it has this content already."""
-
-    def finish(descriptor: int) -> None:
-        os.fchmod(descriptor, file.mode)
-        os.fsync(descriptor)
-
-    if exists(file.path) and has_content(file.path, file.text.encode()):
-        return False
-    write_atomically(
-        file.path, file.text.encode(), temporary=file.path.with_name(f".{file.path.name}.new"), sync=finish
-    )
-    sync_directory(file.path.parent)
-    return True
-
-
-def adopt(path: Path, owner: str) -> bool:
-    """Make a secret private to its user, or to root if there is no such user. Return whether that changed it."""
-    ids, status = (0, 0), path.stat()
-    with suppress(KeyError):
-        ids = (user := pwd.getpwnam(owner)).pw_uid, user.pw_gid
-    if path.parent == plan.ETC:  # `cp -a` and tar also put back the directory's owner and mode
-        os.chown(plan.ETC, 0, ids[1])
-        plan.ETC.chmod(plan.ETC.stat().st_mode & 0o755 | 0o750)
-    if status.st_uid == ids[0] and status.st_mode & 0o477 == 0o400:
-        return False
-    path.chmod(0o600)
-    os.chown(path, *ids)
     return True

@@ -4,19 +4,21 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
-from coordd.errors import (
-    CoorddError,
-    TimedOutError,
-)
+from coordd.errors import CoorddError, NoLeaderError, TimedOutError
 from coordd_cli.call import Call
-from coordd_cli.setup import host, plan, restore
-from coordd_cli.setup.plan import AGENT, Daemon, Facts, File, Plan
+from coordd_cli.setup import host, layout
+from coordd_cli.setup.layout import AGENT, Daemon, Facts, File
+from coordd_cli.setup.plan import Plan
 
 T = TypeVar("T")
 
 FOR_PEOPLE_S, FOR_DAEMONS_S = 1800.0, 60.0
 """How long a command waits for a step on another host, and for a daemon."""
 _POLL_S = 0.5
+
+
+class NotYetError(NoLeaderError):
+    """A step on this or another host has yet to happen, so `Run.wait` tries again."""
 
 
 class Run:
@@ -49,7 +51,7 @@ class Run:
         for file in host_plan.files:
             self.create(file)
         if daemon is AGENT:
-            host.make_directory(plan.SERVICES, 0o750, group=plan.USER)
+            host.make_directory(layout.SERVICES, 0o750, group=layout.USER)
         return True
 
     def start(self, daemon: Daemon) -> bool:
@@ -83,14 +85,14 @@ class Run:
 
     def update(self, file: File) -> None:
         """Write a file in which a setup records its progress. Operators don't edit these."""
-        if restore.overwrite(file):
+        if host.overwrite(file):
             self.changed(f"wrote {file.path}")
 
     def adopt(self, facts: Facts) -> None:
         """Give the secrets that an operator has put back their owners and modes."""
-        owners = {plan.SECRET: plan.USER, facts.root_token: "root"}
+        owners = {layout.SECRET: layout.USER, facts.root_token: "root"}
         for path, owner in owners.items():
-            if path in facts.files and restore.adopt(path, owner):
+            if path in facts.files and host.adopt(path, owner):
                 self.changed(f"made {path} private to {owner}")
 
     def enable(self, unit: str) -> None:

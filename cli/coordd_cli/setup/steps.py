@@ -25,14 +25,15 @@ from coordd.settings.formats import split_seed
 from coordd.transport.security import ClusterSecret
 from coordd.types import server_name
 from coordd_cli import progress
-from coordd_cli.setup import backups, cluster, host, migration, plan, restore, tickets
-from coordd_cli.setup.plan import AGENT, SERVER, Daemon, Facts, File, Plan
-from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S
+from coordd_cli.setup import backups, cluster, host, layout, migration, plan, restore, states, tickets
+from coordd_cli.setup.layout import AGENT, SERVER, Daemon, Facts, File
+from coordd_cli.setup.plan import Plan
+from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError
 from coordd_cli.setup.run import Run as Run
 from coordd_cli.setup.run import T as T
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket
 
-_UNKNOWN_ID = File(plan.CLUSTER_ID, "(the cluster's id)\n")
+_UNKNOWN_ID = File(layout.CLUSTER_ID, "(the cluster's id)\n")
 _BOOTSTRAP_S = 15.0
 """How long `setup server` waits once all servers run. `setup cluster --no-wait` may have exited by then."""
 _RESTORED_START_S = 30.0
@@ -64,7 +65,7 @@ def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool, 
     seconds = FOR_PEOPLE_S if waits else FOR_DAEMONS_S
     members = run.wait(seconds, lambda: _bootstrapped(ticket, facts, bootstraps=True))
     if not _finish_server(run, ticket, facts, members):
-        raise plan.lost_data(host.read_facts(SERVER))
+        raise states.lost_data(host.read_facts(SERVER))
     _print_next_step(run, _finish_first_host(run, ticket, members, facts, copy_to), waits=waits)
 
 
@@ -110,21 +111,21 @@ def set_up_from_consul(
     if run.dry_run:
         return
     if not facts.joined:
-        run.update(File(plan.RESTORED, f"{plan.FROM_CONSUL}\n"))
-        run.create(plan.secret_file(plan.MANAGEMENT_TOKEN, ticket.token))
+        run.update(File(layout.RESTORED, f"{layout.FROM_CONSUL}\n"))
+        run.create(plan.secret_file(layout.MANAGEMENT_TOKEN, ticket.token))
         run.changed(f"created the cluster {restore.build_empty(ticket.token)}")
-    _serve_built_data(run, ticket, plan.FROM_CONSUL, waits=waits, copy_to=copy_to)
+    _serve_built_data(run, ticket, layout.FROM_CONSUL, waits=waits, copy_to=copy_to)
 
 
 def _serve_built_data(run: Run, ticket: ServerTicket, options: str, *, waits: bool, copy_to: str) -> None:
     """Start the first server on the data that was built with these options, and finish the setup."""
     facts = host.read_facts(SERVER)
-    run.update(File(plan.RESTORED, f"{options}\n{facts.joined}\n"))
+    run.update(File(layout.RESTORED, f"{options}\n{facts.joined}\n"))
     ticket = replace(ticket, restored=facts.joined)
     if facts.recorded_id != facts.joined:
         if not _start_restored(run, ticket, facts, waits=waits):
             return
-        run.update(File(plan.CLUSTER_ID, f"{facts.joined}\n"))
+        run.update(File(layout.CLUSTER_ID, f"{facts.joined}\n"))
     elif not run.start(SERVER):
         return
     members = run.wait(FOR_DAEMONS_S, lambda: _bootstrapped(ticket, facts))
@@ -141,7 +142,7 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
 
     restore.require_no_old_servers(plan.via_loopback(ticket, facts.name, facts.settings) if facts.settings else ticket)
     host.check(SERVER, host_plan)
-    offline_restore.require_empty(plan.ETC / facts.settings.get("data_dir", SERVER.data_dir))
+    offline_restore.require_empty(layout.ETC / facts.settings.get("data_dir", SERVER.data_dir))
     with moments.opened_offline(run.call, source.path, source.at, source.cluster) as backup:
         try:
             offline_restore.check(backup, ticket.token)
@@ -156,11 +157,11 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
             run.changed("The data directory would be built from the backup.")
             return
         run.adopt(facts)
-        run.update(File(plan.RESTORED, f"{source.options}\n"))
+        run.update(File(layout.RESTORED, f"{source.options}\n"))
         if host.delete(plan.BACKUP_TOKEN):
             run.changed(f"deleted {plan.BACKUP_TOKEN}, since the restored cluster gets a new one")
         if not backup.first.meta.access_control:  # for `initial_acl`
-            run.create(plan.secret_file(plan.MANAGEMENT_TOKEN, ticket.token))
+            run.create(plan.secret_file(layout.MANAGEMENT_TOKEN, ticket.token))
         settings = offline_restore.read_settings(SERVER.config)
         with progress.phase("building the data directory"):
             known = coverage.highest_index(source.path)
@@ -179,7 +180,7 @@ def _start_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool
 
     def require_others() -> None:
         if missing := cluster.unreachable(others):
-            raise NoLeaderError(missing)
+            raise NotYetError(missing)
 
     if others:  # a server that answers may still lack the ticket
         _print_server_ticket(run, ticket, others, waits=waits)
@@ -259,20 +260,20 @@ def _require_no_servers(servers: Sequence[str]) -> None:
 
 
 def _bootstrapped(ticket: ServerTicket, facts: Facts, *, bootstraps: bool = False) -> Servers:
-    """Return the members once there is a leader, or a cluster without this server. Raises: NoLeaderError."""
+    """Return the members once there is a leader, or a cluster without this server. Raises: NotYetError."""
     ticket = cluster.via_loopback(ticket, facts)
     if (members := cluster.find(ticket)) is None:
         if host.with_identity(facts).joined or not facts.is_unfinished:
-            raise NoLeaderError(cluster.why_not_found(ticket))
+            raise NotYetError(cluster.why_not_found(ticket))
         if missing := cluster.unreachable(ticket.join):
-            raise NoLeaderError(missing)
+            raise NotYetError(missing)
         if not bootstraps:
-            raise NoLeaderError("all servers run, and `coordctl setup cluster` has yet to bootstrap them")
+            raise NotYetError("all servers run, and `coordctl setup cluster` has yet to bootstrap them")
         _request_bootstrap(ticket, facts)
         members = cluster.find(ticket)
     if members is None or (_is_member(facts, members) and not any(server.leader for server in members.servers)):
         cause = cluster.unreachable(ticket.join, members, own=facts.name) or "an election is running"
-        raise NoLeaderError(f"there is no leader: {cause}")
+        raise NotYetError(f"there is no leader: {cause}")
     return members
 
 
@@ -283,7 +284,7 @@ def _request_bootstrap(ticket: ServerTicket, facts: Facts) -> None:
         if not (facts := host.with_identity(facts)).joined:  # otherwise this or an earlier request has succeeded
             if isinstance(error, ConflictError):
                 raise
-            raise NoLeaderError(f"{error}, which needs the same secret{plan.abandon_advice(facts)}") from error
+            raise NotYetError(f"{error}, which needs the same secret{states.abandon_advice(facts)}") from error
 
 
 def _is_member(facts: Facts, members: Servers) -> bool:
@@ -300,14 +301,14 @@ def _finish_server(run: Run, ticket: ServerTicket, facts: Facts, members: Server
             " removed, or the cluster was bootstrapped again; `journalctl --unit coordd` says what to do"
         )
     if facts.is_unfinished:
-        run.create(File(plan.CLUSTER_ID, f"{members.cluster_id}\n"))
-    if facts.is_from_setup and host.delete(plan.MANAGEMENT_TOKEN):
-        run.changed(f"deleted {plan.MANAGEMENT_TOKEN}, which only the bootstrap needed")
+        run.create(File(layout.CLUSTER_ID, f"{members.cluster_id}\n"))
+    if facts.is_from_setup and host.delete(layout.MANAGEMENT_TOKEN):
+        run.changed(f"deleted {layout.MANAGEMENT_TOKEN}, which only the bootstrap needed")
     if facts.is_from_setup and not exists(facts.root_settings):
         is_first = facts.root_token in facts.files
         run.create(plan.root_settings(cluster.via_loopback(ticket, facts), facts, is_first=is_first))
-    if host.delete(plan.RESTORE_TICKET):
-        run.changed(f"deleted {plan.RESTORE_TICKET}, which only the restore needed")
+    if host.delete(layout.RESTORE_TICKET):
+        run.changed(f"deleted {layout.RESTORE_TICKET}, which only the restore needed")
     voters = [server_name(server.id) for server in members.servers if server.voter]
     run.result |= {"cluster_id": members.cluster_id, "voters": voters, "finished": is_member}
     run.say(f"The cluster {members.cluster_name} has the voters {', '.join(voters)}.")
@@ -340,7 +341,7 @@ def _finish_first_host(
     backups.ensure_backups(run, local, members.cluster_id, copy_to)
     may_be_drill = ticket.restored and not ticket.origin
     store = "Unless this is a drill, store" if may_be_drill else "Store"
-    run.say(f"{store} copies of {facts.root_token} and {plan.SECRET} outside the cluster: a restore needs both.")
+    run.say(f"{store} copies of {facts.root_token} and {layout.SECRET} outside the cluster: a restore needs both.")
     has_copies = exists(backups.COPY_ENV)
     if may_be_drill and not has_copies:
         run.warn("off-site copies are off: unless this is a drill, run `coordctl setup backups --copy-to REMOTE`")
@@ -351,8 +352,8 @@ def _finish_first_host(
 
 def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool, drops_watches: bool = False) -> None:
     facts, given = _read_input(SERVER, ticket_file, ServerTicket)
-    if given is None and plan.RESTORE_TICKET in facts.files:
-        given = tickets.decode(facts.files[plan.RESTORE_TICKET], ServerTicket)
+    if given is None and layout.RESTORE_TICKET in facts.files:
+        given = tickets.decode(facts.files[layout.RESTORE_TICKET], ServerTicket)
     ticket = given or plan.stored_ticket(facts)
     if ticket.restored and _takes_part_in_restore(ticket, facts):
         _join_restored(run, ticket, facts, waits=waits, drops_watches=drops_watches)
@@ -378,7 +379,7 @@ def set_up_server(run: Run, ticket_file: Path | None, *, waits: bool, drops_watc
 
 def _takes_part_in_restore(ticket: ServerTicket, facts: Facts) -> bool:
     """Return False if the ticket of a restore only serves as that of a later server."""
-    if plan.RESTORE_TICKET in facts.files:
+    if layout.RESTORE_TICKET in facts.files:
         return True
     if facts.joined:
         return facts.joined != ticket.restored  # the plan refuses an old server
@@ -387,7 +388,7 @@ def _takes_part_in_restore(ticket: ServerTicket, facts: Facts) -> bool:
 
 def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool, drops_watches: bool) -> None:
     """Start a listed server, and add it once the restored cluster runs. In a migration, also prepare the agent."""
-    later = [] if facts.recorded_id else [File(plan.CLUSTER_ID, f"{ticket.restored}\n")]
+    later = [] if facts.recorded_id else [File(layout.CLUSTER_ID, f"{ticket.restored}\n")]
     host_plan = _for_address(plan.plan_restore(ticket, facts), ticket, facts)
     if ticket.origin:
         from coordd_cli.setup import prepare
@@ -401,7 +402,7 @@ def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool,
     if run.dry_run:
         return
     run.adopt(facts)
-    if plan.RESTORE_TICKET in facts.files:  # it may be that of an abandoned restore
+    if layout.RESTORE_TICKET in facts.files:  # it may be that of an abandoned restore
         run.update(plan.ticket_file(ticket))
     if not run.start(SERVER):
         return
@@ -423,7 +424,7 @@ def _join_restored(run: Run, ticket: ServerTicket, facts: Facts, *, waits: bool,
     if _is_member(facts, members):
         with suppress(TimedOutError):  # the first host waits for a large state
             members = run.wait(_BOOTSTRAP_S, lambda: restore.with_voters(others, [facts.name]))
-    run.update(File(plan.CLUSTER_ID, f"{ticket.restored}\n"))
+    run.update(File(layout.CLUSTER_ID, f"{ticket.restored}\n"))
     _finish_later_host(run, ticket, facts, members)
 
 
@@ -432,7 +433,7 @@ def _added(run: Run, others: ServerTicket, ticket: ServerTicket, facts: Facts) -
 
     def with_self() -> Servers:
         if not _is_member(facts, members := restore.running(others)):  # a follower's list may lag
-            raise NoLeaderError(f"the servers don't list {facts.name} yet")
+            raise NotYetError(f"the servers don't list {facts.name} yet")
         return members
 
     try:
@@ -440,7 +441,7 @@ def _added(run: Run, others: ServerTicket, ticket: ServerTicket, facts: Facts) -
             run.changed(f"added {facts.name} to the restored cluster")
             return run.wait(FOR_DAEMONS_S, with_self)
     except (ConflictError, OutcomeUnknownError) as error:  # the next attempt sees whether it is a member
-        raise NoLeaderError(str(error)) from error
+        raise NotYetError(str(error)) from error
     return restore.running(others)
 
 
@@ -463,9 +464,9 @@ def _await_bootstrap(run: Run, ticket: ServerTicket, facts: Facts) -> Servers | 
     except TimedOutError as error:
         run.say(f"waiting: {error.__cause__}")
     if not host.has_systemd():
-        run.say(f"Repeat this command after the bootstrap: it then deletes {plan.MANAGEMENT_TOKEN}.")
+        run.say(f"Repeat this command after the bootstrap: it then deletes {layout.MANAGEMENT_TOKEN}.")
     elif host.finish_in_background():
-        run.changed(f"started coordd-setup, which deletes {plan.MANAGEMENT_TOKEN} after the bootstrap")
+        run.changed(f"started coordd-setup, which deletes {layout.MANAGEMENT_TOKEN} after the bootstrap")
     run.say("Next: `coordctl setup server` on the remaining servers. `coordctl setup cluster` then bootstraps them.")
     run.say("If this cluster has run before, get a new ticket, or see `Restore after a total loss` in recovery.md.")
     return None
@@ -484,8 +485,10 @@ def set_up_agent(run: Run, ticket_file: Path | None, *, drops_watches: bool = Fa
     if not run.prepare(AGENT, host_plan):
         return
     facts = host.read_facts(AGENT)
-    if ticket and ticket.token and facts.files.get(plan.JOIN_TOKEN, ticket.token).strip() != ticket.token:
-        run.say(f"{plan.JOIN_TOKEN} has an earlier join token: delete that file first if the agent needs the ticket's.")
+    if ticket and ticket.token and facts.files.get(layout.JOIN_TOKEN, ticket.token).strip() != ticket.token:
+        run.say(
+            f"{layout.JOIN_TOKEN} has an earlier join token: delete that file first if the agent needs the ticket's."
+        )
     metrics = run.wait(FOR_DAEMONS_S, lambda: cluster.joined_agent(facts))
     run.warn(metrics["problem"])
     if ticket and (members := cluster.find(ticket)):
@@ -499,7 +502,7 @@ def print_ticket(run: Run, kind: str, hours: float) -> None:
     stored = plan.stored_ticket(facts)
     local = cluster.via_loopback(stored, facts)
     if (members := cluster.find(local)) is None:
-        raise NoLeaderError(cluster.why_not_found(local) + plan.abandon_advice(facts))
+        raise NoLeaderError(cluster.why_not_found(local) + states.abandon_advice(facts))
     ticket = ServerTicket(stored.cluster, cluster.current_join(stored, members, facts.settings), stored.secret)
     run.result = {}
     if kind == "server":

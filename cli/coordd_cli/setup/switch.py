@@ -6,18 +6,18 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from coordd.access.token_file import secret_of
-from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, NoLeaderError, TimedOutError
+from coordd.errors import ConflictError, CoorddError, DeniedError, TimedOutError
 from coordd.messages.command import Done, Register
 from coordd.messages.node_check import FAILED
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
-from coordd.processes.file_access import exists
 from coordd.settings.formats import split_seed
 from coordd_cli import progress
-from coordd_cli.setup import backups, cluster, consul_host, host, migration, plan, prepare
+from coordd_cli.setup import backups, cluster, consul_host, host, layout, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
+from coordd_cli.setup.layout import AGENT, SERVER, USER
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
-from coordd_cli.setup.plan import AGENT, SERVER, USER
-from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, Run
+from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
+from coordd_cli.setup.states import Action, Command, decide
 
 _FIRST_RESULTS_S = 5.0
 """A new agent runs its checks within three seconds. Until then they have their results from Consul."""
@@ -25,9 +25,8 @@ _MISSING_AGENTS_S = 60.0
 
 
 def switch_host(run: Run) -> None:
-    record = _own_record()
-    migration.require_not_abandoned(record)
-    if record.progress == "prepared":
+    action, record = _decide("switch")
+    if action == "run":
         record = replace(record, process=prepare.current_process(record))
         preparation = prepare.check(run, record, asks_consul=False)
         record = prepare.write(run, preparation)
@@ -41,7 +40,7 @@ def switch_host(run: Run) -> None:
     elif run.dry_run:
         run.say("This host has been switched.")
         return
-    if exists(AGENT_DROP_IN):
+    if action != "verify":
         consul_host.kill(run, record.process.unit)
         _convert_records(run, record)
     consul_host.remove_drop_in(run, AGENT_DROP_IN)
@@ -54,11 +53,11 @@ def switch_host(run: Run) -> None:
     run.say("This host runs coordd's agent. Once all hosts do, start the programs that you have stopped.")
 
 
-def _own_record() -> Record:
-    host.read_facts(AGENT)  # for its errors
-    if (record := migration.read_record()) is None:
-        raise ConfigError("this host is not prepared for a migration: run `coordctl setup agent` with its ticket first")
-    return record
+def _decide(command: Command) -> tuple[Action, Record]:
+    facts, record = migration.read_host(host.read_facts(AGENT))
+    action = decide(command, facts)
+    assert record is not None
+    return action, record
 
 
 def _await_final(run: Run, record: Record) -> None:
@@ -74,7 +73,7 @@ def _await_final(run: Run, record: Record) -> None:
             )
         if stage not in stages:
             step = "copy Consul's state" if stage == "prepared" else "compare, once Consul has lost its quorum"
-            raise NoLeaderError(f"`coordctl setup import` has yet to {step}")
+            raise NotYetError(f"`coordctl setup import` has yet to {step}")
 
     if record.is_server and not record.is_first:
         run.wait(FOR_PEOPLE_S, lambda: require("copied", "final"))
@@ -95,7 +94,7 @@ def _healthy(record: Record, consul: Consul) -> set[str]:
 
 def _convert_records(run: Run, record: Record) -> None:
     facts = host.read_facts(AGENT)
-    host.make_directory(plan.ETC / facts.settings.get("data_dir", AGENT.data_dir), 0o700, USER, USER)
+    host.make_directory(layout.ETC / facts.settings.get("data_dir", AGENT.data_dir), 0o700, USER, USER)
     records = consul_host.read_records(consul_host.read_consul(record.process))
     summary = prepare.import_records(AGENT.config, records, dry_run=False)
     for error in summary.errors:
@@ -131,7 +130,7 @@ def _await_agents(run: Run, record: Record) -> None:
 
         def require_agents() -> None:
             if names := missing():
-                raise NoLeaderError(f"`coordctl setup switch` has yet to start the agents of {len(names)} hosts")
+                raise NotYetError(f"`coordctl setup switch` has yet to start the agents of {len(names)} hosts")
 
         with suppress(TimedOutError):
             run.wait(_MISSING_AGENTS_S, require_agents)
@@ -149,10 +148,10 @@ def _await_agents(run: Run, record: Record) -> None:
 
 
 def switch_back(run: Run) -> None:
-    record = _own_record()
+    action, record = _decide("back")
     unit, consul = record.process.unit, consul_host.read_consul(record.process)
     # If the stage is unknown, a server must assume the worst: the others may have gone back already.
-    stage = _stage_if_known(run, record) if record.progress == "prepared" else "final"
+    stage = "final" if action == "abandon" else _stage_if_known(run, record)
     is_final = stage == "final" or (stage is None and record.is_server)
     if run.dry_run:
         disabled = "coordd would be disabled on this host for good, and " if is_final else ""
@@ -200,4 +199,4 @@ def _require_no_quorum(record: Record) -> None:
     """Few of Consul's servers can make a quorum: the first may still run, and its autopilot may have removed others."""
     listed = dict(map(split_seed, record.ticket.join))
     if 2 * len(running := [name for name, address in listed.items() if cluster.answers(address)]) > len(listed):
-        raise NoLeaderError(f"coordd still has a quorum: run `coordctl setup switch --back` on {', '.join(running)}")
+        raise NotYetError(f"coordd still has a quorum: run `coordctl setup switch --back` on {', '.join(running)}")

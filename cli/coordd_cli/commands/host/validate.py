@@ -15,7 +15,7 @@ from coordd.processes.file_access import exists, is_directory
 from coordd.settings.config import read_text, read_toml
 from coordd_cli.call import Call, command
 from coordd_cli.settings import resolve
-from coordd_cli.setup.plan import BACKUP_ENV, ETC, USER
+from coordd_cli.setup.layout import BACKUP_ENV, ETC, USER
 
 _PROGRAMS = {"server.toml": "coordd", "agent.toml": "coordd-agent", "coordctl.toml": "coordctl"}
 """Files in /etc/coordd, and the program that reads each of them."""
