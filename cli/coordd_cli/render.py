@@ -30,6 +30,9 @@ _MIN_WRAPPED = 20
 """Text is not wrapped into a narrower column than this, where each word would take a line."""
 _WARNING = "warning: "
 _MAX_DEFERRED = 100
+MAX_LISTED = 50
+_MARKER = os.urandom(16).hex()
+"""Precedes each line break of `listed`. It is random and never printed, so no data can contain it."""
 _WORST_FIRST = ("critical", "warning")
 _BOLD, _GREEN, _YELLOW, _RED = "1", "32", "33", "1;31"
 _COLOURS = {
@@ -60,9 +63,20 @@ def as_json(value: Any) -> str:
     return escaped(msgspec.json.encode(value).decode())
 
 
+def listed(heading: str, items: Sequence[str]) -> str:
+    """Return a message for a note or an error, with each of the first 50 items on its own line.
+
+    The message may become part of a longer one. It contains markers that tell its line breaks from
+    those in the data, so print it only through this module, and don't cut it.
+    """
+    more = [f"and {len(items) - MAX_LISTED:,} more"] if len(items) > MAX_LISTED else []
+    return f"{_MARKER}\n  ".join([heading, *items[:MAX_LISTED], *more])
+
+
 def escaped(document: str) -> str:
     """Return the same JSON, in which characters that a terminal may act upon are written as `\\u…`.
     Encoders do this only for those below U+0020."""
+    document = document.replace(_MARKER, "")
     if document.isascii() and "\x7f" not in document:
         return document
     return _BEYOND_ASCII.sub(lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], document)
@@ -85,7 +99,7 @@ def visible(value: Any) -> str:
     text = str(value)
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text.replace(_MARKER, ""))
 
 
 def shortened(value: Any) -> str:
@@ -107,8 +121,8 @@ def _severity_rank(row: Row) -> int:
 
 def _print_note(sentence: str, advice: str) -> None:
     progress.erase()
-    for line in filter(None, (sentence, advice)):
-        print(visible(line), file=sys.stderr)
+    for text in filter(None, (sentence, advice)):
+        print(*map(visible, text.split(f"{_MARKER}\n")), sep="\n", file=sys.stderr)
 
 
 def _with_advice(sentence: str, advice: str) -> str:

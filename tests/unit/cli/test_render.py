@@ -1,10 +1,14 @@
-"""Table output: column widths, wrapping and colours."""
+"""Output: column widths, wrapping and colours of tables, and lists in messages."""
 
+import json
 import sys
+from pathlib import Path
 
 import pytest
 
+from coordd.errors import ConflictError
 from coordd_cli import render
+from coordd_cli.commands.host import validate
 from coordd_cli.render import Renderer, _fitted, _joined, _width, _wrapped
 
 ROWS = [{"name": "web", "status": "passing", "note": "fine"}, {"name": "db", "status": "critical", "note": "no answer"}]
@@ -93,3 +97,50 @@ def test_forced_terminal_gets_a_table_of_any_width(
 def test_only_a_truncated_value_ends_with_an_ellipsis(character: str) -> None:
     assert render.shortened((character * 120).encode()) == character * 120
     assert render.shortened((character * 121).encode()) == character * 119 + "…"
+
+
+FORGED = "a\n  b\r\x1b[2J\u2028"
+FORGED_SHOWN = r"a\n  b\r\x1b[2J\u2028"
+
+
+def test_list_in_an_error_has_one_line_for_each_item(capsys: pytest.CaptureFixture[str]) -> None:
+    error = ConflictError(render.listed(f"{FORGED}:", ["first", FORGED]))
+    Renderer("table").error(f"{FORGED}: {error}; repeat it", "conflict", 1)
+    assert capsys.readouterr().err.splitlines() == [
+        f"coordctl: {FORGED_SHOWN}: {FORGED_SHOWN}:",
+        "  first",
+        f"  {FORGED_SHOWN}; repeat it",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("count", "last"), [(0, "held:"), (50, "  49"), (51, "  and 1 more"), (2050, "  and 2,000 more")]
+)
+def test_list_has_at_most_50_items(capsys: pytest.CaptureFixture[str], count: int, last: str) -> None:
+    Renderer("table").note(render.listed("held:", [str(number) for number in range(count)]))
+    lines = capsys.readouterr().err.splitlines()
+    assert (len(lines), lines[-1]) == (1 + min(count, 51), last)
+
+
+def test_list_is_plain_text_in_json_and_one_line_in_a_table(capsys: pytest.CaptureFixture[str]) -> None:
+    text, plain = render.listed("held:", ["a", FORGED]), f"held:\n  a\n  {FORGED}"
+    renderer = Renderer("json")
+    renderer.defer_warnings()
+    renderer.note(f"warning: {text}")
+    renderer.error(text, "conflict", 1)
+    renderer.record({"warnings": [text]})
+    out, err = capsys.readouterr()
+    assert json.loads(err) == {"error": "conflict", "text": plain, "exit": 1, "warnings": [plain]}
+    assert json.loads(out) == {"warnings": [plain]}
+    Renderer("table").record({"why": text})
+    assert capsys.readouterr().out == rf"why  held:\n  a\n  {FORGED_SHOWN}" + "\n"
+
+
+def test_output_of_a_crashed_validation_is_printed_as_lines(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    crash = "import sys; sys.exit('frame\\n' * 70 + 'MemoryError')"
+    monkeypatch.setattr(validate, "program", lambda name: [sys.executable, "-c", crash])
+    Renderer("table").note(*validate.validate_file(tmp_path).errors)
+    lines = capsys.readouterr().err.splitlines()
+    assert (lines[0], lines[-2:]) == (f"{tmp_path} can't be checked:", ["  frame", "  MemoryError"])

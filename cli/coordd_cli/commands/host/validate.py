@@ -14,6 +14,7 @@ from coordd.processes.children import program, unset_environment
 from coordd.processes.file_access import exists, is_directory
 from coordd.settings.config import read_text, read_toml
 from coordd_cli.call import Call, command
+from coordd_cli.render import MAX_LISTED, listed
 from coordd_cli.settings import resolve
 from coordd_cli.setup.layout import BACKUP_ENV, ETC, USER
 
@@ -167,7 +168,7 @@ def validate_file(file: Path, with_files: bool = True, user: pwd.struct_passwd |
     lines = [line.partition(": ") for line in done.stderr.splitlines()]
     errors = [text for label, _, text in lines if label in _PROGRAMS.values()]
     if done.returncode and not errors:
-        errors = [f"{file} can't be checked: {done.stderr.strip()}"]
+        errors = [listed(f"{file} can't be checked:", done.stderr.strip().splitlines()[-MAX_LISTED:])]
     return Report(errors, [text for label, _, text in lines if label == "note"])
 
 
