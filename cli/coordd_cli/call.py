@@ -26,7 +26,7 @@ import typer
 from coordd.errors import ConfigError, CoorddError, DeniedError, NoPathError, NotFoundError, RequestError
 from coordd.processes.platforms import require_linux
 from coordd_cli import likely_mistakes
-from coordd_cli.exits import ExitCode, exit_code
+from coordd_cli.exits import ConsulDeniedError, ExitCode, exit_code
 from coordd_cli.parsing.repeated_options import warn_of_overridden_options
 from coordd_cli.parsing.values import duration_in
 from coordd_cli.render import Renderer
@@ -255,7 +255,7 @@ def _report(error: CoorddError, render: Renderer, call: Call | None) -> ExitCode
     status = exit_code(error)
     code = error.code if isinstance(error, RequestError) else "usage" if isinstance(error, ConfigError) else "error"
     sentence, advice = str(error), call.outage_advice(status) if call else ""
-    if isinstance(error, DeniedError) and call is not None:
+    if isinstance(error, DeniedError) and not isinstance(error, ConsulDeniedError) and call is not None:
         from coordd.access.authorizer import ANONYMOUS_HINT
 
         sentence, advice = f"{sentence.removesuffix(ANONYMOUS_HINT)} {call.about_token}", call.advice

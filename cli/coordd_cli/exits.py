@@ -35,6 +35,10 @@ class ExitCode(IntEnum):
     TIMED_OUT = 124
 
 
+class ConsulDeniedError(DeniedError):
+    """Consul has denied a request. The token that was sent is not the one of coordctl's settings."""
+
+
 _BY_ERROR: dict[type[CoorddError], ExitCode] = {
     NotRecordedError: ExitCode.NOT_RECORDED,  # first, since it may also be a LockLostError or a DeniedError
     ConfigError: ExitCode.USAGE,

@@ -13,15 +13,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from coordd import limits
-from coordd.access.token_file import secret_in
-from coordd.errors import ConfigError, ConflictError, DeniedError
+from coordd.access.token_file import read_secret, secret_in
+from coordd.errors import ConfigError, ConflictError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import decode_text, is_ip, read_toml
 from coordd_cli import progress
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.exits import ConsulDeniedError
 from coordd_cli.parsing.command_groups import noun
-from coordd_cli.render import shortened
+from coordd_cli.render import Renderer, shortened
+from coordd_cli.settings import CONSUL
 
 if TYPE_CHECKING:
     from coordd_cli.consul.config_files import ConsulConfig
@@ -59,7 +61,7 @@ def consul(
         typer.Option(
             "--from-token-file",
             metavar="FILE",
-            help="File with a Consul management token; CONSUL_HTTP_TOKEN by default.",
+            help="File with a Consul management token; CONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN_FILE by default.",
         ),
     ] = None,
     address: Annotated[
@@ -86,12 +88,13 @@ def consul(
         raise UsageError("name the directory that Consul's agent reads, such as /etc/consul.d, or --from")
     if address and not is_ip(address):
         raise UsageError(f"--address {address}: not a valid IP address")
-    old = _read_state(call, source, source_token) if source else None
+    secret = consul_secret(source_token, call) if source else ""
+    old = _read_state(call, source, secret) if source else None
     report: dict[str, list[dict[str, Any]]] = {}
     if places:
         report |= _import_files(call, places, out, address, _known_encoding(encoding), old, dry_run)
     if old is not None:
-        report |= _import_state(call, old, consul_secret(source_token), out, dry_run)
+        report |= _import_state(call, old, secret, out, dry_run)
         warnings = _state_warnings(old, None if places else _existing(out / "agent.toml"))
         report["warnings"] = [*report.get("warnings", ()), *({"warning": warning} for warning in warnings)]
     _show(call, report)
@@ -146,7 +149,7 @@ def _datacenter_warning(old: "OldState", agent: dict[str, Any]) -> Iterator[str]
 _ALL_SOURCES = "pass every path that `systemctl cat consul` shows, and a file with its flags, such as -datacenter"
 
 
-def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
+def _read_state(call: Call, source: str, secret: str) -> "OldState":
     from coordd_cli.connect import tls_of
     from coordd_cli.consul.snapshot_file import from_file
     from coordd_cli.consul.source_permissions import OldPermissions, with_acl_of_servers
@@ -157,23 +160,38 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
             return from_file(Path(source))
     if "://" not in source and ("/" in source or source.endswith(".snap")):
         raise UsageError(f"--from {source}: there is no such file")
-    secret = consul_secret(token_file)
     with progress.phase("reading Consul's state"):
         tls = tls_of(call.settings)
         old = with_acl_of_servers(from_http(source, secret, tls), lambda token: probe_servers(source, token, tls))
     if old.has_acl and not OldPermissions(old).sees_all(secret):
-        raise DeniedError("Consul hides data that this token can't read: use a management token")
+        raise ConsulDeniedError("Consul hides data that this token can't read: use a management token")
     return old
 
 
-def consul_secret(file: Path | None) -> str:
-    """Return the secret in the file, or the one in CONSUL_HTTP_TOKEN. Raises: UsageError."""
+def consul_secret(file: Path | None, call: Call | None = None) -> str:
+    """Return the secret in the file, or else that of CONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN_FILE, in
+    this order. Raises: UsageError."""
     if file is None:
-        return os.environ.get("CONSUL_HTTP_TOKEN", "")
+        return os.environ.get(CONSUL["token"]) or _secret_of_file_variable(call)
     try:
         return secret_in(decode_text(read_file(file, limits.CREDENTIAL_FILE)))
     except (OSError, ValueError) as error:
         raise UsageError(f"--from-token-file {file} can't be used: {error}") from error
+
+
+def _secret_of_file_variable(call: Call | None) -> str:
+    """Return the secret in CONSUL_HTTP_TOKEN_FILE, or "". An unreadable file gets only a warning,
+    because Consul may need no token."""
+    variable = CONSUL["token_file"]
+    if not (path := os.environ.get(variable)):
+        return ""
+    try:
+        if call is not None and call.resolved.token_source == variable:
+            return call.resolved.read_token()  # it is also coordd's token, and a pipe can be read only once
+        return read_secret(Path(path), f"token file {path} ({variable})")
+    except ConfigError as error:
+        (call.render if call else Renderer("table")).note(f"warning: {error}; no token is used for Consul")
+        return ""
 
 
 def _import_state(

@@ -7,6 +7,8 @@ snapshots use too.
 import base64
 import http.client
 import json
+import ssl
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -14,11 +16,13 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from coordd import limits
+from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
 from coordd.client.http_client import Tls
-from coordd.errors import ConfigError, CoorddError, DeniedError, TransportError
+from coordd.errors import ConfigError, CoorddError, TransportError
 from coordd.limits.nesting import LimitError, check_json
 from coordd.limits.reader import TooLargeError, read_stream
 from coordd.services.check_kinds import NODE_CHECK
+from coordd_cli.exits import ConsulDeniedError
 
 Document = dict[str, Any]
 """An object of Consul's API."""
@@ -28,6 +32,15 @@ SERVERS_PROBE, UNKNOWN_TOKEN = "operator/raft/configuration", "ACL not found"
 _HTTP_TIMEOUT_S = 60
 _FORBIDDEN, _NO_ACL, _NOT_FOUND, _MOVED = 403, 401, 404, 301
 _REPLACEMENT, _INVALID_BYTE = "\ufffd", "\udcff"
+_CERTIFICATE_ALERTS = (
+    "SSLV3_ALERT_BAD_CERTIFICATE",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED",
+    "SSLV3_ALERT_HANDSHAKE_FAILURE",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED",
+    "TLSV1_ALERT_UNKNOWN_CA",
+)
+"""OpenSSL's names for a server's response to a missing or invalid client certificate."""
+_SUDO_ADVICE = "sudo drops variables, so set them after it: sudo NAME=VALUE coordctl ..."
 
 
 class Key(NamedTuple):
@@ -80,8 +93,11 @@ class OldState:
 class ConsulApi:
     """One connection to Consul's HTTP API."""
 
-    def __init__(self, address: str, token: str, tls: Tls, *, stale: bool = False) -> None:
-        """Prepare a connection for the first request. With `stale`, reads need no leader.
+    def __init__(
+        self, address: str, token: str, tls: Tls, *, stale: bool = False, timeout_s: float = _HTTP_TIMEOUT_S
+    ) -> None:
+        """Prepare a connection for the first request. With `stale`, reads need no leader. A request
+        fails if Consul is silent for `timeout_s`, or if its rate limit refuses the request for that long.
         Raises: ConfigError for a faulty address."""
         split = urlsplit(address if "://" in address else f"http://{address}")
         if split.scheme not in ("http", "https") or not split.hostname:
@@ -91,18 +107,32 @@ class ConsulApi:
         self._address = f"{split.scheme}://{split.netloc}"
         self._path = split.path.rstrip("/")
         self._stale = stale
+        self._timeout_s = timeout_s
         self._headers = {"X-Consul-Token": token} if token else {}
         self._connection = (
-            http.client.HTTPSConnection(split.netloc, timeout=_HTTP_TIMEOUT_S, context=tls.context())
+            http.client.HTTPSConnection(split.netloc, timeout=timeout_s, context=tls.context())
             if split.scheme == "https"
-            else http.client.HTTPConnection(split.netloc, timeout=_HTTP_TIMEOUT_S)
+            else http.client.HTTPConnection(split.netloc, timeout=timeout_s)
         )
 
     def close(self) -> None:
         self._connection.close()
 
     def send(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
-        """Return the status and the body of the response. Raises: TransportError."""
+        """Return the status and the body of the response. A request that gets 429 has had no effect,
+        and is retried. Raises: TransportError."""
+        deadline, backoff = time.monotonic() + self._timeout_s, Backoff(MIN_RETRY_S, MAX_RETRY_S)
+        while (response := self._send_once(method, path, body))[0] == http.client.TOO_MANY_REQUESTS:
+            if (left_s := deadline - time.monotonic()) <= 0:
+                raise TransportError(
+                    f"the rate limit of Consul at {self._address} has refused /v1/{path} for {self._timeout_s:g} s"
+                    " (status 429): reduce Consul's load, or raise its `limits`, such as limits.rpc_rate"
+                )
+            self._connection.close()  # Consul drops a connection that exceeds its limit for each client
+            time.sleep(min(backoff.next_with_jitter(), left_s))
+        return response
+
+    def _send_once(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
         stale = f"{'&' if '?' in path else '?'}stale" if self._stale else ""
         try:
             self._connection.request(method, f"{self._path}/v1/{path}{stale}", body, self._headers)
@@ -114,8 +144,24 @@ class ConsulApi:
         except (TooLargeError, LimitError) as error:
             raise TransportError(f"{self._address}/v1/{path} can't be read: {error}") from error
         except (OSError, http.client.HTTPException) as error:
-            raise TransportError(f"Consul can't be reached at {self._address}: {error}") from error
+            raise TransportError(
+                f"Consul can't be reached at {self._address}: {error}{self._tls_advice(error)}"
+            ) from error
         return reply.status, content
+
+    def _tls_advice(self, error: Exception) -> str:
+        """Return the advice to append to an error that a certificate may have caused, or ""."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return f"; CONSUL_CACERT must name the certificate of Consul's CA; {_SUDO_ADVICE}"
+        # With TLS 1.3, the connection may be reset before the client has read the server's alert.
+        is_dropped = isinstance(error, ssl.SSLEOFError | ConnectionResetError | BrokenPipeError)
+        is_rejected = getattr(error, "reason", None) in _CERTIFICATE_ALERTS
+        if self._address.startswith("https:") and (is_dropped or is_rejected):
+            return (
+                "; if Consul requires a client certificate, CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY must name one"
+                f" that it accepts, and CONSUL_CACERT the certificate of its CA; {_SUDO_ADVICE}"
+            )
+        return ""
 
     def get(self, path: str, absent: Iterable[int] = (_NOT_FOUND,), *, is_listed: bool = False) -> Any:
         """Return the JSON at this path, or None for a status in `absent`. `is_listed` marks a token or
@@ -127,7 +173,7 @@ class ConsulApi:
         if status == _FORBIDDEN:
             if is_listed and text.endswith("ACL not found"):  # if the caller's token is gone, a later request fails
                 return None
-            raise DeniedError(f"Consul at {self._address} refuses /v1/{path}: {text}; use a management token")
+            raise ConsulDeniedError(f"Consul at {self._address} refuses /v1/{path}: {text}; use a management token")
         try:
             if status == http.client.OK:
                 return json.loads(content)
@@ -144,9 +190,11 @@ def from_http(address: str, token: str, tls: Tls) -> OldState:
 
 
 @contextmanager
-def connected(address: str, token: str, tls: Tls, *, stale: bool = False) -> Iterator[ConsulApi]:
+def connected(
+    address: str, token: str, tls: Tls, *, stale: bool = False, timeout_s: float = _HTTP_TIMEOUT_S
+) -> Iterator[ConsulApi]:
     """Yield a connection. A response of an unexpected shape makes the block raise TransportError."""
-    with closing(ConsulApi(address, token, tls, stale=stale)) as consul:
+    with closing(ConsulApi(address, token, tls, stale=stale, timeout_s=timeout_s)) as consul:
         try:
             yield consul
         except (AttributeError, KeyError, TypeError, ValueError) as error:

@@ -1,6 +1,7 @@
 """The recordings of a real Consul 1.8.7 that the import's tests read, and a server that replays them."""
 
 import json
+import ssl
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -18,7 +19,7 @@ WITHOUT_ACL, WITH_ACL = RECORDED["without ACLs"], RECORDED["management token"]
 
 
 @contextmanager
-def consul(responses: Mapping[str, Any]) -> Iterator[str]:
+def consul(responses: Mapping[str, Any], tls: ssl.SSLContext | None = None) -> Iterator[str]:
     """Replay these responses, and yield the address."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -36,6 +37,8 @@ def consul(responses: Mapping[str, Any]) -> Iterator[str]:
         def log_message(self, *_: Any) -> None: ...
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield f"127.0.0.1:{server.server_address[1]}"
