@@ -256,6 +256,28 @@ def test_reload_prints_what_it_ignored_and_what_needs_a_restart(agent: AgentProc
         (agent.services_dir / "empty.hcl").touch()
 
 
+def test_start_and_each_reload_warn_that_consuls_files_are_not_read(agent: AgentProcess, tmp_path: Path) -> None:
+    def logged() -> list[str]:
+        return [event for event in agent.events("warning") if "no longer read" in event]
+
+    (old := tmp_path / "consul.d").mkdir()
+    (agent.config.parent / "consul-paths").write_text(f"{old}\n")
+    agent.start()
+    (warning,) = logged()
+    assert f"{old} is no longer read: services and checks belong in {agent.services_dir};" in warning
+    agent.reload()
+    wait_for(lambda: len(logged()) == 2, "the warning after SIGHUP")
+    with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S)) as connection:
+        connection.request("PUT", "/v1/agent/reload")
+        assert connection.getresponse().status == 200
+    wait_for(lambda: len(logged()) == 3, "the warning after the HTTP request")
+    done = coordctl(agent.cluster, "reload", "-o", "json", agent=agent)
+    assert (done.returncode, done.stderr) == (0, f"warning: {warning}\n")
+    assert json.loads(done.stdout) == {"reloaded": True, "warnings": [warning]}
+    old.rmdir()
+    assert coordctl(agent.cluster, "reload", agent=agent).stderr == ""
+
+
 def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
     """Each version of the file moves a check id to the other service."""
     agent.start()
