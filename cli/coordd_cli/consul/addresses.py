@@ -77,16 +77,23 @@ def find_address(text: str, known: list[Interface]) -> str:
     if not address:
         private = [nic for nic in known if nic.network.version == 4 and nic.network.ip.is_private]
         address = _attribute("address", _sorted("default", _chosen("flags", _LOCAL_ONLY, private, wanted=False)))
-    elif "{{" in address:
-        try:
-            address = fill_in(address, known)
-        except TemplateError as error:
-            raise ValueError(f"invalid template, {error}; pass the address with --address") from error
+    else:
+        address = render(address, known).strip()
     if not address:
         raise ValueError("no interface of this host has such an address; give one with --address")
-    if not is_ip(address.strip("[]")):
+    if not all(is_ip(word.strip("[]")) for word in address.split()):
         raise ValueError("it is not an IP address")
+    if len(address.split()) > 1:
+        raise ValueError("it has several addresses; give one with --address")
     return address.strip("[]")
+
+
+def render(text: str, known: Sequence[Interface]) -> str:
+    """Return a setting with its templates rendered. Raises: ValueError."""
+    try:
+        return fill_in(text, known) if "{{" in text else text
+    except TemplateError as error:
+        raise ValueError(f"invalid template, {error}; pass the address with --address") from error
 
 
 def fill_in(template: str, known: Sequence[Interface]) -> str:

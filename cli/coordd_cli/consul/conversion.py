@@ -4,6 +4,7 @@ each other, such as addresses and tokens."""
 
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from coordd.settings.config import is_ip
@@ -52,6 +53,9 @@ class Host(NamedTuple):
     read_directory: Callable[[str], str] = lambda folder: ""
     """Returns the concatenated contents of all files in a directory, or "" if there are none."""
     has_address: Callable[[str], bool] = lambda address: True
+    render: Callable[[str], str] = lambda text: text
+    """Returns a setting with its templates rendered. Templates that remain are passed to `find_address` one by one.
+    Raises: ValueError."""
 
 
 class Converted(NamedTuple):
@@ -306,8 +310,7 @@ def _complete_agent(
     if "recursors" in dns:
         dns["recursors"] = [address for text in dns["recursors"] if (address := _recursor(text, find))]
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
-        setting = given.first(f"addresses.{name}", "client_addr")
-        addresses = _ADDRESSES.findall(given.text(setting)) or ["127.0.0.1"]
+        setting, addresses = _listener_addresses(name, given, host)
         hosts = [address for address in addresses if not address.startswith("unix:")]
         chosen = given.get(f"ports.{name}")
         number = port if chosen is None else int(chosen)  # 0 is off, as -1 is
@@ -339,6 +342,18 @@ def _complete_agent(
         agent["checks"] = checks
     remarks.extend(_audit(given, agent))
     agent["services_dir"] = "services.d"
+
+
+def _listener_addresses(listener: str, given: _Given, host: Host) -> tuple[str, list[str]]:
+    """Return the setting that applies to a listener, and its addresses. Consul renders a setting whole, splits it at
+    white space, and uses `client_addr` if that leaves none."""
+    names = f"addresses.{listener}", "client_addr"
+    with suppress(ValueError):
+        for name in names:
+            if addresses := _ADDRESSES.findall(host.render(given.text(name))):
+                return name, addresses
+    setting = given.first(*names)  # `find_address` reports each template that fails, and the other addresses remain
+    return setting, _ADDRESSES.findall(given.text(setting)) or ["127.0.0.1"]
 
 
 def _recursor(text: str, find: Callable[[str, str], str]) -> str:

@@ -3,6 +3,7 @@
 import json
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -37,7 +38,7 @@ class OldPermissions:
             tuple(
                 TemplatedPolicy(
                     policy["TemplateName"],
-                    str((policy.get("TemplateVariables") or {}).get("Name") or ""),
+                    _template_name(policy.get("TemplateVariables") or {}),
                     tuple(policy.get("Datacenters") or ()),
                     self.is_here(policy),
                 )
@@ -67,7 +68,11 @@ class OldPermissions:
             elif name in known:
                 strings.append(_rules(known[name]))
         default: Literal["allow", "deny"] = "allow" if self._state.acl_default == "allow" else "deny"
-        return Authorizer([parse_rules(text) for text in strings], default=default)
+        parsed = []
+        for text in strings:
+            with suppress(InvalidError):  # the servers refuse an identity with such a name, which the import reports
+                parsed.append(parse_rules(text))
+        return Authorizer(parsed, default=default)
 
     def may_write(self, secret: str, resource: Literal["node", "service"], name: str) -> bool | None:
         """Return whether the token with this secret may write a node or a service, or None if there
@@ -110,6 +115,11 @@ def with_acl_of_servers(state: OldState, probe: Callable[[str], str]) -> OldStat
             error = probe(token["SecretID"])  # only the default policy decides for this token
             return replace(state, acl_default="deny" if "Permission denied" in error else "" if error else "allow")
     return replace(state, acl_default="")
+
+
+def _template_name(variables: Document) -> str:
+    """Return the name in a templated policy's variables. Consul's JSON has `name`, and its struct `Name`."""
+    return str(variables.get("name") or variables.get("Name") or "")
 
 
 def _rules(policy: Document) -> str:
