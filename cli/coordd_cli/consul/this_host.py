@@ -4,7 +4,7 @@ import socket
 
 from coordd.resolver.host_address import is_assigned
 from coordd.settings.formats import is_ip
-from coordd_cli.consul.addresses import find_address, interfaces
+from coordd_cli.consul.addresses import find_address, interfaces, render
 from coordd_cli.consul.config_files import read_certificates
 from coordd_cli.consul.conversion import Host
 
@@ -19,4 +19,5 @@ def this_host(address: str = "", public_key: str = "", servers: tuple[tuple[str,
         servers,
         read_certificates,
         lambda own: not is_ip(own) or is_assigned(own),
+        lambda text: render(text, known),
     )

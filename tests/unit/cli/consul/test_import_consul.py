@@ -14,6 +14,7 @@ import pytest
 from coordd.access.builtin import ANONYMOUS_ID
 from coordd.client.http_client import Tls
 from coordd.errors import ConfigError, ConflictError, DeniedError, InvalidError, TransportError
+from coordd.messages.acl import TemplatedPolicy
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import encode
 from coordd.messages.prepared_query import PutPreparedQuery
@@ -32,6 +33,7 @@ from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
+from coordd_cli.consul.this_host import this_host
 from coordd_cli.consul.transfer import _write, transfer
 from coordd_cli.settings import resolve
 from tests.support.interfaces import run_in_network
@@ -394,6 +396,30 @@ def test_client_addr_may_mix_templates_and_addresses() -> None:
     assert listens("unix:///run/consul.sock 127.0.0.2") == ["127.0.0.2:8500"]
 
 
+def test_address_setting_is_rendered_whole_and_then_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    known = [Interface("lo", "127.0.0.1"), Interface("eth0", "10.0.0.1"), Interface("docker0", "172.17.0.1")]
+    monkeypatch.setattr("coordd_cli.consul.this_host.interfaces", lambda: [*known, Interface("lo", "::1")])
+
+    def listens(client_addr: str, http: str = "", *, lost: bool = False) -> str:
+        result = convert({"client_addr": client_addr, "addresses": {"http": http}}, this_host())
+        assert any("can't be imported" in remark.note for remark in result.remarks) == lost
+        addresses = [result.agent["http"]["address"], *result.agent["http"].get("more_addresses", ())]
+        return " ".join(addresses).replace(":8500", "")
+
+    private, absent = '{{ GetPrivateInterfaces | join "address" " " }}', '{{ GetInterfaceIP "eth9" }}'
+    loopback = '{{ GetAllInterfaces | include "flags" "loopback" | join "address" " " }}'
+    assert listens(f"{private} {loopback}") == "10.0.0.1 172.17.0.1 127.0.0.1 [::1]"
+    assert listens("127.0.0.1", private) == "10.0.0.1 172.17.0.1"
+    assert listens('{{ range GetPrivateInterfaces }}{{ attr "address" . }} {{ end }}') == "10.0.0.1 172.17.0.1"
+    assert listens(f"{absent} 10.0.0.1") == listens("10.0.0.1", absent) == "10.0.0.1"
+    assert listens(absent, lost=True) == "127.0.0.1"
+    assert listens("10.0.0.1 {{ Other }}", lost=True) == "10.0.0.1 127.0.0.1"
+    for bind_addr in (f'{absent} {{{{ GetInterfaceIP "docker0" }}}}', f'{{{{ GetInterfaceIP "docker0" }}}} {absent}'):
+        assert convert({"bind_addr": bind_addr}, this_host()).agent["address"] == "172.17.0.1"
+    with pytest.raises(ValueError, match="several addresses"):
+        find_address(private, known)
+
+
 @pytest.mark.parametrize(
     "settings", [{"addresses": {"http": "unix:///run/consul.sock"}}, {"ports": {"http": 0}}, {"ports": {"http": -1}}]
 )
@@ -462,6 +488,38 @@ def test_files_are_read_in_consuls_order_and_merged_by_its_rules(tmp_path: Path)
     }
     assert len(config.left_out) == 1
     assert "inner" in config.left_out[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "recursors"),
+    [
+        ('ui = true\nui = false\nports {\nhttp = 1\nhttp = 2\n}\nrecursors = ["a"]\nrecursors = ["b"]', ["a", "b"]),
+        (
+            '{"ui": true, "ui": false, "ports": {"dns": 1}, "ports": {"http": 2}, "recursors": ["a"], "recursors": []}',
+            [],
+        ),
+    ],
+)
+def test_setting_that_a_file_repeats_has_its_last_value(tmp_path: Path, text: str, recursors: list[str]) -> None:
+    """Consul 1.8.7 concatenates repeated lists only in HCL."""
+    (tmp_path / "a.hcl").write_text(text)
+    assert read_directories([tmp_path]).settings == {"ui": False, "ports": {"http": 2}, "recursors": recursors}
+
+
+@pytest.mark.parametrize(
+    ("text", "ports"),
+    [
+        ('service {\nname = "a"\nport = 1\nport = 2\n}', [2]),
+        ('{"service": {"name": "a", "port": 1, "port": 2}}', [2]),
+        ('{"service": {"name": "a", "port": 1}, "service": {"name": "b", "port": 2}}', [1, 2]),
+    ],
+)
+def test_agent_can_read_the_copy_of_a_definition_that_repeats_a_name(
+    tmp_path: Path, text: str, ports: list[int]
+) -> None:
+    (definitions,) = read_directories([], overrides=[text]).definitions
+    (tmp_path / "a.hcl").write_text(definitions.written(""))
+    assert [row.definition.port for content in read_files(tmp_path).contents for row in content.services] == ports
 
 
 def test_persisted_tokens_override_those_of_the_settings(tmp_path: Path) -> None:
@@ -585,6 +643,20 @@ def test_anonymous_token_is_imported_if_it_has_any_permission(permissions: dict[
     state = OldState(tokens=[{"AccessorID": ANONYMOUS_ID, "SecretID": "anonymous", "Description": "", **permissions}])
     planned = changes("tokens", state, Present({}, {}, {}, {}, {}, {}))
     assert [change.state for change in planned] == ["new"] * bool(permissions)
+
+
+@pytest.mark.parametrize("spelling", ["name", "Name"])
+def test_templated_policy_keeps_its_name(spelling: str) -> None:
+    """Consul's JSON has `name`, and the field of its struct is `Name`."""
+    templated = {"TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {spelling: "web"}}]}
+    role = {"ID": "r", "Name": "r", "Description": "", **templated}
+    records = [(snapshot_file._TOKEN, token(**templated)), (snapshot_file._ROLE, role)]
+    listed = {"acl/tokens": (200, [token()]), "acl/token/a": (200, token(**templated)), "acl/roles": (200, [role])}
+    for state in (snapshot_file._decode_state(SNAPSHOT, Mock(records=lambda: records)), read(WITH_ACL | listed)):
+        for kind in ("roles", "tokens"):
+            (change,) = changes(kind, state, Present({}, {}, {}, {}, {}, {}))
+            assert change.command.grants.templates == (TemplatedPolicy("builtin/service", "web"),)
+        assert OldPermissions(state).may_write("s", "service", "web")
 
 
 def test_snapshot_links_to_deleted_roles_are_omitted_as_in_consuls_api() -> None:
