@@ -17,10 +17,9 @@ from coordd import limits
 from coordd.access.builtin import ANONYMOUS, JOIN, builtin
 from coordd.errors import ConflictError, RequestError
 from coordd.messages.acl import AclRemovePolicy, AclRemoveRole
-from coordd.messages.command import AclDeleteToken, Command, Deregister, KvDelete, Register
+from coordd.messages.command import AclDeleteToken, Command, Deregister, KvDelete
 from coordd.messages.prepared_query import DeletePreparedQuery
 from coordd.messages.query import ListNodes, Nodes
-from coordd.messages.validation import check_fault, host_fault, hosts_of, service_fault
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli import progress
 from coordd_cli.backups.policy import is_backup_token
@@ -87,19 +86,8 @@ def mesh_services(old: OldState) -> list[str]:
 
 
 def planned_copy(old: OldState) -> Iterator[Change]:
-    """Yield the outcome that each object would have in an empty cluster, including the catalog's refusals."""
-    for change in predicted(old):
-        reason = _catalog_refusal(change.command) if isinstance(change.command, Register) else None
-        yield change._replace(state="refused", reason=reason) if reason else change
-
-
-def _catalog_refusal(node: Register) -> str | None:
-    faults = (
-        host_fault(node.address, *node.tagged_addresses.values()),
-        *(service_fault(service) or host_fault(*hosts_of(service)) for service in node.services),
-        *map(check_fault, node.checks),
-    )
-    return next(filter(None, faults), None)
+    """Yield the outcome that each object would have in the new cluster, which has no objects of Consul yet."""
+    return predicted(old)
 
 
 def removals(old: OldState, present: Present, nodes: Collection[str], kept_token: str) -> Iterator[Change]:

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -11,7 +12,7 @@ import msgspec
 
 from coordd.access.builtin import ANONYMOUS
 from coordd.access.policy_text import read_policies
-from coordd.access.sealing import first_token, unseal_key
+from coordd.access.sealing import first_token, new_key, unseal_key
 from coordd.errors import (
     BusyError,
     ConfigError,
@@ -25,7 +26,7 @@ from coordd.errors import (
 )
 from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetRole, AclSetToken
 from coordd.messages.acl_query import ListRoles, OwnToken, Roles
-from coordd.messages.command import Done
+from coordd.messages.command import Done, KvPut
 from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries, PutPreparedQuery
 from coordd.messages.query import (
     Catalog,
@@ -90,9 +91,17 @@ def transfer(
 
 
 def predicted(old: OldState) -> Iterator[Change]:
-    """Yield the outcome that each object would have in an empty cluster."""
-    present = Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={})
-    return _with_predicted_refusals((change for kind in KINDS for change in changes(kind, old, present)), old.roles)
+    """Yield the outcome that each object would have in an empty cluster, as the servers' own code decides it."""
+    from coordd_cli.consul.scratch_cluster import ScratchCluster  # it loads the state machine
+
+    present = Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={}, sealing_key=new_key())
+    with closing(ScratchCluster()) as cluster:
+        for change in (change for kind in KINDS for change in changes(kind, old, present)):
+            command = change.command
+            if isinstance(command, KvPut):  # values would double the memory, and `changes` has checked their size
+                command = msgspec.structs.replace(command, value=b"")
+            reason = cluster.write(command) if command is not None else ""
+            yield change._replace(state="refused", reason=reason) if reason else change
 
 
 def _with_predicted_refusals(planned: Iterator[Change], roles: Iterable[Document] = ()) -> Iterator[Change]:
