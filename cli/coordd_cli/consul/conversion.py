@@ -3,11 +3,12 @@
 each other, such as addresses and tokens."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from coordd.settings.config import is_ip
+from coordd_cli.consul.harmless import Usage
 from coordd_cli.consul.settings import KEY_LIST_POLICY, SETTINGS, VERIFY_INCOMING, Adapted, Setting, setting_for
 from coordd_cli.consul.watches import OTHER_INPUT, translate_watch
 
@@ -30,13 +31,23 @@ _AGENT_TLS = ("tls.internal_rpc.", "tls.defaults.", "")
 _VERIFY_INCOMING_RPC = ("verify_incoming_rpc", *(f"{table}verify_incoming" for table in _AGENT_TLS))
 
 
-class Remark(NamedTuple):
-    """A row of the report: how one setting was converted."""
-
+class _RemarkFields(NamedTuple):
     part: str
     setting: str
     here: str = ""
     note: str = ""
+    is_harmless: bool = False
+    """Whether `coordctl setup` drops the setting, and the operator needs to do nothing about that."""
+    is_adapted: bool = False
+    """Whether the value had to be changed. Such a remark is never harmless."""
+
+
+class Remark(_RemarkFields):
+    """A row of the report: how one setting was converted."""
+
+    def _asdict(self) -> dict[str, Any]:
+        """Return the columns of the report, which the flags are not."""
+        return {"part": self.part, "setting": self.setting, "here": self.here, "note": self.note}
 
 
 class Host(NamedTuple):
@@ -137,11 +148,13 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
         if key:
             files["agent"].setdefault("servers", []).append({"address": address, "public_key": key})
     explained = {remark.setting for remark in more if not remark.here and not remark.note.startswith("dropped: ")}
-    remarks = [_checked(remark, source, files) for remark in remarks]
+    lost = list(_lost_protections(source, files["agent"]))
+    protections = {name for names, _ in lost for name in names}
+    remarks = [_rated(_checked(remark, source, files), source, files["agent"], protections) for remark in remarks]
     remarks = [remark for remark in remarks if remark.part != TAKEN or remark.setting not in explained] + more
     remarks.sort(key=lambda remark: (TAKEN, DIFFERS, MISSING).index(remark.part))
     server = files["server"] if has_server else None
-    warnings = tuple(_lost_protections(source, files["agent"]))
+    warnings = tuple(warning for _, warning in lost)
     return Converted(files["agent"], server, secrets, service_token, remarks, warnings)
 
 
@@ -157,7 +170,7 @@ def _shortened_name(host: Host, files: Mapping[str, dict[str, Any]]) -> Iterator
     node, server = files["agent"].get("node") or host.name, files["server"]["name"]
     if node != server:
         note = f"the server is named {server}, also in /v1/operator/raft/configuration; the node stays {node}"
-        yield Remark(DIFFERS, "node_name", "server.toml: name", note)
+        yield Remark(DIFFERS, "node_name", "server.toml: name", note, is_harmless=True)
 
 
 def _listen_behind_nat(given: _Given, host: Host, files: Mapping[str, dict[str, Any]]) -> list[Remark]:
@@ -172,26 +185,47 @@ def _listen_behind_nat(given: _Given, host: Host, files: Mapping[str, dict[str, 
     return [Remark(DIFFERS, setting, "server.toml: raft_advertise", note)]
 
 
-def _lost_protections(given: _Given, agent: Mapping[str, Any]) -> Iterator[str]:
+def _rated(remark: Remark, given: _Given, agent: Mapping[str, Any], protections: Container[str]) -> Remark:
+    """Return the remark with `is_harmless`. `protections` has the settings whose protection is lost."""
+    is_dropped = remark.part == MISSING or remark.here.startswith("server.toml")  # the setup writes its own server.toml
+    row = setting_for(remark.setting)
+    if row is None or not is_dropped or remark.is_adapted or remark.setting in protections:
+        return remark
+    tls, datacenter = agent["http"].get("tls", {}), given.text("datacenter").lower() or "dc1"
+    usage = Usage(
+        given.get(remark.setting),
+        is_server=_is_on(given, "server"),
+        is_primary=given.text("primary_datacenter", "acl_datacenter").lower() in ("", datacenter),
+        has_https=bool(tls),
+        has_certificate="cert_file" in tls,
+    )
+    return remark._replace(is_harmless=row.is_harmless or row.harmless_if(usage))
+
+
+def _lost_protections(given: _Given, agent: Mapping[str, Any]) -> Iterator[tuple[list[str], str]]:
+    """Yield the settings of each protection that the new files lack, and a warning."""
     tls = agent["http"].get("tls")
     overridden = next((name for name in VERIFY_INCOMING if _is_set(given, name)), "")
     if tls and overridden and "client_ca_file" not in tls:
-        yield (
+        warning = (
             f"HTTPS will accept clients without a certificate: {given.first(*VERIFY_INCOMING)} overrides {overridden},"
             " as in Consul 1.12 and later. Older versions require a certificate if either is true; to require one,"
             " set `http.tls.client_ca_file` in agent.toml"
         )
-    if _is_set(given, "acl.enable_key_list_policy", "acl_enable_key_list_policy"):
-        yield f"enable_key_list_policy is dropped, so {KEY_LIST_POLICY}"
+        yield [name for name in VERIFY_INCOMING if _is_set(given, name)], warning
+    if _is_set(given, *(names := ["acl.enable_key_list_policy", "acl_enable_key_list_policy"])):
+        yield names, f"enable_key_list_policy is dropped, so {KEY_LIST_POLICY}"
     for name in ("http_config.allow_write_http_from", "http_config.block_endpoints"):
         if given.get(name):
-            yield f"{name} is dropped, so the HTTP API accepts those requests: use access control, a firewall or a proxy"
-    verifies = any(_is_set(given, name) for name in _VERIFY_INCOMING_RPC)
-    if verifies and _is_on(given, "server") and not _is_set(given, "acl.enabled", "acl_datacenter"):
-        yield (
+            advice = "use access control, a firewall or a proxy"
+            yield ["http_config"], f"{name} is dropped, so the HTTP API accepts those requests: {advice}"
+    verifying = [name for name in _VERIFY_INCOMING_RPC if _is_set(given, name)]
+    if verifying and _is_on(given, "server") and not _is_set(given, "acl.enabled", "acl_datacenter"):
+        warning = (
             f"port {CLIENT_PORT} requires no client certificate, so any host that knows the server's public key may do"
             " everything: enable access control, or restrict the port with a firewall"
         )
+        yield verifying, warning
 
 
 def _without_server(remark: Remark) -> Remark:
@@ -212,6 +246,7 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
         return
     file, _, key = row.here.partition(".")
     here, note = f"{file}.toml: {key}" if file else "", row.note
+    is_adapted = False
     if row.convert is not None:
         try:
             value = row.convert(given.get(*row.names))
@@ -219,9 +254,9 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
             yield Remark(MISSING, name, here, f"its value can't be imported: {error}")
             return
         if isinstance(value, Adapted):
-            value, note = value.value, f"{value.value} here: {value.reason}"
+            value, note, is_adapted = value.value, f"{value.value} here: {value.reason}", True
         put(files[file], key, value)
-    yield Remark(DIFFERS if here and note else TAKEN if here else MISSING, name, here, note)
+    yield Remark(DIFFERS if here and note else TAKEN if here else MISSING, name, here, note, is_adapted=is_adapted)
 
 
 def _overriding(name: str, row: Setting, given: _Given) -> str:

@@ -17,45 +17,16 @@ from coordd.errors import ConfigError
 from coordd.messages.acl import AclSetPolicy
 from coordd.messages.command import Done
 from coordd_cli.connect import Link
-from coordd_cli.consul.conversion import DIFFERS, MISSING, Converted, Host, convert
+from coordd_cli.consul.conversion import DIFFERS, MISSING
 from coordd_cli.consul.losses import Loss, not_imported
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import Key, OldState
 from coordd_cli.consul.transfer import target, transfer
 from coordd_cli.settings import resolve
 from coordd_cli.setup.cluster import create_backup_token, find_token
-from tests.unit.cli.consul.consul_settings import PAGE
 from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, WITHOUT_ACL, consul
+from tests.unit.cli.consul.reports import DOCUMENTED, HTTPS, converted, report_of
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
-
-_SECTION = (
-    PAGE.read_text(encoding="utf-8")
-    .partition("\n## Settings\n")[2]
-    .partition("\n### The import's")[0]
-    .partition("\n## ")[0]
-)
-DOCUMENTED = [
-    name for cell in re.findall(r"^\| (`.*?) \|", _SECTION, re.MULTILINE) for name in re.findall("`(.*?)`", cell)
-]
-HTTPS = {"ports.https": 8501, "cert_file": "/a.pem", "key_file": "/a.key", "ca_file": "/ca.pem"}
-
-
-def converted(dotted: dict[str, Any], **host: Any) -> Converted:
-    settings: dict[str, Any] = {}
-    for name, value in dotted.items():
-        *tables, last = name.split(".")
-        table = settings
-        for part in tables:
-            table = table.setdefault(part, {})
-        table[last] = value
-    return convert(settings, Host("h1", lambda text: text or "10.0.0.5", **host))
-
-
-def report_of(environment: dict[str, str], *arguments: object) -> dict[str, Any]:
-    """Run the import, and return its report, with its standard error under `stderr`."""
-    done = coordctl("import", "consul", *map(str, arguments), "-o", "json", environment=environment)
-    assert done.returncode == 0, done.stderr
-    return {**json.loads(done.stdout), "stderr": done.stderr}
 
 
 @pytest.mark.parametrize("server", [True, False])
