@@ -271,7 +271,7 @@ def _import_files(
     shown_key = "PUBLIC KEY" if dry_run else public_key
     steps = next_steps(converted.agent, converted.server, shown_key, places, enables_acl(config.settings))
     return {
-        "settings": [remark._asdict() for remark in remarks],
+        "settings": [remark.columns() for remark in remarks],
         "files": files,
         "warnings": [{"warning": warning} for warning in warnings],
         "leaves_dns": [risk._asdict() for risk in leaving],

@@ -10,7 +10,7 @@ Three things are taken over from Consul:
   commands from it, and `transfer.py` writes them.
 
 For `coordctl setup`, `flags.py` reads Consul's command line, and `exact_copy.py` also copies the catalog, deletes what
-Consul lacks, and compares both sides. Its dry run writes to `scratch_cluster.py`.
+Consul lacks, and compares both sides. Its dry run writes to `coordd.backups.scratch_cluster`.
 
 Before the move, `risks.py` says which services would no longer be found by DNS afterwards.
 

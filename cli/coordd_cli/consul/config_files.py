@@ -15,7 +15,7 @@ from coordd.limits.nesting import check_json
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import is_directory, is_file
 from coordd.settings.config import read_text
-from coordd.settings.hcl import _Parser, _Token, read_hcl, read_json
+from coordd.settings.hcl import read_hcl
 
 _PARTS = ("service", "services", "check", "checks")
 _ENDINGS = (".json", ".hcl")
@@ -112,7 +112,7 @@ def read_directories(paths: Iterable[Path], encoding: str = "", overrides: Itera
 
 def _add_file(config: ConsulConfig, file: Path, text: str) -> None:
     try:
-        document = _parse_as_consul(text)
+        document = read_hcl(text, join_lists=True, last_wins=True)
     except ValueError as error:
         raise ConfigError(f"{file}: can't be read: {error}") from error
     settings = {name.lower(): value for name, value in document.items() if name.lower() not in _PARTS}
@@ -123,20 +123,6 @@ def _add_file(config: ConsulConfig, file: Path, text: str) -> None:
     if definitions := {name.lower(): value for name, value in document.items() if name.lower() in _PARTS}:
         config.definitions.append(Definitions(file, definitions, "" if settings else text))
     _merge(config.settings, settings)
-
-
-def _parse_as_consul(text: str) -> dict[str, Any]:
-    """Parse HCL or JSON. A repeated name has its last value, except for lists and blocks in HCL. Raises: ValueError."""
-    if text.lstrip().startswith("{"):
-        return dict(read_json(text, dict))
-    return _LastValueParser(text, join_lists=True, symbols=None).body("end")
-
-
-class _LastValueParser(_Parser):
-    def _merge(self, repetition: _Token, values: list[Any]) -> Any:
-        if any(isinstance(value, dict | list) for value in values):
-            return super()._merge(repetition, values)
-        return values[-1]
 
 
 def _add_kept_tokens(config: ConsulConfig) -> None:

@@ -31,7 +31,9 @@ _AGENT_TLS = ("tls.internal_rpc.", "tls.defaults.", "")
 _VERIFY_INCOMING_RPC = ("verify_incoming_rpc", *(f"{table}verify_incoming" for table in _AGENT_TLS))
 
 
-class _RemarkFields(NamedTuple):
+class Remark(NamedTuple):
+    """A row of the report: how one setting was converted."""
+
     part: str
     setting: str
     here: str = ""
@@ -41,11 +43,7 @@ class _RemarkFields(NamedTuple):
     is_adapted: bool = False
     """Whether the value had to be changed. Such a remark is never harmless."""
 
-
-class Remark(_RemarkFields):
-    """A row of the report: how one setting was converted."""
-
-    def _asdict(self) -> dict[str, Any]:
+    def columns(self) -> dict[str, str]:
         """Return the columns of the report, which the flags are not."""
         return {"part": self.part, "setting": self.setting, "here": self.here, "note": self.note}
 

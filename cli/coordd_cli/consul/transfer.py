@@ -92,7 +92,7 @@ def transfer(
 
 def predicted(old: OldState) -> Iterator[Change]:
     """Yield the outcome that each object would have in an empty cluster, as the servers' own code decides it."""
-    from coordd_cli.consul.scratch_cluster import ScratchCluster  # it loads the state machine
+    from coordd.backups.scratch_cluster import ScratchCluster  # it loads the state machine
 
     present = Present(keys={}, policies={}, roles={}, tokens={}, queries={}, nodes={}, sealing_key=new_key())
     with closing(ScratchCluster()) as cluster:

@@ -1,1 +1,1 @@
-"""Backup files, and point-in-time restore."""
+"""Backup files, point-in-time restore, and other offline uses of the state machine."""

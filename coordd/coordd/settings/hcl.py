@@ -50,16 +50,21 @@ class Repeated(list[str]):
 
 
 def read_hcl(
-    text: str, *, join_lists: bool = False, symbols: Limit | None = None, repeatable: Container[str] = ()
+    text: str,
+    *,
+    join_lists: bool = False,
+    symbols: Limit | None = None,
+    repeatable: Container[str] = (),
+    last_wins: bool = False,
 ) -> dict[str, Any]:
     """Parse HCL or JSON. Repeated blocks become a list. With `join_lists`, repeated lists in HCL are
     concatenated, as in Consul's configuration files. `symbols` limits the number of tokens in HCL.
-    In HCL, a name in `repeatable` may have several strings, which become `Repeated`. Raises:
-    ValueError, with line and column."""
+    In HCL, a name in `repeatable` may have several strings, which become `Repeated`. With `last_wins`,
+    a repeated name has its last value, except for lists and blocks in HCL. Raises: ValueError, with line and column."""
     if text.lstrip().startswith("{"):
-        written_as_json: dict[str, Any] = read_json(text)
+        written_as_json: dict[str, Any] = read_json(text, dict if last_wins else None)
         return written_as_json
-    return _Parser(text, join_lists, symbols, repeatable).body("end")
+    return _Parser(text, join_lists, symbols, repeatable, last_wins).body("end")
 
 
 def read_json(text: str, merge: Callable[[list[tuple[str, Any]]], dict[str, Any]] | None = None) -> Any:
@@ -205,8 +210,10 @@ def _describe_hcl_error(rest: str) -> str:
 class _Parser:
     """A recursive descent parser that looks one token ahead."""
 
-    def __init__(self, text: str, join_lists: bool, symbols: Limit | None, repeatable: Container[str] = ()) -> None:
-        self._repeatable = repeatable
+    def __init__(
+        self, text: str, join_lists: bool, symbols: Limit | None, repeatable: Container[str], last_wins: bool
+    ) -> None:
+        self._repeatable, self._last_wins = repeatable, last_wins
         self._text = text
         self._join_lists = join_lists
         self._symbols, self._count = symbols, 0
@@ -256,10 +263,12 @@ class _Parser:
             self._take()
         return True
 
-    def _merge(self, repetition: _Token, values: list[Any]) -> list[Any]:
+    def _merge(self, repetition: _Token, values: list[Any]) -> Any:
         """Merge the values of a repeated name. Raises: ValueError with the line of `repetition`."""
         if repetition.value in self._repeatable and all(isinstance(value, str) for value in values):
             return Repeated(values)
+        if self._last_wins and not any(isinstance(value, dict | list) for value in values):
+            return values[-1]
         if self._join_lists and all(isinstance(value, list) for value in values):
             return [item for value in values for item in value]
         try:
