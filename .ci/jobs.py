@@ -84,7 +84,7 @@ def subject(
 
 # How CI provides what the tests declare with the marker `needs`. tests/lint/test_jobs.py checks that nothing is missing.
 PACKAGES = """ca-certificates chromium chromium-driver cron curl dnsmasq-base dnsperf dnsutils e2fsprogs gcc git haproxy
-    iproute2 jq less libc6-dev make man-db mmdebstrap musl-tools nftables nginx openssl postgresql prometheus
+    iproute2 iputils-ping jq less libc6-dev make man-db mmdebstrap musl-tools nftables nginx openssl postgresql prometheus
     python3-venv rclone sqlite3 systemd systemd-container unbound"""
 """The Debian packages that every job gets."""
 PACKAGE_OF = {
@@ -97,6 +97,7 @@ PACKAGE_OF = {
     "musl-gcc": "musl-tools",
     "nft": "nftables",
     "promtool": "prometheus",
+    "ping": "iputils-ping",
     "systemd-analyze": "systemd",
     "systemd-nspawn": "systemd-container",
 }
@@ -149,7 +150,9 @@ STARTUP = core("server/main.py server/bootstrap server/settings.py server/join_s
 # Extended tests that are not in the job of their directory.
 PACKAGE_TESTS = tests("e2e/systemd/test_package.py e2e/systemd/test_package_files.py")
 RECOVERY_TESTS = tests("e2e/systemd/test_recovery.py")
-MIGRATION_TESTS = tests("e2e/systemd/test_migration.py e2e/systemd/test_migration_of_one.py e2e/systemd/test_move.py")
+MIGRATION_TESTS = below(
+    "tests/e2e/systemd", "test_migration.py test_migration_of_one.py test_migration_secure.py test_move.py"
+)
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
 CHART_TESTS = tests("unit/settings/test_helm_chart.py reference/test_kubernetes_manifest.py")
 COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py unit/agent/dns/test_outage.py")

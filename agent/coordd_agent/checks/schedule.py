@@ -92,10 +92,10 @@ async def run_check(
     thresholds = Thresholds(spec, status)
 
     async def run() -> None:
-        outcome = await _try(spec, probe)
+        outcome = await run_once(spec, probe)
         if current is not None:
             thresholds.status = current()
-        report(check_id, thresholds.update(outcome.status), shorten(mask_text(outcome.output)))
+        report(check_id, thresholds.update(outcome.status), outcome.output)
 
     due = loop.time() + random.uniform(0, interval)  # noqa: S311  spreads load, guards nothing
     if soon and (first := loop.time() + random.uniform(0, FIRST_RESULT_S)) < due:  # noqa: S311
@@ -122,6 +122,12 @@ async def _sleep(seconds: float, wake: asyncio.Event | None) -> bool:
     finally:
         wake.clear()
     return False
+
+
+async def run_once(spec: CheckSpec, probe: Probe) -> Outcome:
+    """Run a check within its timeout, and return the output as the agent publishes it."""
+    outcome = await _try(spec, probe)
+    return Outcome(outcome.status, shorten(mask_text(outcome.output)))
 
 
 async def _try(spec: CheckSpec, probe: Probe) -> Outcome:

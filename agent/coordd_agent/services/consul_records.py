@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from coordd.errors import ConfigError, RequestError
 from coordd.messages.command import CheckStatus
 from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from coordd_agent.checks.trial import try_scripts
 from coordd_agent.services import registrations
 from coordd_agent.services.consul_checks import ConsulCheck, to_check
 from coordd_agent.services.consul_definitions import ConsulService, to_service
@@ -35,12 +36,20 @@ _INDEXES = ("CreateIndex", "ModifyIndex")
 _LOST_CHECK = "one of its checks could not be converted from Consul"
 
 
+class Trial(msgspec.Struct, frozen=True):
+    """A request to run the script checks once."""
+
+    skipped: frozenset[str]
+    seconds: float
+
+
 class Records(msgspec.Struct, frozen=True):
     """The text of each file in Consul's `services`, `checks` and `checks/state`, by path."""
 
     services: dict[str, str] = {}
     checks: dict[str, str] = {}
     reports: dict[str, str] = {}
+    trial: Trial | None = None
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -49,6 +58,8 @@ class Summary(msgspec.Struct, frozen=True):
     services: list[str]
     checks: list[str]
     errors: list[str]
+    failed_scripts: dict[str, str] = {}
+    unfinished_scripts: list[str] = []
 
 
 class _ServiceRecord(msgspec.Struct, frozen=True, rename="pascal"):
@@ -88,7 +99,12 @@ def import_records(content: bytes, data_dir: Path, services_dir: Path | None, *,
     if not dry_run and not has_run_before(data_dir):
         with closing(Persistence(data_dir)) as persistence:
             persistence.seed(registrations.to_bytes(known), encode_reports(reports))
-    return Summary(sorted(known.services), sorted(known.checks), errors)
+    summary = Summary(sorted(known.services), sorted(known.checks), errors)
+    if (trial := records.trial) is None:
+        return summary
+    scripts = {id_: check.spec for id_, check in known.checks.items() if check.spec.script and id_ not in trial.skipped}
+    failed, unfinished = try_scripts(scripts, trial.seconds)
+    return replace(summary, failed_scripts=failed, unfinished_scripts=unfinished)
 
 
 def convert_records(records: Records, from_files: Registrations) -> tuple[Registrations, dict[str, Result], list[str]]:

@@ -1,14 +1,17 @@
 """Predict, before anything is changed, which services would drop out of DNS after the migration."""
 
+import grp
 import os
 import pwd
 import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal, NamedTuple
 
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists
 from coordd_cli.consul.config_files import Definitions, Instance
 from coordd_cli.consul.output_files import SERVICE_USER, NewFile
@@ -67,7 +70,18 @@ def risks(
 
 def _unreadable_file(path: str) -> str:
     """Like `_unreadable`, for a setting. A relative path names a file beside agent.toml, which `validated` checks."""
-    return _unreadable(Path(path)) if os.path.isabs(path) else ""
+    problem = _unreadable(Path(path)) if os.path.isabs(path) else ""
+    return f"{problem}; {_group_advice(Path(path))}" if problem and os.path.exists(path) else problem
+
+
+def _group_advice(path: Path) -> str:
+    """Advise a group that the file keeps when configuration management or a renewal restores its owner."""
+    for about in (each.stat() for each in (path, *path.parents)):
+        with suppress(KeyError):
+            if gid := about.st_gid or pwd.getpwuid(about.st_uid).pw_gid:
+                command = shell_command("usermod -aG {} {}", grp.getgrgid(gid).gr_name, SERVICE_USER)
+                return f"run `{command}`, and let that group read the file, also after each renewal"
+    return f"let the group {SERVICE_USER} read the file, also after each renewal"
 
 
 def overridden_tags(definitions: Iterable[Definitions], current: Mapping[str, Sequence[str]]) -> Iterator[Risk]:
@@ -87,7 +101,7 @@ def script_warnings(definitions: Iterable[Definitions]) -> Iterator[str]:
     if scripts := sorted(programs - {"docker"}):
         yield (
             f"script checks will run as the user {SERVICE_USER}, in the sandbox of coordd-agent.service, so they can't"
-            f" use files that only Consul's user may read: check {', '.join(scripts)}"
+            f" use Consul's capabilities, its unit's variables, or files that only its user may read: check {', '.join(scripts)}"
         )
 
 

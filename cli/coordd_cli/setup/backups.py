@@ -47,6 +47,11 @@ def check_copies(remote: str) -> None:
     target.sizes()
 
 
+def configured_units() -> list[str]:
+    """Return the units that a setup has enabled for this host's backups, by its files."""
+    return [*([_SAVE_TIMER, _FOLLOW] if exists(plan.BACKUP_ENV) else []), *([_COPY_TIMER] if exists(COPY_ENV) else [])]
+
+
 def copy_variables(remote: str) -> File:
     return File(COPY_ENV, f"COPY_TO='{remote}'\nCOORD_BACKUP_NO_RECORD=true\n")
 

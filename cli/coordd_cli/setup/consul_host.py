@@ -5,18 +5,22 @@ import os
 import pwd
 import re
 import socket
+import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
+from msgspec.structs import replace
 
 from coordd import limits
-from coordd.errors import ConfigError, NoLeaderError
+from coordd.errors import ConfigError, CoorddError, NoLeaderError
 from coordd.limits.reader import read_file
+from coordd.messages.durations import parse_duration
 from coordd.processes.file_access import exists, is_directory, is_file
+from coordd.settings.config import read_text
 from coordd.settings.formats import split_host_port
 from coordd_cli.commands.host.validate import run_as
 from coordd_cli.connect import tls_of
@@ -27,12 +31,16 @@ from coordd_cli.consul.output_files import CONSUL_UNIT, drop_in_lines, drop_in_p
 from coordd_cli.consul.source_state import SERVERS_PROBE, UNKNOWN_TOKEN, ConsulApi, connected
 from coordd_cli.consul.this_host import this_host
 from coordd_cli.setup import cluster, host, plan
+from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.layout import File
-from coordd_cli.setup.migration import Process
+from coordd_cli.setup.migration import Process, Record
 from coordd_cli.setup.run import FOR_DAEMONS_S, NotYetError, Run
 
 _MIN_VERSION = (1, 8)
 _PROBE_S = 3.0
+_MAX_TOKENS = 256
+_REJOIN_AGE_MAX = "168h"
+"""Consul's default since 1.15.3."""
 _BY_HAND = "see `Migrate by hand` in reference/consul-migration.md"
 _TOKEN_SETTINGS = ("acl", "acl_token", "acl_agent_token")
 
@@ -62,9 +70,37 @@ class Consul(NamedTuple):
             return f"https://{plan.local_address(http['tls'], 'address', '')}"
         raise ConfigError("Consul's HTTP API has no TCP port on this host: set `ports.http`, and restart Consul")
 
+    @property
+    def server_port(self) -> int:
+        port = str((self.config.settings.get("ports") or {}).get("server"))
+        return int(port) if port.isdecimal() else 8300
+
     def connect(self, run: Run, token: str, *, stale: bool = False) -> AbstractContextManager[ConsulApi]:
         """HTTPS uses the variables of the `consul` command, such as CONSUL_CACERT."""
         return connected(self.url, token, tls_of(run.call.settings), stale=stale)
+
+
+class Remembered(NamedTuple):
+    """What the switch and the way back need of a Consul whose settings may be gone."""
+
+    process: Process
+    data_dir: Path
+    url: str
+
+
+def remember(record: Record, consul: Consul) -> Record:
+    url = ""
+    with suppress(ConfigError):
+        url = consul.url
+    return replace(record, data_dir=str(consul.data_dir), url=url, server_port=consul.server_port)
+
+
+def remembered(record: Record) -> Remembered:
+    """The API's address follows Consul's settings while they can be read. A record of 0.8 needs those that remain."""
+    current = record
+    with suppress(ConfigError):
+        current = remember(record, read_consul(record.process, skips_missing=not record.data_dir))
+    return Remembered(record.process, Path(record.data_dir or current.data_dir or os.devnull), current.url)
 
 
 def find_process(*, is_final: bool = False) -> Process | None:
@@ -113,11 +149,11 @@ def _require_version(process: psutil.Process) -> None:
         )
 
 
-def read_consul(process: Process, *, has_acl: bool = True) -> Consul:
+def read_consul(process: Process, *, has_acl: bool = True, skips_missing: bool = False) -> Consul:
     """Read and convert Consul's settings. Without ACLs, its leftover tokens are dropped, since coordd would refuse
     them. Raises: ConfigError."""
     flags = read_flags(process.arguments, Path(process.directory))
-    config = read_directories(flags.paths, "utf-8", flags.overrides)
+    config = read_directories(filter(exists, flags.paths) if skips_missing else flags.paths, "utf-8", flags.overrides)
     settings = {name: value for name, value in config.settings.items() if has_acl or name not in _TOKEN_SETTINGS}
     settings["node_name"] = settings.get("node_name") or socket.gethostname()
     try:
@@ -126,7 +162,7 @@ def read_consul(process: Process, *, has_acl: bool = True) -> Consul:
         raise ConfigError(f"Consul's settings can't be converted: {error}") from error
 
 
-def read_records(consul: Consul) -> dict[str, dict[str, str]]:
+def read_records(consul: Consul | Remembered) -> dict[str, dict[str, str]]:
     """Return Consul's saved records, for `coordd-agent --import-consul-records`. Raises: ConfigError."""
     if not is_directory(consul.data_dir):
         raise ConfigError(f"Consul's data directory {consul.data_dir} does not exist")
@@ -140,7 +176,73 @@ def read_records(consul: Consul) -> dict[str, dict[str, str]]:
     return records
 
 
+def config_paths(process: Process) -> list[Path]:
+    return read_flags(process.arguments, Path(process.directory)).paths
+
+
+def rejoin_warning(consul: Remembered) -> str:
+    """Return a warning if this server has been off for too long to start. Older versions save no such time."""
+    limit = _REJOIN_AGE_MAX
+    with suppress(ConfigError):
+        limit = str(read_consul(consul.process, skips_missing=True).config.settings.get("server_rejoin_age_max", limit))
+    with suppress(ConfigError, ValueError, KeyError, TypeError, RecursionError):
+        text = read_text(consul.data_dir / "server_metadata.json", "JSON", limit=limits.CREDENTIAL_FILE)
+        if (age_s := time.time() - json.loads(text)["last_seen_unix"]) * 10**9 > parse_duration(limit):
+            return (
+                f"Consul has been off for {age_s / 3600:.0f} hours, so it will refuse to start: raise its"
+                f" `server_rejoin_age_max`, which is {limit}, on every server, and don't delete its data"
+            )
+    return ""
+
+
 # --- the API ------------------------------------------------------------------------------------------------------------
+
+
+def observe(run: Run, consul: Consul) -> Observed:
+    """Read what Consul really uses, as far as it answers. Nothing here fails, since Consul may have no quorum."""
+    unit, settings = consul.process.unit, consul.config.settings
+    observed = Observed(datacenter=str(settings.get("datacenter") or ""), runtime_paths=runtime_paths(unit))
+    if not is_running(unit):
+        return observed
+    with suppress(psutil.Error):
+        sockets = psutil.Process(int(host.unit_property(unit, "MainPID")[0])).net_connections("tcp")
+        observed = observed._replace(listeners=[each.laddr for each in sockets if each.status == psutil.CONN_LISTEN])
+    with suppress(CoorddError), _probing(run, consul, consul.converted.secrets.get("agent.token", "")) as api:
+        node_id = settings.get("node_id") or read_text(consul.data_dir / "node-id", "text").strip()
+        for member in api.get("agent/members") or ():
+            if (tags := member["Tags"]).get("id") == node_id:
+                observed = observed._replace(node=member["Name"], datacenter=tags["dc"], address=member["Addr"])
+    return observed._replace(default_token=str(_own_token(run, consul, "").get("SecretID", "")))
+
+
+def services_with_login(run: Run, consul: Consul, records: Mapping[str, str]) -> Iterator[str]:
+    """Yield the ids of the saved services whose token comes from an auth method."""
+    by_token: dict[str, list[str]] = {}
+    for text in records.values():
+        with suppress(ValueError, KeyError, TypeError, RecursionError):  # the agent's reader reports it
+            saved = json.loads(text)
+            by_token.setdefault(saved["Token"], []).append(str(saved["Service"]["ID"]))
+    for token in [token for token in by_token if token][:_MAX_TOKENS]:
+        if _own_token(run, consul, token).get("AuthMethod"):
+            yield from by_token[token]
+
+
+def unhealthy_checks(run: Run, consul: Consul) -> list[str]:
+    """Return the ids of the checks that are known not to pass in Consul."""
+    with suppress(CoorddError), _probing(run, consul, consul.converted.secrets.get("agent.token", "")) as api:
+        return [id_ for id_, check in api.get("agent/checks").items() if check["Status"] != "passing"]
+    return []
+
+
+def _own_token(run: Run, consul: Consul, secret: str) -> dict[str, Any]:
+    """Return the token with this secret, or {} if Consul does not. Without a secret, Consul uses its default token."""
+    with suppress(CoorddError), _probing(run, consul, secret) as api:
+        return dict(api.get("acl/token/self") or {})
+    return {}
+
+
+def _probing(run: Run, consul: Consul, token: str) -> AbstractContextManager[ConsulApi]:
+    return connected(consul.url, token, tls_of(run.call.settings), stale=True, timeout_s=_PROBE_S)
 
 
 def enforces_acl(run: Run, consul: Consul) -> bool:
@@ -193,6 +295,23 @@ def dependent_units(unit: str) -> Mapping[str, list[str]]:
     }
 
 
+def runtime_paths(unit: str) -> list[Path]:
+    """Return the directories that systemd removes when the unit's process exits."""
+    is_preserved = host.unit_property(unit, "RuntimeDirectoryPreserve") == ["yes"]
+    names = [] if is_preserved else host.unit_property(unit, "RuntimeDirectory")
+    if any("Credential" in key and value for key, value in host.service_settings(unit)):
+        names.append(f"credentials/{unit}")
+    return [Path(run, name) for run in ("/run", "/var/run") for name in names]
+
+
+def hook_warnings(unit: str) -> Iterator[str]:
+    settings = dict(host.service_settings(unit))
+    if hooks := [f"{key}=" for key in ("ExecStartPre", "ExecStartPost") if settings.get(key)]:
+        yield f"{' and '.join(hooks)} of {unit} will never run again: if the host needs that step, move it to another unit"
+    if settings.get("ExecStopPost"):
+        yield f"ExecStopPost= of {unit} will run when the switch kills Consul"
+
+
 def is_running(unit: str) -> bool:
     return host.unit_property(unit, "MainPID") not in ([], ["0"])
 
@@ -221,10 +340,13 @@ def kill(run: Run, unit: str) -> None:
         if is_running(unit):
             raise NotYetError(f"{unit} has not exited yet")
 
+    run.survive_hangup()  # the host has no DNS until the agent runs
     add_drop_in(run, File(drop_in_path(unit), "".join(f"{line}\n" for line in drop_in_lines(unit))))
     if host.unit_property(unit, "Restart") != ["no"]:
         raise ConfigError(f"another drop-in of {unit} sets Restart=, so Consul could return: remove that line")
     if is_running(unit):
+        if host.unit_property(unit, "ActiveState") == ["activating"] and (queued := dependent_units(unit)["Requires"]):
+            run.warn(f"{unit} is still starting, so these units fail with it; start them again: {', '.join(queued)}")
         host.systemctl("kill", "--kill-who=main", "--signal=KILL", "--", unit)
         run.wait(FOR_DAEMONS_S, require_exit)
         run.changed(f"killed {unit}, which can't start again")
@@ -232,12 +354,12 @@ def kill(run: Run, unit: str) -> None:
         host.systemctl("reset-failed", "--", unit)
 
 
-def start(run: Run, consul: Consul) -> None:
+def start(run: Run, consul: Consul | Remembered) -> None:
     """Undo `kill`, and wait for Consul's API. A server opens its Raft port before that."""
     unit = consul.process.unit
 
     def require_api() -> None:
-        if not cluster.answers(consul.url.partition("://")[2]):
+        if consul.url and not cluster.answers(consul.url.partition("://")[2]):
             raise NotYetError(f"{unit} does not answer at {consul.url} yet")
 
     remove_drop_in(run, drop_in_path(unit))

@@ -4,7 +4,7 @@
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,7 +23,8 @@ from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import ConsulApi, OldState
 from coordd_cli.consul.state_changes import Change
 from coordd_cli.consul.transfer import transfer
-from coordd_cli.render import shortened
+from coordd_cli.exits import ConsulDeniedError
+from coordd_cli.render import listed, shortened
 from coordd_cli.settings import Resolved
 from coordd_cli.setup import cluster, consul_host, host, layout, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
@@ -31,7 +32,6 @@ from coordd_cli.setup.migration import ACCESSOR, Record
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.states import START_AGAIN, decide, not_first_host
 
-_MAX_NAMED = 50
 _GO_BACK = "run `coordctl setup switch --back` on Consul's other servers"
 
 
@@ -83,6 +83,8 @@ def _import(job: _Import, *, is_copied: bool, is_killed: bool, drops_auth_method
     if others := job.record.other_servers:
         run.say(f"Next: `coordctl setup switch` on {', '.join(others)}.")
         _await_no_quorum(job)
+    else:  # Consul's files may vanish when it is killed
+        job = job._replace(record=prepare.refresh(run, job.record, only_warns=True))
     run.update(replace(job.record, agents=tuple(_compare(job))).file)
     if others:
         _require_no_quorum(job)  # a server may have gone back meanwhile
@@ -126,7 +128,7 @@ def _read(job: _Import, api: ConsulApi, servers: Collection[str], *, has_leader:
     with progress.phase("reading Consul's state"):
         source = exact_copy.read_source(api, servers, has_leader=has_leader)
     if source.state.has_acl and not OldPermissions(source.state).sees_all(job.consul_token):
-        raise DeniedError(
+        raise ConsulDeniedError(
             "Consul hides data that this token can't read: export a management token as CONSUL_HTTP_TOKEN"
         )
     return source
@@ -158,11 +160,11 @@ def _check(job: _Import, old: OldState, has_peers: bool, drops_auth_methods: boo
     if not run.dry_run:
         problems += _held_keys(old)
     elif held := list(_held_keys(old)):
-        run.warn(_listed("the import will refuse until these holders have stopped:", held))
+        run.warn(listed("the import will refuse until these holders have stopped:", held))
     for warning in _warnings(old):
         run.warn(warning)
     if problems:
-        raise ConflictError(_listed("Consul's state can't be copied, so nothing was changed:", problems))
+        raise ConflictError(listed("Consul's state can't be copied, so nothing was changed:", problems))
     run.result["objects"] = counts = Counter("nodes" if change.kind == NODES else change.kind for change in planned)
     run.say(f"Consul has these objects: {', '.join(f'{kind} {count:,}' for kind, count in counts.items())}.")
 
@@ -191,11 +193,6 @@ def _warnings(old: OldState) -> Iterator[str]:
     yield from nomad_warnings(old)
 
 
-def _listed(heading: str, lines: Sequence[str]) -> str:
-    more = [f"and {len(lines) - _MAX_NAMED:,} more"] if len(lines) > _MAX_NAMED else []
-    return "\n  ".join([heading, *lines[:_MAX_NAMED], *more])
-
-
 def _copy(job: _Import, old: OldState, consul_index: int) -> None:
     link, origin = job.link, job.record.origin
     migration.set_stage(link, "prepared", origin)
@@ -206,7 +203,7 @@ def _copy(job: _Import, old: OldState, consul_index: int) -> None:
         exact_copy.write_all(link, exact_copy.read_removals(link, old, job.token, ACCESSOR))
         refused = _refused(transfer(old, job.target, job.consul_token, dry_run=False))
     if refused:
-        raise ConflictError(_listed("coordd has refused these objects, and Consul keeps serving:", refused))
+        raise ConflictError(listed("coordd has refused these objects, and Consul keeps serving:", refused))
     if not old.has_acl:
         link.write(AclConfigure("allow"), Done)
     migration.set_stage(link, "copied", origin)
@@ -235,8 +232,13 @@ def _compare(job: _Import) -> list[str]:
     """Return the nodes with an agent. The catalog may differ, because checks keep running.
     Raises: ConflictError if anything else does."""
     others = job.record.other_servers
-    with job.consul.connect(job.run, job.consul_token, stale=True) as api:
-        source = _read(job, api, others, has_leader=False)
+    try:
+        with job.consul.connect(job.run, job.consul_token, stale=True) as api:
+            source = _read(job, api, others, has_leader=False)
+    except DeniedError:
+        if others:
+            job.run.say(f"A Consul that was restarted without a quorum rejects every token. In that case, {_GO_BACK}.")
+        raise
     with progress.phase("comparing"):
         changes = exact_copy.read_differences(job.link, source.state, job.token, ACCESSOR)
         problems = [f"{_label(change)}: {change.reason or change.state}" for change in changes if change.kind != NODES]
@@ -244,7 +246,7 @@ def _compare(job: _Import) -> list[str]:
             migration.set_stage(job.link, "prepared", job.record.origin)
             remedy = f"{_GO_BACK}, stop the program" if others else "stop the program"
             raise ConflictError(
-                _listed(f"Consul has changed since the copy: {remedy}, and repeat this command:", problems)
+                listed(f"Consul has changed since the copy: {remedy}, and repeat this command:", problems)
             )
         if others:  # a single server still takes writes, and its catalog has only just been copied
             exact_copy.write_all(job.link, exact_copy.catalog_update(changes, others))

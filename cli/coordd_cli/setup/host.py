@@ -277,6 +277,30 @@ def unit_property(unit: str, name: str) -> list[str]:
     return _run(unit, ["systemctl", "show", "--value", f"--property={name}", "--", unit]).split()
 
 
+def service_settings(unit: str) -> list[tuple[str, str]]:
+    """Return the assignments in a unit's [Service] sections, in order, with those of its drop-ins."""
+    lines = (
+        line.strip() for line in _execute(["systemctl", "cat", "--", unit], f"{unit} can't be read").stdout.split("\n")
+    )
+    text = "\n".join(line for line in lines if not line.startswith(("#", ";"))).replace("\\\n", " ")
+    section, settings = "", []
+    for line in text.split("\n"):
+        key, is_assignment, value = line.partition("=")
+        if line.startswith("["):
+            section = line
+        elif is_assignment and section == "[Service]":
+            settings.append((key.strip(), value.strip()))
+    return settings
+
+
+def run_once(command: Sequence[str], properties: Iterable[str]) -> None:
+    """Run a program to its end in a transient unit. Raises: CoorddError."""
+    options = ["--quiet", "--collect", "--service-type=oneshot", *(f"--property={text}" for text in properties)]
+    done = _execute(["systemd-run", *options, "--", *command], f"systemd-run did not finish within {_SYSTEMCTL_S:g} s")
+    if done.returncode:
+        raise CoorddError(f"systemd-run failed: {' '.join(done.stderr.split())}")
+
+
 def systemctl(*arguments: str) -> None:
     """Raises: CoorddError."""
     command = ["systemctl", *arguments]

@@ -10,7 +10,7 @@ description of a token without permissions. Hosts read it with that token's secr
 | final | `setup import`, once Consul has no quorum and nothing differs; it never changes again | everything |
 
 Two drop-ins keep the units from starting out of turn, even at a reboot. The agent has one from the preparation until
-the switch, and Consul from its kill until `--back`.
+the switch, and Consul from its kill until `--back`. Once Consul is killed on a host, nothing there needs its settings.
 
 `prepare.py`, `consul_import.py` and `switch.py` have the commands, and `consul_host.py` their I/O with Consul's process.
 """
@@ -77,6 +77,17 @@ class Record(msgspec.Struct, frozen=True):
     removes a server soon after it was killed."""
     agents: tuple[str, ...] = ()
     """On the first server: the nodes whose agents are awaited."""
+    data_dir: str = ""
+    """Consul's data directory, because its settings may vanish with its process. Records of 0.8 lack this field and
+    the following ones."""
+    url: str = ""
+    """Consul's API, or "" if that has no TCP port."""
+    server_port: int = 8300
+    """The port of Consul's Raft."""
+    used_files: tuple[str, ...] = ()
+    """Consul's certificates and scripts that the agent uses."""
+    disabled: tuple[str, ...] | None = None
+    """The units that `--back` has disabled."""
 
     @property
     def origin(self) -> Origin:

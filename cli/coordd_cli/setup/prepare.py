@@ -9,6 +9,7 @@ import json
 import pwd
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,17 +20,16 @@ from coordd.errors import ConfigError, ConflictError, CoorddError
 from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.processes.children import program
 from coordd.processes.file_access import exists
-from coordd.settings.config import read_text
-from coordd.settings.formats import split_host_port
+from coordd.settings.config import read_text, read_toml
 from coordd_cli import progress
 from coordd_cli.commands.host.validate import run_as, validate_file
 from coordd_cli.consul.config_files import Definitions
-from coordd_cli.consul.conversion import MISSING
 from coordd_cli.consul.output_files import new_files
 from coordd_cli.consul.risks import risks, script_warnings
-from coordd_cli.setup import cluster, consul_host, host, migration, plan
+from coordd_cli.render import listed
+from coordd_cli.setup import behaviour, cluster, consul_host, host, migration, plan, scripts
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.layout import AGENT, ETC, SERVER, SERVICES, USER, Daemon, File
+from coordd_cli.setup.layout import AGENT, ETC, HEADER, SERVER, SERVICES, USER, Daemon, File
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, Process, Record, Stage
 from coordd_cli.setup.plan import Plan
 from coordd_cli.setup.run import Run
@@ -37,8 +37,7 @@ from coordd_cli.setup.states import START_AGAIN, Action, Command, decide
 from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket
 
 _FIRST_FREE_PORT = 1024
-_REPLACED_SETTINGS = ("server", "bootstrap", "bootstrap_expect", "retry_join", "start_join", "node_name", "watches")
-"""Consul's settings whose job the setup itself does."""
+_FOLLOWS = "# The exception is a migration: until the switch, this file follows Consul's unless you edit it."
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -62,6 +61,8 @@ class Preparation(NamedTuple):
     changes: FileChanges
     warnings: list[str]
     dependents: list[str]
+    harmless: Sequence[str] = ()
+    """The warnings that need no action."""
 
 
 # --- the commands' parts ------------------------------------------------------------------------------------------------
@@ -77,7 +78,7 @@ def check_first_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -
     has_acl = consul_host.enforces_acl(run, consul)
     origin = Origin(dns["domain"], dns.get("datacenter", "dc1"), has_acl, migration.state_token(ticket))
     record = _new_record(_for_agent(replace(ticket, origin=origin)), process, record, drops_watches)
-    return origin, _check_server(run, replace(record, is_first=True))
+    return origin, _check_server(run, replace(record, is_first=True), action)
 
 
 def check_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> Preparation | None:
@@ -85,13 +86,13 @@ def check_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> Prep
     action, record = _decide("prepare", SERVER, ticket.key)
     if action == "skip":
         return None
-    return _check_server(run, _new_record(_for_agent(ticket), _running_consul(), record, drops_watches))
+    return _check_server(run, _new_record(_for_agent(ticket), _running_consul(), record, drops_watches), action)
 
 
-def _check_server(run: Run, record: Record) -> Preparation:
+def _check_server(run: Run, record: Record, action: Action) -> Preparation:
     if not record.is_server:
         raise ConfigError("Consul is a client on this host: coordd's first servers must be on the hosts of Consul's")
-    preparation = check(run, record, asks_consul=True)
+    preparation = check(run, record, asks_consul=True, is_new=action == "first")
     with preparation.consul.connect(run, "") as api:
         require_one_cluster(api.get("status/peers"), api.get("catalog/datacenters"), record)
     return preparation
@@ -129,7 +130,7 @@ def set_up_agent(run: Run, ticket: AgentTicket | None, *, drops_watches: bool) -
         )
     if record.is_server and not exists(SERVER.config):
         raise ConfigError("Consul is a server on this host: run `coordctl setup server` here")
-    write(run, check(run, record, asks_consul=read_stage(run, record.ticket) == "prepared"))
+    write(run, check(run, record, asks_consul=read_stage(run, record.ticket) == "prepared", is_new=action == "first"))
     run.result["finished"] = not run.dry_run
     if not run.dry_run:
         run.say("This host is prepared, and Consul keeps serving. `coordctl setup switch` will start the agent.")
@@ -182,10 +183,12 @@ def _new_record(ticket: AgentTicket, process: Process, earlier: Record | None, d
 # --- checking -----------------------------------------------------------------------------------------------------------
 
 
-def check(run: Run, record: Record, *, asks_consul: bool) -> Preparation:
+def check(run: Run, record: Record, *, asks_consul: bool, is_new: bool = False, is_switch: bool = False) -> Preparation:
     """Convert and validate Consul's files, and change nothing. `asks_consul` also checks the agent's token and
-    registrations, which needs Consul's leader. Raises: ConflictError with all that the switch can't carry over."""
+    registrations, which needs Consul's leader. `is_new` marks a host's first preparation.
+    Raises: ConflictError with all that the switch can't carry over."""
     host.check(AGENT, Plan([]))
+    unit = record.process.unit
     with progress.phase("checking Consul's files"):
         consul = consul_host.read_consul(record.process, has_acl=record.origin.has_acl)
         wanted = _wanted_files(record, consul)
@@ -193,18 +196,82 @@ def check(run: Run, record: Record, *, asks_consul: bool) -> Preparation:
         changes = plan_files(wanted, {path: read_text(path, "text") for path in paths if exists(path)}, record.digests)
         records = consul_host.read_records(consul)
         definitions = [*consul.config.definitions, *_saved_checks(records["checks"])]
-        units = consul_host.dependent_units(record.process.unit)
+        units = consul_host.dependent_units(unit)
         problems = [*_refusals(record, consul, units)]
         problems += [f"{risk.service}: {risk.reason}" for risk in risks(consul.converted.agent, definitions, None, {})]
-        errors, warnings, summary = _validated(changes, records)
-    problems += errors
-    if asks_consul and summary:
-        problems += _asked(run, record, consul, summary, warnings)
-    if problems:
-        raise ConflictError("\n  ".join(["the switch can't carry these over, so nothing was changed:", *problems]))
-    warnings += [*changes.warnings, *consul.config.left_out, *consul.converted.warnings]
-    warnings += [*script_warnings(definitions), *_dropped_settings(consul)]
-    return Preparation(record, consul, changes, warnings, sorted({*units["Wants"], *units["Requires"]}))
+    with _staged(changes) as staged:
+        errors, notes, summary = _validated(staged, records)
+        agent = consul.converted.agent if errors else read_toml(staged / AGENT.config.name)
+        files = _used_files(consul, agent, definitions)
+        refused, warnings = _losses(run, record, consul, agent, files, is_new=is_new)
+        problems += [*errors, *refused]
+        if asks_consul and summary:
+            problems += _asked(run, record, consul, summary, warnings, is_new=is_new)
+            warnings += _login_warnings(run, consul, records["services"])
+        if problems:
+            raise ConflictError(listed("the switch can't carry these over, so nothing was changed:", problems))
+        if run.dry_run or run.skips_scripts or is_switch:
+            warnings += script_warnings(definitions)
+        elif any(instance.programs for each in definitions for instance in each.instances()):
+            warnings += scripts.try_scripts(staged, records, consul_host.unhealthy_checks(run, consul))
+    important, harmless = behaviour.setting_warnings(consul.converted)
+    warnings += [*consul.converted.warnings, *changes.warnings, *notes, *consul.config.left_out]
+    warnings += [*consul_host.hook_warnings(unit), *important]
+    record = replace(consul_host.remember(record, consul), used_files=tuple(map(str, files)))
+    return Preparation(record, consul, changes, warnings, sorted({*units["Wants"], *units["Requires"]}), harmless)
+
+
+def refresh(run: Run, record: Record, *, only_warns: bool) -> Record:
+    """Bring the converted files up to date for the switch, unless Consul's files have vanished with its process.
+    Raises: CoorddError if the switch can't carry something over, unless `only_warns`."""
+    record = replace(record, process=current_process(record))
+    unit = record.process.unit
+    if not (is_running := consul_host.is_running(unit)) and consul_host.runtime_paths(unit) and exists(AGENT.config):
+        return record
+    try:
+        preparation = check(run, record, asks_consul=False, is_switch=True)
+    except (ConfigError, ConflictError) as error:
+        if not exists(AGENT.config) or not (only_warns or (isinstance(error, ConfigError) and not is_running)):
+            raise
+        run.warn(f"the agent keeps the files of its preparation, because {error}")
+        return record
+    return write(run, preparation)
+
+
+def _used_files(consul: Consul, agent: Mapping[str, Any], definitions: Sequence[Definitions]) -> list[Path]:
+    """Return the certificates that the agent will use, and its scripts in Consul's directories."""
+    places = [
+        consul.data_dir,
+        *consul_host.config_paths(consul.process),
+        *consul_host.runtime_paths(consul.process.unit),
+    ]
+    programs = {Path(name) for each in definitions for instance in each.instances() for name in instance.programs}
+    return [*behaviour.used_files(agent), *sorted(path for path in programs if any(map(path.is_relative_to, places)))]
+
+
+def _losses(
+    run: Run, record: Record, consul: Consul, agent: Mapping[str, Any], files: Sequence[Path], *, is_new: bool
+) -> tuple[list[str], list[str]]:
+    """Return the losses that refuse a host's first preparation, and the others as warnings."""
+    observed = consul_host.observe(run, consul)
+    losses = [*behaviour.differences(observed, consul.converted, agent)]
+    losses += behaviour.vanishing([consul.data_dir, *files], observed.runtime_paths)
+    if record.is_first:  # the other hosts have no choice
+        losses += behaviour.renamed_datacenter(observed.datacenter, record.origin.datacenter)
+    refused = [each for each in losses if is_new and each.loss not in run.accepted_losses]
+    return (
+        [f"{each.text}, or pass --accept-loss {each.loss}" for each in refused],
+        [each.text for each in losses if each not in refused],
+    )
+
+
+def _login_warnings(run: Run, consul: Consul, services: Mapping[str, str]) -> Iterator[str]:
+    if ids := sorted(consul_host.services_with_login(run, consul, services)):
+        yield listed(
+            "these services were registered with tokens of an auth method, which are not imported, so they must log in"
+            " and register again after the switch:",
+            ids,
+        )
 
 
 def _wanted_files(record: Record, consul: Consul) -> list[File]:
@@ -212,7 +279,9 @@ def _wanted_files(record: Record, consul: Consul) -> list[File]:
     converted = consul.converted._replace(server=None)
     others = (new for new in new_files(ETC, converted, consul.config.definitions) if new.path != AGENT.config)
     settings = {name: value for name, value in converted.agent.items() if name != "servers"}
-    return [*(File(*new, USER, USER) for new in others), plan.agent_file(record.ticket, settings)]
+    file = plan.agent_file(record.ticket, settings)
+    file = file._replace(text=file.text.replace(HEADER, f"{HEADER}\n{_FOLLOWS}", 1))
+    return [*(File(*new, USER, USER) for new in others), file]
 
 
 def plan_files(
@@ -263,46 +332,38 @@ def _refusals(record: Record, consul: Consul, units: Mapping[str, list[str]]) ->
         yield "Consul's API listens on a Unix socket, which coordd lacks: move its clients to a TCP address first"
     if (datacenter := agent["dns"].get("datacenter", "dc1")) != record.origin.datacenter:
         yield f"this host is in the datacenter {datacenter}, but the ticket is for {record.origin.datacenter}"
-    listeners = (agent["dns"], agent["http"], agent["http"].get("tls", {}))
-    ports = {split_host_port(table["address"])[1] for table in listeners if table.get("address")}
+    if (tls := agent["http"].get("tls", {})).get("address") and not tls.keys() >= {"cert_file", "key_file"}:
+        yield (
+            "Consul's `ports.https` has no certificate files, and coordd has no `auto_encrypt`: set `cert_file` and"
+            " `key_file`, or move the clients to HTTP and set `ports.https` to -1"
+        )
+    ports = {port for _, port in behaviour.listeners(agent)}
     capabilities = host.unit_property(AGENT.name, "AmbientCapabilities")
     if min(ports, default=_FIRST_FREE_PORT) < _FIRST_FREE_PORT and "cap_net_bind_service" not in capabilities:
         yield f"coordd-agent.service may not listen on port {min(ports)}: give it CAP_NET_BIND_SERVICE, as in dns.md"
 
 
-def _dropped_settings(consul: Consul) -> Iterator[str]:
-    dns = consul.converted.agent["dns"]
-    listeners = [dns.get("address", "127.0.0.1"), *dns.get("more_addresses", ())]
-    serves_others = not all(address.startswith(("127.", "[::1]")) for address in listeners)
-    for remark in consul.converted.remarks:
-        if remark.setting.partition("[")[0] in _REPLACED_SETTINGS or remark.note.startswith(("nothing to", "tokens ")):
-            continue
-        if remark.here.startswith("server.toml"):
-            yield f"Consul's `{remark.setting}` is not carried over: its counterpart is {remark.here}"
-        elif remark.part == MISSING:
-            yield f"Consul's `{remark.setting}` is not carried over: {remark.note}"
-        elif (remark.setting == "addresses.http" and remark.note) or (
-            remark.setting.startswith("recursor") and serves_others
-        ):
-            yield f"Consul's `{remark.setting}` differs in {remark.here}: {remark.note}"
-
-
-def _validated(changes: FileChanges, records: Mapping[str, Any]) -> tuple[list[str], list[str], Summary | None]:
-    """Return the agent's errors and warnings for the files as they would be, and its summary if it could start."""
+@contextmanager
+def _staged(changes: FileChanges) -> Iterator[Path]:
+    """Yield a temporary directory that is like /etc/coordd after the changes."""
     with tempfile.TemporaryDirectory(dir="/run") as name:  # the user may have no access to root's TMPDIR
         (staged := Path(name)).chmod(0o755)
         host.make_directory(staged / SERVICES.name, 0o755)
-        skipped = {SERVICES, *changes.deleted, *(file.path for file in changes.written)}
-        for path in {
-            path for directory in (ETC, SERVICES) if exists(directory) for path in directory.iterdir()
-        } - skipped:
+        present = {path for directory in (ETC, SERVICES) if exists(directory) for path in directory.iterdir()}
+        for path in present - {SERVICES, *changes.deleted, *(file.path for file in changes.written)}:
             (staged / path.relative_to(ETC)).symlink_to(path)
         for file in changes.written:
             host.write(file._replace(path=staged / file.path.relative_to(ETC)))
-        errors, warnings = validate_file(staged / AGENT.config.name, user=pwd.getpwnam(USER))
-        summary = None if errors else import_records(staged / AGENT.config.name, records, dry_run=True)
-    errors = [f"as the user {USER}: {error.replace(name, str(ETC))}" for error in errors]
-    return errors + (summary.errors if summary else []), [text.replace(name, str(ETC)) for text in warnings], summary
+        yield staged
+
+
+def _validated(staged: Path, records: Mapping[str, Any]) -> tuple[list[str], list[str], Summary | None]:
+    """Return the agent's errors and warnings for the staged files, and its summary if it could start."""
+    errors, warnings = validate_file(staged / AGENT.config.name, user=pwd.getpwnam(USER))
+    summary = None if errors else import_records(staged / AGENT.config.name, records, dry_run=True)
+    errors = [f"as the user {USER}: {error.replace(str(staged), str(ETC))}" for error in errors]
+    warnings = [text.replace(str(staged), str(ETC)) for text in warnings]
+    return errors + (summary.errors if summary else []), warnings, summary
 
 
 def import_records(config: Path, records: Mapping[str, Any], *, dry_run: bool) -> Summary:
@@ -310,14 +371,19 @@ def import_records(config: Path, records: Mapping[str, Any], *, dry_run: bool) -
     options = ["--import-consul-records", "--config", str(config), *(["--check"] if dry_run else [])]
     done = run_as([*program(AGENT.name), *options], pwd.getpwnam(USER), json.dumps(records))
     if done.returncode:
-        raise CoorddError(f"Consul's saved services and checks can't be converted: {done.stderr.strip():.1000}")
+        lines = done.stderr.strip()[:1000].splitlines()
+        raise CoorddError(listed("Consul's saved services and checks can't be converted:", lines))
     return msgspec.json.decode(done.stdout, type=Summary)
 
 
-def _asked(run: Run, record: Record, consul: Consul, summary: Summary, warnings: list[str]) -> list[str]:
+def _asked(
+    run: Run, record: Record, consul: Consul, summary: Summary, warnings: list[str], *, is_new: bool
+) -> list[str]:
     """Return the problems that only the running Consul shows, and append to the warnings."""
     problems = []
-    with consul.connect(run, consul.converted.secrets.get("agent.token", "")) as api:
+    # For an empty token, Consul would use a default token that the agent will not have.
+    fallback = behaviour.ANONYMOUS_SECRET if is_new and record.origin.has_acl else ""
+    with consul.connect(run, consul.converted.secrets.get("agent.token", fallback)) as api:
         if record.origin.has_acl and not consul_host.may_write_node(api, consul.node):
             return [
                 f"the agent's token may not write the node {consul.node}: set `acl.tokens.agent` in Consul's files to a"
@@ -344,8 +410,12 @@ def _asked(run: Run, record: Record, consul: Consul, summary: Summary, warnings:
 def write(run: Run, preparation: Preparation) -> Record:
     """Write the files, or show them in a dry run. Return the host's record."""
     record, changes = replace(preparation.record, digests=preparation.changes.digests), preparation.changes
-    for warning in dict.fromkeys(preparation.warnings):
+    important, harmless = (list(dict.fromkeys(each)) for each in (preparation.warnings, preparation.harmless))
+    for warning in important:
         run.warn(warning)
+    if harmless:
+        run.say(f"Consul's settings that are dropped without harm: {len(harmless)}. `--output json` lists them.")
+    run.result["warnings"] = [*important, *harmless]
     run.result["dependent_units"] = preparation.dependents
     if preparation.dependents:
         run.say(f"After the switch, these units get coordd's agent for Consul: {', '.join(preparation.dependents)}.")

@@ -1,7 +1,9 @@
 """One run of a setup command: its changes, its waits and its result."""
 
+import signal
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from coordd.errors import CoorddError, NoLeaderError, TimedOutError
@@ -24,8 +26,12 @@ class NotYetError(NoLeaderError):
 class Run:
     """One run of a setup command, which collects its result."""
 
-    def __init__(self, call: Call, *, dry_run: bool = False) -> None:
+    def __init__(
+        self, call: Call, *, dry_run: bool = False, accepted_losses: Collection[str] = (), skips_scripts: bool = False
+    ) -> None:
+        """`accepted_losses` and `skips_scripts` are for the preparation of a migration."""
         self.call, self.dry_run, self.say = call, dry_run, call.render.note
+        self.accepted_losses, self.skips_scripts = accepted_losses, skips_scripts
         self.result: dict[str, Any] = {"changed": False, "finished": False, "files": []}
 
     def __enter__(self) -> "Run":
@@ -123,6 +129,16 @@ class Run:
                 if str(error) != shown:
                     self.say(f"waiting: {(shown := str(error))}")
             time.sleep(_POLL_S)
+
+    def survive_hangup(self) -> None:
+        """Continue to the end even if the terminal or the SSH connection is lost."""
+
+        def say(sentence: str, advice: str = "") -> None:
+            with suppress(OSError):
+                self.call.render.note(sentence, advice)
+
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        self.say = say
 
     def warn(self, problem: str) -> None:
         self.say(problem and f"warning: {problem}")

@@ -159,6 +159,13 @@ def _unprepared(_: Facts) -> ConfigError:
     return ConfigError("this host is not prepared for a migration: run `coordctl setup agent` with its ticket first")
 
 
+def _returning(_: Facts) -> ConflictError:
+    return ConflictError(
+        "this host has begun to return to Consul: finish that with `coordctl setup switch --back`, or undo it with"
+        " `coordctl setup switch`"
+    )
+
+
 def returned(_: object) -> ConflictError:
     return ConflictError(f"this host has returned to Consul for good: {START_AGAIN}")
 
@@ -167,7 +174,7 @@ def returned(_: object) -> ConflictError:
 
 Command: TypeAlias = Literal["cluster", "migrate", "restore", "server", "prepare", "agent", "import", "switch", "back"]
 """`migrate` and `restore` are `setup cluster` with those options. `prepare` is the preparation of a server's agent."""
-Action: TypeAlias = Literal["run", "skip", "first", "resume", "finish", "verify", "abandon"]
+Action: TypeAlias = Literal["run", "skip", "first", "resume", "finish", "verify", "leave", "abandon", "undo"]
 """
 | Action | Meaning |
 |---|---|
@@ -178,6 +185,8 @@ Action: TypeAlias = Literal["run", "skip", "first", "resume", "finish", "verify"
 | finish | `switch` kills Consul, converts its records, and starts the agent |
 | verify | `switch` only starts the agent, and waits for it |
 | abandon | `back` disables coordd, without reading the stage |
+| leave | the same, but a client first waits until coordd has lost its quorum |
+| undo | `switch` enables what `back` has disabled, and continues from the resulting state |
 """
 _Rule: TypeAlias = Action | Callable[[Facts], CoorddError]
 
@@ -203,14 +212,14 @@ _TABLE: Mapping[Server | Migration, Mapping[Command, _Rule]] = {
     },
     Migration.PREPARING: {},
     Migration.PREPARED: {"prepare": "skip"},
-    Migration.KILLED: {"prepare": "skip", "import": "resume"},
-    Migration.SWITCHING: {"prepare": "skip", "agent": "skip", "switch": "finish", "back": "abandon"},
-    Migration.SWITCHED: {"prepare": "skip", "agent": "skip", "switch": "verify", "back": "abandon"},
+    Migration.KILLED: {"prepare": "skip", "import": "resume", "switch": "resume"},
+    Migration.SWITCHING: {"prepare": "skip", "agent": "skip", "switch": "finish", "back": "leave"},
+    Migration.SWITCHED: {"prepare": "skip", "agent": "skip", "switch": "verify", "back": "leave"},
     Migration.RETURNING: {
-        "prepare": returned,
-        "agent": returned,
-        "import": returned,
-        "switch": returned,
+        "prepare": _returning,
+        "agent": _returning,
+        "import": _returning,
+        "switch": "undo",
         "back": "abandon",
     },
     Migration.RETURNED: {

@@ -1,20 +1,26 @@
 """`coordctl setup switch`: replace this host's Consul with the agent, or go back. `migration.py` has the rules."""
 
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 from msgspec.structs import replace
 
-from coordd.access.token_file import secret_of
+from coordd.access.token_file import secret_in, secret_of
 from coordd.errors import ConflictError, CoorddError, DeniedError, TimedOutError
 from coordd.messages.command import Done, Register
 from coordd.messages.node_check import FAILED
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
+from coordd.messages.results import CatalogEntry
+from coordd.processes.file_access import exists, is_directory
+from coordd.settings.config import read_text
+from coordd.settings.consul_paths import CONSUL_PATHS_FILE
 from coordd.settings.formats import split_seed
 from coordd_cli import progress
+from coordd_cli.render import listed
 from coordd_cli.setup import backups, cluster, consul_host, host, layout, migration, plan, prepare
-from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.layout import AGENT, SERVER, USER
+from coordd_cli.setup.layout import AGENT, SERVER, USER, File
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.states import Action, Command, decide
@@ -26,16 +32,19 @@ _MISSING_AGENTS_S = 60.0
 
 def switch_host(run: Run) -> None:
     action, record = _decide("switch")
-    if action == "run":
-        record = replace(record, process=prepare.current_process(record))
-        preparation = prepare.check(run, record, asks_consul=False)
-        record = prepare.write(run, preparation)
+    if action == "undo":
+        _undo_going_back(run, record)
+        if run.dry_run:
+            return
+        action, record = _decide("switch")
+    if action in ("run", "resume"):
+        record = prepare.refresh(run, record, only_warns=action == "resume")
         if run.dry_run:
             stage = prepare.read_stage(run, record.ticket)
             run.changed(f"The migration is {stage}. {record.process.unit} would be killed, and {AGENT.name} started.")
             return
         _await_final(run, record)
-        record = replace(record, progress="switched", healthy=tuple(sorted(_healthy(record, preparation.consul))))
+        record = replace(record, progress="switched", healthy=tuple(sorted(_healthy(record))))
         run.update(record.file)
     elif run.dry_run:
         run.say("This host has been switched.")
@@ -43,14 +52,25 @@ def switch_host(run: Run) -> None:
     if action != "verify":
         consul_host.kill(run, record.process.unit)
         _convert_records(run, record)
+        run.update(_paths_file(record))
     consul_host.remove_drop_in(run, AGENT_DROP_IN)
     run.enable(AGENT.name)
     _await_instances(run, record)
     if record.agents:
         _await_agents(run, record)
-    run.update(replace(record, healthy=()).file)  # Consul's files may be gone when the command is repeated
-    run.result["finished"] = True
+    run.update(replace(record, healthy=()).file)  # a repeated command compares nothing
+    run.result |= {"finished": True, "used_files": record.used_files}
+    if paths := ", ".join(map(str, consul_host.config_paths(record.process))):
+        run.say(f"Nothing reads {paths} any more. Services and checks now belong in {layout.SERVICES}.")
+    if record.used_files:
+        run.say(listed(f"The agent still uses these files, so keep them readable for {USER}:", record.used_files))
     run.say("This host runs coordd's agent. Once all hosts do, start the programs that you have stopped.")
+
+
+def _paths_file(record: Record) -> File:
+    lines = ["# While one of Consul's paths exists, each reload of the agent warns that it is not read."]
+    lines += map(str, consul_host.config_paths(record.process))
+    return File(layout.ETC / CONSUL_PATHS_FILE, "".join(f"{line}\n" for line in lines))
 
 
 def _decide(command: Command) -> tuple[Action, Record]:
@@ -81,22 +101,33 @@ def _await_final(run: Run, record: Record) -> None:
     run.wait(FOR_PEOPLE_S, lambda: require("final"))
 
 
-def _healthy(record: Record, consul: Consul) -> set[str]:
-    """Return the ids of this host's instances that have no critical check in the catalog. Only a warning needs them,
-    so a denial is no error."""
-    token = consul.converted.secrets.get("agent.token", "")
+def _own_entries(record: Record) -> Sequence[CatalogEntry]:
+    """Return this host's part of the catalog, as the agent's token sees it. Only warnings need it, so a denial is
+    no error."""
+    facts, token = host.read_facts(AGENT), ""
+    if (file := facts.settings.get("token_file")) and exists(layout.ETC / file):
+        token = secret_in(read_text(layout.ETC / file, "text"))
     with suppress(DeniedError), cluster.connect(record.ticket, token, FOR_DAEMONS_S) as link:
-        for entry in link.read(NodeCatalog(consul.node), Catalog).entries:
-            critical = {row.check.service_id for row in entry.checks if row.check.status == "critical"}
-            return set() if "" in critical else {row.service.id for row in entry.services} - critical
+        return link.read(NodeCatalog(facts.settings.get("node", facts.host_name)), Catalog).entries
+    return ()
+
+
+def _healthy(record: Record) -> set[str]:
+    """Return the ids of this host's instances that have no critical check in the catalog."""
+    for entry in _own_entries(record):
+        critical = {row.check.service_id for row in entry.checks if row.check.status == "critical"}
+        return set() if "" in critical else {row.service.id for row in entry.services} - critical
     return set()
 
 
 def _convert_records(run: Run, record: Record) -> None:
-    facts = host.read_facts(AGENT)
+    facts, consul = host.read_facts(AGENT), consul_host.remembered(record)
     host.make_directory(layout.ETC / facts.settings.get("data_dir", AGENT.data_dir), 0o700, USER, USER)
-    records = consul_host.read_records(consul_host.read_consul(record.process))
-    summary = prepare.import_records(AGENT.config, records, dry_run=False)
+    # Otherwise a missing directory may only be unmounted, and the error lets the operator repeat the command.
+    if not is_directory(consul.data_dir) and consul_host.runtime_paths(record.process.unit):
+        run.warn("Consul's data directory has vanished, so services that were registered over HTTP are out of DNS")
+        return
+    summary = prepare.import_records(AGENT.config, consul_host.read_records(consul), dry_run=False)
     for error in summary.errors:
         run.warn(f"a record of Consul is left out, and its service is out of DNS: {error}")
     run.changed(f"converted Consul's saved state: the host has {len(summary.services)} services")
@@ -104,14 +135,22 @@ def _convert_records(run: Run, record: Record) -> None:
 
 def _await_instances(run: Run, record: Record) -> None:
     facts = host.read_facts(AGENT)
-    metrics = run.wait(FOR_DAEMONS_S, lambda: cluster.joined_agent(facts))
-    run.warn(metrics["problem"])
+
+    def joined() -> Mapping[str, Any]:
+        try:
+            return cluster.joined_agent(facts)
+        except NotYetError:
+            metrics = cluster.agent_metrics(facts)
+            if metrics["problem"] and any(entry.node.node_id for entry in _own_entries(record)):
+                return metrics  # only some services are denied, such as those with the token of an auth method
+            raise
+
+    run.warn(run.wait(FOR_DAEMONS_S, joined)["problem"])
     run.result["unhealthy"] = unhealthy = list[str]()
     if record.healthy:
         with progress.phase("waiting for the first results of the checks"):
             time.sleep(_FIRST_RESULTS_S)
-        consul = consul_host.read_consul(record.process, has_acl=record.origin.has_acl)
-        unhealthy += sorted(set(record.healthy) - _healthy(record, consul))
+        unhealthy += sorted(set(record.healthy) - _healthy(record))
     if unhealthy:
         run.warn(f"these instances were healthy in Consul, and no longer are: {', '.join(unhealthy)}")
 
@@ -147,20 +186,29 @@ def _await_agents(run: Run, record: Record) -> None:
 # --- going back ---------------------------------------------------------------------------------------------------------
 
 
-def switch_back(run: Run) -> None:
+def switch_back(run: Run, *, waits: bool = True) -> None:
+    """Without `waits`, a switched client goes back even while coordd has a quorum."""
     action, record = _decide("back")
-    unit, consul = record.process.unit, consul_host.read_consul(record.process)
+    unit, consul = record.process.unit, consul_host.remembered(record)
     # If the stage is unknown, a server must assume the worst: the others may have gone back already.
-    stage = "final" if action == "abandon" else _stage_if_known(run, record)
+    stage = _stage_if_known(run, record) if action == "run" else "final"
     is_final = stage == "final" or (stage is None and record.is_server)
+    client_waits = action == "leave" and waits and not record.is_server
+    if record.is_server and not consul_host.is_running(unit):
+        run.warn(consul_host.rejoin_warning(consul))
     if run.dry_run:
+        when = "once coordd has lost its quorum, " if client_waits else ""
         disabled = "coordd would be disabled on this host for good, and " if is_final else ""
-        run.say(f"Dry run: {disabled}{unit} would run.")
+        run.say(f"Dry run: {when}{disabled}{unit} would run.")
         run.result["changed"] = is_final or consul_host.is_blocked(unit)
         return
+    if client_waits:
+        run.say("The agent keeps serving until coordd has lost its quorum. With --now, it stops at once.")
+        run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(record))
     if is_final:
         _abandon(run, record)
     if is_final and record.is_server and consul_host.is_blocked(unit):
+        run.say("Until Consul starts here, you can interrupt this command and undo it with `coordctl setup switch`.")
         run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(record))
     consul_host.start(run, consul)
     if record.is_server and not is_final and _stage_if_known(run, record) == "final":
@@ -185,14 +233,46 @@ def _stage_if_known(run: Run, record: Record) -> Stage | None:
 
 
 def _abandon(run: Run, record: Record) -> None:
-    """Disable the agent, the server and the backups for good."""
-    run.update(replace(record, progress="abandoned").file)
+    """Disable the agent, the server and the backups."""
+    units = [unit for unit in (AGENT.name, *backups.ENABLED_UNITS, SERVER.name) if _is_on(unit)]
+    disabled = tuple(dict.fromkeys((*_disabled_units(record), *units)))
+    run.update(replace(record, progress="abandoned", disabled=disabled).file)
     consul_host.add_drop_in(run, AGENT_HOLD)
-    for unit in (AGENT.name, *backups.ENABLED_UNITS, SERVER.name):
-        is_off = host.unit_property(unit, "ActiveState") in (["inactive"], ["failed"])
-        if not is_off or host.unit_property(unit, "UnitFileState") == ["enabled"]:
-            host.systemctl("disable", "--now", unit)
-            run.changed(f"disabled {unit}")
+    for unit in units:
+        host.systemctl("disable", "--now", unit)
+        run.changed(f"disabled {unit}")
+
+
+def _is_on(unit: str) -> bool:
+    is_off = host.unit_property(unit, "ActiveState") in (["inactive"], ["failed"])
+    return not is_off or host.unit_property(unit, "UnitFileState") == ["enabled"]
+
+
+def _disabled_units(record: Record) -> tuple[str, ...]:
+    """Return the units that an earlier `--back` has disabled. For a record of 0.8, the files show them."""
+    if record.progress != "abandoned":
+        return ()
+    if record.disabled is not None:
+        return record.disabled
+    return (*backups.configured_units(), *([SERVER.name] if record.is_server else []))
+
+
+def _undo_going_back(run: Run, record: Record) -> None:
+    """Enable what `--back` has disabled, except the agent, which the switch starts in its turn."""
+    hosts = {name: address.rpartition(":")[0] for name, address in map(split_seed, record.ticket.join)}
+    running = [name for name, address in hosts.items() if cluster.answers(f"{address}:{record.server_port}")]
+    if len(running) > 1:  # one server, such as the first before its switch, is no quorum
+        raise ConflictError(
+            f"Consul runs on {', '.join(running)}, so it may have a quorum: finish with `coordctl setup switch --back`"
+        )
+    units = [unit for unit in reversed(_disabled_units(record)) if unit != AGENT.name]
+    if run.dry_run:
+        run.changed(f"`--back` would be undone, and these units started: {', '.join([*units, AGENT.name])}.")
+        return
+    for unit in units:
+        run.enable(unit)
+    was_switched = host.read_facts(AGENT).has_data  # the switch creates the data directory at the final stage
+    run.update(replace(record, progress="switched" if was_switched else "prepared", disabled=None).file)
 
 
 def _require_no_quorum(record: Record) -> None:

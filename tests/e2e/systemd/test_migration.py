@@ -356,6 +356,21 @@ def test_backup_is_restored_and_a_new_host_enrols(site: Site) -> None:
     wait_for(lambda: resolve(new, "primary.db") == [site.hosts["h2"].address], "a name of Consul's domain")
 
 
+def test_going_back_on_one_host_can_be_given_up(site: Site) -> None:
+    client, server = site.hosts["h2"], site.alpha
+    units = "systemctl show -P ActiveState,UnitFileState coordd coordd-agent coordd-backup.timer coordd-backup-log"
+    before = state_of(client), server.shell(units)
+    for host in (client, server):
+        begin(host, BACK)
+        wait_for_output(host, "coordd still has a quorum")
+        host.shell("kill -KILL $job; wait $job || true")
+    assert states(server) == ["inactive", "inactive"]
+    assert result(server, SWITCH)["finished"]
+    assert (state_of(client), server.shell(units)) == before
+    for host in (client, server):
+        assert resolve(host, "web") == [site.hosts[HEALTHY].address]
+
+
 def go_back_and_prepare(site: Site) -> None:
     hosts, migrated = site.hosts, MIGRATED
     hosts["h1"].shell(f"systemctl stop {consul_workload.UNITS}")
@@ -382,6 +397,8 @@ def test_going_back_and_switching_all_hosts_at_once(site: Site) -> None:
     for name in MIGRATED:
         begin(hosts[name], SWITCH)
     begin(site.alpha, IMPORT, "importing")
+    wait_for_output(hosts["beta"], "killed consul.service")
+    hosts["beta"].shell("kill -HUP $job")  # as a lost SSH session does
     finish(site.alpha, "importing")
     for name in MIGRATED:
         assert "warning: these" not in finish(hosts[name])

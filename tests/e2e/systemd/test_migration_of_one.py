@@ -56,7 +56,7 @@ def host(programs: Path, consul_package: Path, tmp_path_factory: pytest.TempPath
         ("consul.d/more.json", '{"watches": [{"type": "nodes", "args": ["true"]}]}', "--drop-watches"),
         ("consul.d/more.json", '{"addresses": {"https": "unix:///run/consul.sock"}}', "Unix socket"),
         ("consul.d/more.json", '{"ports": {"dns": 53}}', "CAP_NET_BIND_SERVICE"),
-        ("consul.d/more.json", '{"ports": {"https": 8501}, "auto_encrypt": {"tls": true}}', "cert_file"),
+        ("consul.d/more.json", '{"ports": {"https": 8501}, "auto_encrypt": {"tls": true}}', "`ports.https` to -1"),
         (
             "consul.d/more.json",
             '{"check": {"name": "a", "args": ["/var/lib/consul/node-id"], "interval": "1s"}}',

@@ -1,13 +1,16 @@
 """`coordctl setup`: install a cluster with one command on each host. `coordd_cli/setup/` has the contract."""
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
+
+if TYPE_CHECKING:
+    from coordd_cli.setup.run import Run
 
 app = noun()
 
@@ -22,6 +25,27 @@ TicketFile = Annotated[
 DropWatches = Annotated[
     bool, typer.Option("--drop-watches", help="In a migration: accept that the watches in Consul's files end.")
 ]
+AcceptLoss = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KIND",
+        help="In a migration: accept a loss that a refusal names: addresses, default-token, names or runtime-files.",
+    ),
+]
+SkipScripts = Annotated[
+    bool, typer.Option("--skip-scripts", help="In a migration: don't try the script checks in the agent's sandbox.")
+]
+
+
+def _preparing(call: Call, dry_run: bool, accept_loss: list[str] | None, skip_scripts: bool) -> "Run":
+    from coordd_cli.setup.run import Run
+
+    if accept_loss:
+        from coordd_cli.setup.behaviour import LOSSES
+
+        if unknown := [kind for kind in accept_loss if kind not in LOSSES]:
+            raise UsageError(f"invalid --accept-loss {unknown[0]!r}: expected one of {', '.join(LOSSES)}")
+    return Run(call, dry_run=dry_run, accepted_losses=accept_loss or (), skips_scripts=skip_scripts)
 
 
 @app.command("cluster")
@@ -52,6 +76,8 @@ def cluster(
         bool, typer.Option("--from-consul", help="Prepare to replace Consul, whose servers are the listed hosts.")
     ] = False,
     drop_watches: DropWatches = False,
+    accept_loss: AcceptLoss = None,
+    skip_scripts: SkipScripts = False,
 ) -> None:
     """Set up the first server of a new cluster, with access control and hourly backups.
 
@@ -70,7 +96,9 @@ def cluster(
         raise UsageError("--from-consul and --restore exclude each other")
     if drop_watches and not from_consul:
         raise UsageError("--drop-watches requires --from-consul")
-    with steps.Run(call, dry_run=dry_run) as run:
+    if (accept_loss or skip_scripts) and not from_consul:
+        raise UsageError("--accept-loss and --skip-scripts require --from-consul")
+    with _preparing(call, dry_run, accept_loss, skip_scripts) as run:
         if from_consul:
             steps.set_up_from_consul(run, name, servers, waits=not no_wait, copy_to=copy_to, drops_watches=drop_watches)
         elif restore is None:
@@ -90,6 +118,8 @@ def server(
     ] = False,
     dry_run: DryRun = False,
     drop_watches: DropWatches = False,
+    accept_loss: AcceptLoss = None,
+    skip_scripts: SkipScripts = False,
 ) -> None:
     """Set up this host as a server, with a ticket. It never bootstraps a cluster.
 
@@ -97,14 +127,19 @@ def server(
     """
     from coordd_cli.setup import steps
 
-    with steps.Run(call, dry_run=dry_run) as run:
+    with _preparing(call, dry_run, accept_loss, skip_scripts) as run:
         steps.set_up_server(run, ticket_file, waits=foreground, drops_watches=drop_watches)
 
 
 @app.command("agent")
 @command
 def agent(
-    call: Call, ticket_file: TicketFile = None, dry_run: DryRun = False, drop_watches: DropWatches = False
+    call: Call,
+    ticket_file: TicketFile = None,
+    dry_run: DryRun = False,
+    drop_watches: DropWatches = False,
+    accept_loss: AcceptLoss = None,
+    skip_scripts: SkipScripts = False,
 ) -> None:
     """Set up this host's agent with a ticket, and wait until it has joined the cluster.
 
@@ -112,7 +147,7 @@ def agent(
     """
     from coordd_cli.setup import steps
 
-    with steps.Run(call, dry_run=dry_run) as run:
+    with _preparing(call, dry_run, accept_loss, skip_scripts) as run:
         steps.set_up_agent(run, ticket_file, drops_watches=drop_watches)
 
 
@@ -125,7 +160,7 @@ def import_(
         typer.Option(
             "--from-token-file",
             metavar="FILE",
-            help="File with a Consul management token; CONSUL_HTTP_TOKEN by default.",
+            help="File with a Consul management token; CONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN_FILE by default.",
         ),
     ] = None,
     drop_auth_methods: Annotated[
@@ -144,15 +179,21 @@ def import_(
     from coordd_cli.setup.run import Run
 
     with Run(call, dry_run=dry_run) as run:
-        import_state(run, consul_secret(source_token), drops_auth_methods=drop_auth_methods)
+        import_state(run, consul_secret(source_token, call), drops_auth_methods=drop_auth_methods)
 
 
 @app.command("switch")
 @command
 def switch(
     call: Call,
-    back: Annotated[bool, typer.Option("--back", help="Return this host to Consul.")] = False,
+    back: Annotated[
+        bool,
+        typer.Option("--back", help="Return this host to Consul. Once the migration is final, all hosts must do that."),
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the host, and change nothing.")] = False,
+    now: Annotated[
+        bool, typer.Option("--now", help="With --back on a client: don't wait until coordd has lost its quorum.")
+    ] = False,
 ) -> None:
     """Replace this host's Consul with coordd's agent, which takes over its services, checks and maintenance.
 
@@ -161,8 +202,13 @@ def switch(
     from coordd_cli.setup.run import Run
     from coordd_cli.setup.switch import switch_back, switch_host
 
+    if now and not back:
+        raise UsageError("--now requires --back")
     with Run(call, dry_run=dry_run) as run:
-        (switch_back if back else switch_host)(run)
+        if back:
+            switch_back(run, waits=not now)
+        else:
+            switch_host(run)
 
 
 @app.command("backups")
