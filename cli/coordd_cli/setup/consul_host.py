@@ -64,16 +64,13 @@ class Consul(NamedTuple):
     def url(self) -> str:
         """Return the address of Consul's API. Raises: ConfigError."""
         http = self.converted.agent["http"]
-        if http["address"]:
-            return f"http://{plan.local_address(http, 'address', '')}"
-        if http.get("tls", {}).get("address"):
-            return f"https://{plan.local_address(http['tls'], 'address', '')}"
+        for scheme, table in (("http", http), ("https", http.get("tls", {}))):
+            if table.get("address"):
+                addresses = (table["address"], *table.get("more_addresses", ()))
+                # A certificate from `consul tls cert create` has only this address.
+                address = next((each for each in addresses if each.startswith("127.0.0.1:")), addresses[0])
+                return f"{scheme}://{plan.local_address({}, '', address)}"
         raise ConfigError("Consul's HTTP API has no TCP port on this host: set `ports.http`, and restart Consul")
-
-    @property
-    def server_port(self) -> int:
-        port = str((self.config.settings.get("ports") or {}).get("server"))
-        return int(port) if port.isdecimal() else 8300
 
     def connect(self, run: Run, token: str, *, stale: bool = False) -> AbstractContextManager[ConsulApi]:
         """HTTPS uses the variables of the `consul` command, such as CONSUL_CACERT."""
@@ -92,7 +89,7 @@ def remember(record: Record, consul: Consul) -> Record:
     url = ""
     with suppress(ConfigError):
         url = consul.url
-    return replace(record, data_dir=str(consul.data_dir), url=url, server_port=consul.server_port)
+    return replace(record, data_dir=str(consul.data_dir), url=url)
 
 
 def remembered(record: Record) -> Remembered:
@@ -302,6 +299,14 @@ def runtime_paths(unit: str) -> list[Path]:
     if any("Credential" in key and value for key, value in host.service_settings(unit)):
         names.append(f"credentials/{unit}")
     return [Path(run, name) for run in ("/run", "/var/run") for name in names]
+
+
+def loses_settings(process: Process) -> bool:
+    """Return whether some of Consul's settings vanish when it exits. A link to them would then be skipped silently."""
+    paths = config_paths(process)
+    paths += [entry for path in paths if is_directory(path) for entry in path.iterdir()]
+    vanishing = runtime_paths(process.unit)
+    return any(Path(os.path.realpath(path)).is_relative_to(place) for path in paths for place in vanishing)
 
 
 def hook_warnings(unit: str) -> Iterator[str]:

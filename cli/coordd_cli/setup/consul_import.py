@@ -61,7 +61,9 @@ def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> No
         if stage == "final":
             run.say("The migration is final, so nothing is imported again.")
         else:
-            consul = consul_host.read_consul(prepare.current_process(record))
+            if is_killed and not record.other_servers and not run.dry_run:  # its settings may exist only while it runs
+                consul_host.start(run, consul_host.remembered(record))
+            consul = consul_host.read_consul(prepare.current_process(record), skips_missing=is_killed)
             job = _Import(run, record, consul, consul_token, link, cluster.settings_for(ticket, token, FOR_DAEMONS_S))
             _import(job, is_copied=stage == "copied", is_killed=is_killed, drops_auth_methods=drops_auth_methods)
     run.result["finished"] = stage == "final" or not run.dry_run

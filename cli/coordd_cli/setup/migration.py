@@ -82,8 +82,8 @@ class Record(msgspec.Struct, frozen=True):
     the following ones."""
     url: str = ""
     """Consul's API, or "" if that has no TCP port."""
-    server_port: int = 8300
-    """The port of Consul's Raft."""
+    peers: tuple[str, ...] = ()
+    """On a server: the Raft addresses of all of Consul's servers at the preparation."""
     used_files: tuple[str, ...] = ()
     """Consul's certificates and scripts that the agent uses."""
     disabled: tuple[str, ...] | None = None

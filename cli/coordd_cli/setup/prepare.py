@@ -94,8 +94,8 @@ def _check_server(run: Run, record: Record, action: Action) -> Preparation:
         raise ConfigError("Consul is a client on this host: coordd's first servers must be on the hosts of Consul's")
     preparation = check(run, record, asks_consul=True, is_new=action == "first")
     with preparation.consul.connect(run, "") as api:
-        require_one_cluster(api.get("status/peers"), api.get("catalog/datacenters"), record)
-    return preparation
+        require_one_cluster(peers := api.get("status/peers"), api.get("catalog/datacenters"), record)
+    return preparation._replace(record=replace(preparation.record, peers=tuple(map(str, peers))))
 
 
 def require_one_cluster(peers: Sequence[object], datacenters: Sequence[str], record: Record) -> None:
@@ -216,6 +216,11 @@ def check(run: Run, record: Record, *, asks_consul: bool, is_new: bool = False, 
             warnings += scripts.try_scripts(staged, records, consul_host.unhealthy_checks(run, consul))
     important, harmless = behaviour.setting_warnings(consul.converted)
     warnings += [*consul.converted.warnings, *changes.warnings, *notes, *consul.config.left_out]
+    if consul.converted.service_token:
+        warnings.append(
+            f"service files that you later write to {SERVICES} need a `token`: without one they get the agent's token,"
+            " and not the one that Consul used for them"
+        )
     warnings += [*consul_host.hook_warnings(unit), *important]
     record = replace(consul_host.remember(record, consul), used_files=tuple(map(str, files)))
     return Preparation(record, consul, changes, warnings, sorted({*units["Wants"], *units["Requires"]}), harmless)
@@ -226,7 +231,14 @@ def refresh(run: Run, record: Record, *, only_warns: bool) -> Record:
     Raises: CoorddError if the switch can't carry something over, unless `only_warns`."""
     record = replace(record, process=current_process(record))
     unit = record.process.unit
-    if not (is_running := consul_host.is_running(unit)) and consul_host.runtime_paths(unit) and exists(AGENT.config):
+    if (
+        not (is_running := consul_host.is_running(unit))
+        and exists(AGENT.config)
+        and consul_host.loses_settings(record.process)
+    ):
+        run.warn(
+            "the agent keeps the files that were last converted, because some of Consul's vanished with its process"
+        )
         return record
     try:
         preparation = check(run, record, asks_consul=False, is_switch=True)
@@ -280,7 +292,8 @@ def _wanted_files(record: Record, consul: Consul) -> list[File]:
     others = (new for new in new_files(ETC, converted, consul.config.definitions) if new.path != AGENT.config)
     settings = {name: value for name, value in converted.agent.items() if name != "servers"}
     file = plan.agent_file(record.ticket, settings)
-    file = file._replace(text=file.text.replace(HEADER, f"{HEADER}\n{_FOLLOWS}", 1))
+    if not exists(AGENT.config) or _FOLLOWS in read_text(AGENT.config, "text"):  # a file of 0.8 keeps its digest
+        file = file._replace(text=file.text.replace(HEADER, f"{HEADER}\n{_FOLLOWS}", 1))
     return [*(File(*new, USER, USER) for new in others), file]
 
 
@@ -414,7 +427,7 @@ def write(run: Run, preparation: Preparation) -> Record:
     for warning in important:
         run.warn(warning)
     if harmless:
-        run.say(f"Consul's settings that are dropped without harm: {len(harmless)}. `--output json` lists them.")
+        run.say(f"Consul's settings that are dropped without harm: {len(harmless)} (`coordctl setup agent -o json`).")
     run.result["warnings"] = [*important, *harmless]
     run.result["dependent_units"] = preparation.dependents
     if preparation.dependents:

@@ -186,7 +186,7 @@ Action: TypeAlias = Literal["run", "skip", "first", "resume", "finish", "verify"
 | verify | `switch` only starts the agent, and waits for it |
 | abandon | `back` disables coordd, without reading the stage |
 | leave | the same, but a client first waits until coordd has lost its quorum |
-| undo | `switch` enables what `back` has disabled, and continues from the resulting state |
+| undo | unless Consul may have a quorum, `switch` enables what `back` has disabled, and continues |
 """
 _Rule: TypeAlias = Action | Callable[[Facts], CoorddError]
 
@@ -213,7 +213,7 @@ _TABLE: Mapping[Server | Migration, Mapping[Command, _Rule]] = {
     Migration.PREPARING: {},
     Migration.PREPARED: {"prepare": "skip"},
     Migration.KILLED: {"prepare": "skip", "import": "resume", "switch": "resume"},
-    Migration.SWITCHING: {"prepare": "skip", "agent": "skip", "switch": "finish", "back": "leave"},
+    Migration.SWITCHING: {"prepare": "skip", "agent": "skip", "switch": "finish", "back": "abandon"},
     Migration.SWITCHED: {"prepare": "skip", "agent": "skip", "switch": "verify", "back": "leave"},
     Migration.RETURNING: {
         "prepare": _returning,
@@ -226,7 +226,7 @@ _TABLE: Mapping[Server | Migration, Mapping[Command, _Rule]] = {
         "prepare": returned,
         "agent": returned,
         "import": returned,
-        "switch": returned,
+        "switch": "undo",
         "back": "abandon",
     },
 }

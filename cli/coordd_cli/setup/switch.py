@@ -23,7 +23,7 @@ from coordd_cli.setup import backups, cluster, consul_host, host, layout, migrat
 from coordd_cli.setup.layout import AGENT, SERVER, USER, File
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
-from coordd_cli.setup.states import Action, Command, decide
+from coordd_cli.setup.states import Action, Command, decide, returned
 
 _FIRST_RESULTS_S = 5.0
 """A new agent runs its checks within three seconds. Until then they have their results from Consul."""
@@ -123,10 +123,12 @@ def _healthy(record: Record) -> set[str]:
 def _convert_records(run: Run, record: Record) -> None:
     facts, consul = host.read_facts(AGENT), consul_host.remembered(record)
     host.make_directory(layout.ETC / facts.settings.get("data_dir", AGENT.data_dir), 0o700, USER, USER)
-    # Otherwise a missing directory may only be unmounted, and the error lets the operator repeat the command.
+    if facts.has_data and not is_directory(consul.data_dir):  # as after an undone `--back`
+        return
     if not is_directory(consul.data_dir) and consul_host.runtime_paths(record.process.unit):
         run.warn("Consul's data directory has vanished, so services that were registered over HTTP are out of DNS")
         return
+    # Any other missing directory may only be unmounted, and the error lets the operator repeat the command.
     summary = prepare.import_records(AGENT.config, consul_host.read_records(consul), dry_run=False)
     for error in summary.errors:
         run.warn(f"a record of Consul is left out, and its service is out of DNS: {error}")
@@ -259,12 +261,7 @@ def _disabled_units(record: Record) -> tuple[str, ...]:
 
 def _undo_going_back(run: Run, record: Record) -> None:
     """Enable what `--back` has disabled, except the agent, which the switch starts in its turn."""
-    hosts = {name: address.rpartition(":")[0] for name, address in map(split_seed, record.ticket.join)}
-    running = [name for name, address in hosts.items() if cluster.answers(f"{address}:{record.server_port}")]
-    if len(running) > 1:  # one server, such as the first before its switch, is no quorum
-        raise ConflictError(
-            f"Consul runs on {', '.join(running)}, so it may have a quorum: finish with `coordctl setup switch --back`"
-        )
+    _require_no_consul_quorum(record)
     units = [unit for unit in reversed(_disabled_units(record)) if unit != AGENT.name]
     if run.dry_run:
         run.changed(f"`--back` would be undone, and these units started: {', '.join([*units, AGENT.name])}.")
@@ -273,6 +270,20 @@ def _undo_going_back(run: Run, record: Record) -> None:
         run.enable(unit)
     was_switched = host.read_facts(AGENT).has_data  # the switch creates the data directory at the final stage
     run.update(replace(record, progress="switched" if was_switched else "prepared", disabled=None).file)
+
+
+def _require_no_consul_quorum(record: Record) -> None:
+    """Raise ConflictError unless coordd has a leader, or Consul is off here and on all but one of its servers."""
+    if (members := cluster.find(record.ticket)) and any(server.leader for server in members.servers):
+        return
+    if not consul_host.is_blocked(record.process.unit):
+        raise returned(record)
+    may_run = [address for address in record.peers if not consul_host.refuses_connections(address)]
+    if len(may_run) > 1 or (not record.peers and len(record.ticket.join) > 1):
+        raise ConflictError(
+            "coordd has no leader, and Consul may have a quorum: start enough of coordd's other servers, or finish with"
+            " `coordctl setup switch --back`"
+        )
 
 
 def _require_no_quorum(record: Record) -> None:

@@ -3,8 +3,10 @@
 import json
 import re
 import shlex
+import shutil
 import stat
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from coordd_cli.setup.tickets import ServerTicket, decode
@@ -25,6 +27,7 @@ def console(page: str, heading: str) -> list[tuple[str, str]]:
 
 COMMANDS = console("install.md", "Install a cluster")
 SETUP_CLUSTER = COMMANDS[0][1]
+KILLED = 137
 FILES = "find /etc/coordd ~/root.token ~/.config/coordd -type f"
 
 
@@ -41,6 +44,16 @@ def run(host: Container, command: str, ticket: str = "", status: int = 0) -> str
 def result(host: Container, command: str, ticket: str = "") -> dict[str, Any]:
     printed = run(host, f"{command} -o json", ticket)
     return dict(json.loads(printed[printed.index("{\n") :]))
+
+
+def run_interrupted(host: Container, command: str) -> list[str]:
+    """Repeat a command until it ends by itself, and return the steps after which it was killed."""
+    shutil.copyfile(Path(__file__).with_name("interrupted.py"), host.root / "srv/interrupted.py")
+    script = f"$(head -1 $(command -v coordctl) | cut -c3-) /srv/interrupted.py {command} < /dev/null"
+    host.shell(
+        f": > ~/changes; until {script} 2> ~/errors; do [ $? = {KILLED} ] || {{ cat ~/errors; false; break; }}; done"
+    )
+    return host.shell("cat ~/changes").strip().splitlines()
 
 
 def ticket_in(printed: str, kind: str) -> str:

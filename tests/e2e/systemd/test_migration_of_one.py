@@ -1,17 +1,15 @@
 """Migrates a single Consul server without ACLs, with an interruption after each step of each command."""
 
 import json
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd import interrupted
 from tests.e2e.systemd.consul_site import start_consul
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import installed_hosts
-from tests.e2e.systemd.setup_guide import result, state_of
+from tests.e2e.systemd.setup_guide import result, run_interrupted, state_of
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -23,23 +21,12 @@ pytestmark = [
 PREPARE = "setup cluster prod solo=10.0.0.1 --from-consul"
 FLAGS = "-server -bootstrap -bind 10.0.0.1 -datacenter=west -domain=corp -node=solo_1 -enable-script-checks"
 API = "127.0.0.1:8500/v1"
-KILLED = 137
-
-
-def run_interrupted(host: Container, command: str) -> list[str]:
-    """Repeat a command until it ends by itself, and return the steps after which it was killed."""
-    script = f"$(head -1 $(command -v coordctl) | cut -c3-) /srv/interrupted.py {command} < /dev/null"
-    host.shell(
-        f": > ~/changes; until {script} 2> ~/errors; do [ $? = {KILLED} ] || {{ cat ~/errors; false; break; }}; done"
-    )
-    return host.shell("cat ~/changes").strip().splitlines()
 
 
 @pytest.fixture(scope="module")
 def host(programs: Path, consul_package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
     with installed_hosts(tmp_path_factory.mktemp("one") / "hosts", programs, {"solo": 1}) as hosts:
         host = hosts["solo"]
-        shutil.copyfile(interrupted.__file__, host.root / "srv/interrupted.py")
         (host.root / "etc/consul.d").mkdir()
         settings = {"disable_update_check": True, "acl": {"tokens": {"default": "left-over"}}}
         (host.root / "etc/consul.d/consul.json").write_text(json.dumps(settings))

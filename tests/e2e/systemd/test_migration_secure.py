@@ -19,7 +19,7 @@ from tests.compat.clients.example_site import MANAGEMENT
 from tests.e2e.systemd.consul_site import SYNC_S, start_consul
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
-from tests.e2e.systemd.setup_guide import Hosts, result, run, state_of, ticket_in
+from tests.e2e.systemd.setup_guide import Hosts, result, run, run_interrupted, state_of, ticket_in
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -45,8 +45,15 @@ UNIT = """[Service]
 RuntimeDirectory=consul
 ExecStartPre=/bin/cp /etc/secret.json /run/consul/secret.json
 Environment=DB_PASSWORD=secret
+PrivateTmp=no
+PrivateDevices=no
+ProtectKernelTunables=no
+NoNewPrivileges=no
 """
-TWO_ADDRESSES = '{{ GetAllInterfaces | include "type" "IPv4" | join "address" " " }}'
+TWO_ADDRESSES = (
+    '{{ GetPrivateInterfaces | include "type" "IPv4" | join "address" " " }} '
+    '{{ GetAllInterfaces | include "flags" "loopback" | join "address" " " }}'
+)
 SCRIPTS = {
     "variable": 'test -n "$DB_PASSWORD" || exit 2',
     "sandbox": "test -e /tmp/ready || exit 2",
@@ -58,8 +65,7 @@ SCRIPTS = {
 
 def request(host: Container, path: str, body: object = None, *, token: str = MANAGEMENT[0][1], to: str = "") -> Any:
     """Send a request over HTTPS, and return the JSON of the response, or None after an error."""
-    method = "POST" if path == "acl/login" else "PUT"
-    data = "" if body is None else f"-X {method} -d {shlex.quote(json.dumps(body))}"
+    data = "" if body is None else f"-X PUT -d {shlex.quote(json.dumps(body))}"
     curl = f"curl -sf --cacert {CA} --cert {CERT} --key {KEY} -H 'X-Consul-Token: {token}' {data}"
     printed = host.shell(f"{curl} --connect-to ::{to}: 'https://127.0.0.1:8501/v1/{path}' || echo null")
     return json.loads(printed.strip() or "true")
@@ -94,8 +100,9 @@ def register_with_a_login(host: Container) -> None:
     config = {"JWTValidationPubKeys": [public.decode()], "JWTSupportedAlgs": ["ES256"]}
     assert request(host, "acl/auth-method", {"Name": "jobs", "Type": "jwt", "Config": config})
     assert request(host, "acl/binding-rule", {"AuthMethod": "jobs", "BindType": "service", "BindName": "job"})
-    bearer = jwt.encode({"sub": "job", "exp": int(time.time()) + 3600}, key, "ES256")
-    secret = request(host, "acl/login", {"AuthMethod": "jobs", "BearerToken": bearer}, token="")["SecretID"]
+    bearer = jwt.encode({"sub": "job", "nbf": int(time.time()) - 60, "exp": int(time.time()) + 3600}, key, "ES256")
+    login = "env -u CONSUL_HTTP_TOKEN consul login -method jobs -bearer-token-file ~/jwt -token-sink-file ~/login"
+    secret = host.shell(f"printf {bearer} > ~/jwt; {login}; cat ~/login").strip()
     assert request(host, "agent/service/register", {"Name": "job", "Check": {"TTL": "1h"}}, token=secret)
 
 
@@ -125,8 +132,9 @@ def hosts(programs: Path, consul_package: Path, tmp_path_factory: pytest.TempPat
             )
             assert request(solo, "acl/token", {"SecretID": secret, "Policies": [{"ID": policy["ID"]}]})
         solo.shell(f"consul acl set-agent-token agent {AGENT_TOKEN}; consul acl set-agent-token default {READER_TOKEN}")
-        wait_for(lambda: request(h1, "agent/token/default", {"Token": READER_TOKEN}), "h1's ACLs", timeout_s=SYNC_S)
+        wait_for(lambda: request(h1, "acl/policies"), "h1's ACLs", timeout_s=SYNC_S)
         register_with_a_login(h1)
+        h1.shell(f"consul acl set-agent-token default {READER_TOKEN}")
         for name in ("variable", "sandbox", "ping", "works"):
             wait_for(lambda name=name: resolve(h1, name), name, timeout_s=SYNC_S)
         yield hosts
@@ -179,7 +187,7 @@ def test_scripts_that_pass_only_in_consul_are_named(hosts: Hosts) -> None:
     assert "must log in and register again after the switch:\n  job\n" in printed
     assert "only in its memory" not in printed
     manual = (ROOT / "docs/reference/consul-migration.md").read_text()
-    for_ping = re.findall(r"`(\w+=\w+)`", next(line for line in manual.splitlines() if "runs `ping`" in line))
+    for_ping = re.findall(r"`(\w+=[\w ]+)`", next(line for line in manual.splitlines() if "runs `ping`" in line))
     drop_in = h1.root / "etc/systemd/system/coordd-agent.service.d/override.conf"
     drop_in.write_text("\n".join(["[Service]", "Environment=DB_PASSWORD=secret", *for_ping, ""]))
     h1.shell("systemctl daemon-reload")
@@ -191,7 +199,7 @@ def test_switch_needs_no_file_that_vanishes_with_consul(hosts: Hosts) -> None:
     (solo.root / "etc/consul.d/late.json").write_text(
         json.dumps({"service": {"name": "late", "token": MANAGEMENT[0][1]}})
     )
-    run(solo, "coordctl setup import --drop-auth-methods")
+    assert [step for step in run_interrupted(solo, "setup import --drop-auth-methods") if "KILL" in step]
     printed = run(h1, SWITCH)
     run(solo, SWITCH)
     for host in (solo, h1):
@@ -214,6 +222,13 @@ def test_reload_says_where_service_files_belong(hosts: Hosts) -> None:
 def test_agent_starts_after_the_certificates_got_their_owner_back(hosts: Hosts) -> None:
     hosts["h1"].shell(f"{OWNERS}; systemctl restart coordd-agent")
     assert request(hosts["h1"], "catalog/service/works")
+
+
+def test_client_that_went_back_alone_is_switched_again(hosts: Hosts) -> None:
+    h1 = hosts["h1"]
+    assert result(h1, f"{BACK} --now")["abandoned"]
+    assert result(h1, SWITCH)["finished"]
+    assert resolve(h1, "works") == [h1.address]
 
 
 def test_going_back_needs_no_file_that_has_vanished(hosts: Hosts) -> None:

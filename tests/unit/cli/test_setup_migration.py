@@ -18,12 +18,14 @@ from coordd.messages.query import Catalog, NodeCatalog
 from coordd_cli.connect import Link
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.config_files import read_directories
+from coordd_cli.consul.conversion import Host, convert
 from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import OldState
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import Resolved, resolve
-from coordd_cli.setup import cluster, migration, plan
+from coordd_cli.setup import behaviour, cluster, migration, plan
+from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, File
 from coordd_cli.setup.prepare import plan_files
 from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket, decode, encode
@@ -66,6 +68,25 @@ def test_only_a_new_cluster_can_come_from_consul() -> None:
             plan.require_migration_host("prod", JOIN, facts)
     with pytest.raises(ConfigError, match="--from-consul"):
         plan.require_first_host("prod", JOIN, after(begun, files=marker, has_data=True, joined="c1"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "observed", "losses"),
+    [
+        ({}, Observed("db-1", "dc1", "10.0.0.1", "anonymous", [("127.0.0.1", 8500), ("::", 8301)]), []),
+        ({"client_addr": "0.0.0.0"}, Observed(listeners=[("::", 8500), ("::", 8600)]), []),
+        ({"node_name": "DB_1"}, Observed(node="DB_1"), []),
+        ({"acl": {"tokens": {"default": "saved"}}}, Observed(default_token="saved"), []),
+        ({"acl": {"tokens": {"default": "saved"}}}, Observed(default_token="rotated"), ["default-token"]),
+        ({}, Observed(default_token="in memory"), ["default-token"]),
+        ({}, Observed(node="former-name"), ["names"]),
+        ({}, Observed(address="172.17.0.1"), ["addresses"]),
+        ({}, Observed(listeners=[("127.0.0.1", 8600), ("172.17.0.1", 8600)]), ["addresses"]),
+    ],
+)
+def test_behaviour_that_the_files_do_not_show_is_a_loss(settings: dict, observed: Observed, losses: list[str]) -> None:
+    converted = convert({"node_name": "db-1", **settings}, Host("db-1", lambda text: text or "10.0.0.1"))
+    assert [each.loss for each in behaviour.differences(observed, converted, converted.agent)] == losses
 
 
 def test_flags_override_files(tmp_path: Path) -> None:
