@@ -143,6 +143,7 @@ _STORAGE = (
     _gauge("disk_full", "boolean", "Whether the disk is too full to accept all writes."),
     _gauge("disk_lacks_bytes", "bytes", "Space that must become free before all writes are accepted again."),
     _gauge("expiries_postponed", "", "Overdue sessions and leases whose expiry does not fit on the servers' disks."),
+    _gauge("overdue_keys", "", "On the leader: keys whose expiry has been due for 5 s or more, up to 10,000."),
     _gauge("state_bytes", "bytes", "Size of the state file."),
     _gauge("state_used_bytes", "bytes", "Size of the state file without its free pages."),
     _gauge("keys", "", "Keys, without those of Raft groups."),

@@ -14,7 +14,7 @@ dispensable=True)` it does not wait: the field is left out, and the rest of the 
 which are not encoded here.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
@@ -41,7 +41,24 @@ class _VersionedField(NamedTuple):
 
 def encode(value: msgspec.Struct) -> bytes:
     """Encode to msgpack, without later fields that are not used."""
-    return _encode(_shortened(value) if _has_later(type(value)) else value)
+    return _encoder(type(value))(value)
+
+
+@cache
+def _encoder(kind: type[msgspec.Struct]) -> Callable[[Any], bytes]:
+    if not _has_later(kind):
+        return _encode
+    tag, unused = kind.__struct_config__.tag, tuple(field.default for field in _later(kind))
+    if tag is None or _holding_later(kind):
+        return lambda value: _encode(_shortened(value))
+    count, astuple = len(kind.__struct_fields__) - len(unused), msgspec.structs.astuple
+
+    def encode_flat(value: Any) -> bytes:
+        """A shortcut for the usual put, which is twice as fast."""
+        fields = astuple(value)
+        return _encode((tag, *fields[:count]) if fields[count:] == unused else _shortened(value))
+
+    return encode_flat
 
 
 def without_dispensable(command: T, level: int) -> T:

@@ -20,7 +20,16 @@ from collections.abc import Container
 
 from coordd.errors import BusyError, InvalidError, RequestError
 from coordd.messages import reasons
-from coordd.messages.command import Command, DestroySession, ExpireSessions, KvDelete, KvDeleteTree, Transaction
+from coordd.messages.command import (
+    Command,
+    DestroySession,
+    ExpireKeys,
+    ExpireSessions,
+    KvDelete,
+    KvDeleteTree,
+    Step,
+    Transaction,
+)
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.server.consensus.disk_space import Room, pending_bytes, room_to_apply
@@ -130,6 +139,16 @@ class DeletionSpace:
                 self._in_flight += cost.total
                 self._last_admitted = self._last_proposed() + 1
         return admission
+
+    def admit_keys(self, command: ExpireKeys) -> bool:
+        """Return whether the expiry of these keys fits on a quorum of the disks."""
+        if self._has_ample_space():
+            return True
+        try:
+            self.admit(Transaction(tuple(Step(change=KvDelete(key)) for key, _ in command.keys)), is_optional=True)
+        except RequestError:
+            return False
+        return True
 
     def _begin_estimate(self, key: tuple[Term, str, Index]) -> None:
         """Start the task for a large session, unless another is running. If it fails, the expiry is postponed."""

@@ -78,6 +78,7 @@ class ServerMetrics:
     archiver_polls: int = 0
     """Requests of `coordctl backup follow` that this server has accepted as the leader."""
     expiries_postponed: int = 0
+    overdue_keys: int = 0
     """Overdue sessions whose expiry this leader has postponed for lack of disk space."""
 
     def values(self) -> dict[str, int | float]:
