@@ -83,7 +83,7 @@ class KeyVersion(Row, frozen=True):
     time: int
     """Unix time in nanoseconds, by the leader's clock; 0 if it is unknown."""
     action: Action
-    """`expire` is a deletion with the key's session or lease, `initial` a value from before
+    """`expire` is a deletion by the key's TTL, session or lease, `initial` a value from before
     versions were enabled, and `restore` the marker."""
     accessor: str = ""
     """The token that sent the change, or "anonymous". Empty if it is unknown, or if the cluster made
@@ -104,7 +104,7 @@ class KeyVersion(Row, frozen=True):
     """The replaced value, if it was requested and is still kept."""
     previous_flags: int = 0
     was_ephemeral: bool = False
-    """Whether the replaced value was to be deleted with a session or lease."""
+    """Whether the replaced value had a TTL, or was to be deleted with a session or lease."""
     modify_index: Index = 0
     """The key's present modify index, for a compare-and-swap; 0 if the key does not exist."""
     is_held: bool = False

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from functools import reduce
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 from unittest.mock import patch
 
 import msgspec
@@ -59,7 +59,7 @@ from coordd.state.machine import Machine
 from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
 from tests.support.error_texts import without_reasons
-from tests.support.state.harness import SECOND, entry
+from tests.support.state.harness import LOCK_FLAGS, SECOND, entry
 from tests.unit.state.random_logs import random_command, random_steps
 
 DIRECTORY = Path(__file__).with_name("recorded")
@@ -809,6 +809,55 @@ STORY += [  # from level 16 on, an etcd put keeps the lock of a session with a l
     *(k.KvChange(k.Put(key, b"1", lease)) for key in ("delayed16", "ephemeral16") for lease in ("", L16, key)),
     *map(c.DestroySession, (L16, "delayed16", "ephemeral16")),
 ]
+DATE = 1_800_000_000 * SECOND
+
+
+def expiring(key: str, date: int = DATE, **conditions: Any) -> c.KvPut:
+    return c.KvPut(key, b"1", ttl_ms=60_000, expires_at=date, **conditions)
+
+
+STORY += [  # from level 17 on, keys have a TTL
+    key_versions.EnableVersions("ttl/"),
+    c.CreateSession("s17", "", "", 60_000, 0, "release", ()),
+    c.KvPut("ttl/held", b"", acquire="s17"),
+    *(expiring(f"ttl/{name}") for name in ("held", "due", "renewed", "put", "etcd", "acquired", "deleted")),
+    expiring("ttl/new", acquire="s17"),
+    expiring("ttl/due", DATE + 1, cas=0),
+    expiring("ttl/renewed", DATE + 1),
+    c.KvPut("ttl/put", b"1"),
+    k.KvChange(k.Put("ttl/etcd", b"1")),
+    c.KvPut("ttl/acquired", b"1", acquire="s17"),
+    c.KvDelete("ttl/deleted"),
+    c.Transaction((c.Step(change=expiring("ttl/step")),)),
+    c.Transaction((c.Step(change=c.KvPut("ttl/step", b"1")), c.Step(change=expiring("ttl/held")))),
+    c.ExpireKeys(tuple((f"ttl/{name}", DATE) for name in ("step", "due", "renewed", "put", "deleted", "due"))),
+    c.ExpireKeys((("", 0),) * 10_001),
+    c.KvPut("ttl/latest", b"", ttl_ms=(1 << 64) - 1, expires_at=(1 << 64) - 1),
+    c.DestroySession("s17"),
+    key_versions.DisableVersions("ttl/"),
+    *(G8, RenewDatacenter("metrics", "c8", THERE), MoveKeys("ttl/", "metrics"), RemoveGroup("metrics")),
+    c.KvDeleteTree("ttl/"),
+]
+
+
+def dead_leader(name: str, lock_delay_ms: int, end: c.Command | None = None) -> list[c.Command]:
+    return [
+        c.CreateSession(name, "", "", 10_000, lock_delay_ms, "release", ()),
+        c.AcquireLocks(name, (WantedLock(name),), 0, USER),
+        c.KvPut(f"{name}/.lock", b"leader", LOCK_FLAGS, acquire=name),
+        end or c.DestroySession(name),
+    ]
+
+
+STORY += [  # from level 17 on, a leader that loses its lock leaves no value while the history is on
+    k.SetHistory(enabled=False),
+    *dead_leader("kept17", 0),
+    k.SetHistory(),
+    *dead_leader("dead17", 0),
+    *dead_leader("delayed17", 1_000),
+    *dead_leader("forced17", 0, c.ForceLockRelease("forced17", "it hangs")),
+    c.DestroySession("forced17"),
+]
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
@@ -855,6 +904,11 @@ def as_a_group(before: list[tuple[Term, bytes]]) -> list[tuple[Term, bytes]]:
         c.PrepareTransaction("aborted", (c.Step(change=c.KvDeleteTree("own/")),)),
         two_phase.ResolveIntent("aborted"),
         two_phase.ResolveIntent("aborted"),
+        expiring("own/2"),
+        c.PrepareTransaction("renewal", (c.Step(change=expiring("own/2", DATE + 1)),)),
+        c.ExpireKeys((("own/2", DATE),)),
+        two_phase.ResolveIntent("renewal", index + 10, 80),
+        c.ExpireKeys((("own/2", DATE + 1),)),
     ]
     return [(3, entry(command, time)) for command in commands]
 

@@ -31,7 +31,9 @@ from tests.support.state.harness import StateHarness
 
 OLD, NEW = levels.REFUSAL_CODES - 1, int(levels.REFUSAL_CODES)
 ADDED_LATER: set[Reason] = {
+    Conflict.HELD_KEY_WITH_TTL,
     Conflict.LOCK_CHANGE_IS_LATE,
+    Conflict.MOVES_EXPIRING_KEY,
     Conflict.MOVES_VERSIONED_KEYS,
     Conflict.VERSIONS_IN_GROUP,
     Invalid.TOO_MANY_VERSIONED_PREFIXES,

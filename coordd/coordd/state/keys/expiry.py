@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 from coordd.messages.command import Done, ExpireKeys, KvDelete
 from coordd.messages.footprint import footprint
+from coordd.messages.refusals import Invalid, Refused
 from coordd.state.keys import intents, kv
 from coordd.state.rows import NEVER, Rows
 
@@ -25,6 +26,8 @@ class ExpiryScan(NamedTuple):
 
 def expire(rows: Rows, command: ExpireKeys) -> Done:
     """Delete the keys that still have their date, except those that a prepared transaction has locked."""
+    if len(command.keys) > rows.limits.rows_for_one_command:
+        raise Refused(Invalid.TOO_MANY_IN_COMMAND, "keys")
     due = {key for key, date in command.keys if (row := rows.key_expiries.get(key)) and row.expires_at == date}
     rows.is_key_expiry = True
     try:

@@ -102,6 +102,13 @@ def close(rows: Rows, name: str, session: str) -> None:
         kv.clear_session(rows, row)
 
 
+def depose(rows: Rows, name: str) -> None:
+    """Detach a leader from the lock's key, and clear its value. Call this before the lock is taken from it."""
+    row = rows.kv.get(name + LOCK_KEY)
+    if row is not None and kv.loses_value_with_lock(rows, row):
+        kv.clear_session(rows, row, keep_value=False)
+
+
 def _withdraw_claim(rows: Rows, name: str, session: str) -> None:
     claim = lock_claims.first(rows, name) if is_lease(session) else None
     if claim is not None and claim.session == session:

@@ -285,6 +285,8 @@ def free(rows: Rows, holder: LockGrantRow, delayed_until: int, how: LockEnd = "r
             lock_keys.give_back(rows, name, "")
         _stop_waiting(rows, name, session)  # cancel a pending upgrade
     else:
+        if how == "forced":  # a session that has ended has lost its keys already
+            lock_keys.depose(rows, name)
         rows.locks.put(LockRow(name, "", 0, lock.mode, delayed_until))
         by_key = (
             rows.feature_level >= levels.ETCD_CLAIMS and lock_claims.holder_by_key(rows, name) == session

@@ -20,7 +20,7 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EtcdError
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import EtcdApi
-from tests.unit.agent.etcd.watch_client import before_reads
+from tests.unit.agent.etcd.watch_client import WatchStream, before_reads
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.proxy import Forward
 
@@ -95,12 +95,11 @@ async def test_observer_continues(etcd: EtcdApi, query: type, error: type[Coordd
         assert (await asyncio.wait_for(following, 60)).kv.key == b"job/2"
 
 
-async def test_key_of_a_dead_native_leader_is_not_reported(etcd: EtcdApi) -> None:
+async def test_key_of_a_dead_consul_leader_is_not_reported(etcd: EtcdApi) -> None:
     async def request() -> AsyncIterator[Any]:
         yield wire.message_class("LeaderRequest")(name=b"job")
 
     etcd.state.done(CreateSession("native", "", ttl_ms=600_000, lock_delay_ms=0, node_checks=()))
-    etcd.state.run(LockAcquire("job", "native"))
     etcd.state.done(KvPut("job/.lock", b"host 1", flags=LOCK_FLAGS, acquire="native"))
     assert (await etcd.call("Leader", name=b"job")).kv.value == b"host 1"
     etcd.state.done(DestroySession("native"))
@@ -112,6 +111,23 @@ async def test_key_of_a_dead_native_leader_is_not_reported(etcd: EtcdApi) -> Non
         await wait_until_blocked(etcd)
         await hold(etcd, "Campaign")
         assert (await asyncio.wait_for(first, 60)).kv.key == b"job/1"
+
+
+@pytest.mark.parametrize("lock_delay_ms", [0, 15_000])
+async def test_observers_that_read_keys_do_not_see_a_dead_native_leader(etcd: EtcdApi, lock_delay_ms: int) -> None:
+    """Go's `Observe` reads the oldest key under the name, and reports each put of that key until it is deleted."""
+    etcd.state.done(CreateSession("native", "", ttl_ms=600_000, lock_delay_ms=lock_delay_ms, node_checks=()))
+    etcd.state.run(LockAcquire("job", "native"))
+    etcd.state.done(KvPut("job/.lock", b"host 1", flags=LOCK_FLAGS, acquire="native"))
+    async with WatchStream(etcd) as running:
+        await running.create(key=b"job/.lock")
+        await etcd.apply(DestroySession("native"))
+        (event,) = (await running.next()).events
+        assert (bool(event.type), event.kv.value) == (not lock_delay_ms, b"")  # the type of a put is 0
+        new = await etcd.call("Range", key=b"job/", range_end=b"job0")
+        assert [pair.value for pair in new.kvs] == ([b""] if lock_delay_ms else [])
+        await hold(etcd, "Campaign")
+        assert [pair.key for pair in (await etcd.call("Range", key=b"job/", range_end=b"job0")).kvs] == [b"job/1"]
 
 
 async def test_proclaim_without_a_lease_keeps_the_lease(etcd: EtcdApi) -> None:

@@ -50,6 +50,7 @@ EXTRA_COMMANDS: list[c.Command] = [
     c.UpdateCoordinates((("details", Coordinate()),)),
     PutPreparedQuery("q15", PreparedQuery("web", "targets", datacenters=("dc2",)), as_targets=True),
     SetHistory(),
+    c.KvPut("expiring", b"", ttl_ms=1_000, expires_at=1),
     c.KvPut("event", b""),
     c.KvDelete("event"),
     SetHistory(keep_bytes=1 << 20),

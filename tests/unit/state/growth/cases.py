@@ -32,6 +32,7 @@ from coordd.messages.prepared_query import (
 from coordd.messages.timeline import Before, ListTimeline
 from coordd.messages.usage import GetUsage
 from coordd.state.access.lookups import derived_policy_id
+from coordd.state.keys.expiry import ExpiryScan
 from coordd.state.machine import Machine
 from coordd.types import ServerId
 from tests.support.state.harness import hashed, result_of
@@ -120,6 +121,8 @@ def _created(table: str, key: str) -> Callable[[Machine], tuple[tuple[str, int],
 
 _QUERY_VARIANTS: list[q.Query | Case] = [
     q.KvGet("keys/7/plain"),
+    q.KvGet("ttl/7", with_expiry=True),
+    q.KvList("ttl/", lasting=True),
     q.KvList("keys/7/"),
     q.KvList("keys/"),
     Case(q.KvList("keys/", after=""), reason_above=_PREFIX_INDEX),
@@ -241,6 +244,8 @@ QUERIES = [
 COMMANDS: list[c.Command | Case] = [
     c.KvPut("keys/7/new", b""),
     c.KvPut("keys/7/new", b"", acquire="session-7"),
+    c.KvPut("ttl/7", b"", ttl_ms=1_000, expires_at=8),
+    c.ExpireKeys((("ttl/7", 7), ("ttl/8", 8))),
     c.KvDelete("keys/7/plain"),
     c.KvDeleteTree("keys/7/"),
     c.KvDeleteTree("keys/", in_parts=True),
@@ -337,7 +342,21 @@ COMMANDS: list[c.Command | Case] = [
     Case(groups.BelongTo("root", "c0", SERVERS, "dc1", "secret"), after=(groups.RemoveGroup("group"),)),
 ]
 
+_SCANS = ExpiryScan("expires_at", 7), ExpiryScan("due_at", 8 * NOW)
+"""A few of the keys are due."""
+
+
+def _due_keys(machine: Machine) -> object:
+    """Also read the first and a last chunk of a backlog of all keys."""
+    size = machine.row_counts["key_expiries"]
+    backlogs = [scan._replace(until=10**18) for scan in _SCANS]
+    ends = backlogs[0]._replace(after=(size - 4, "")), backlogs[1]._replace(after=((size - 2) * NOW, ""))
+    return [len(machine.due_keys(scan, 10)[0].keys) for scan in (*_SCANS, *backlogs, *ends)]
+
+
 LEADER: dict[str, Lookup] = {
+    "due_keys": Lookup(_due_keys),
+    "count_due_keys": Lookup(lambda machine: [machine.count_due_keys(scan) for scan in _SCANS]),
     "required": Lookup(lambda machine: machine.required(host(7))),
     "known_ids": Lookup(lambda machine: machine.known_ids(c.Deregister("node-7", "OWN", external=True))),
     "preceding": Lookup(lambda machine: machine.preceding(a.AclRemoveMethod("method-7"), TERM)),

@@ -96,6 +96,7 @@ def _catalog_and_keys(i: int) -> Iterator[c.Command]:
     yield c.KvPut(f"keys/{i}/locked", b"", acquire=f"session-{i}")
     yield k.KvChange(k.Put(f"keys/{i}/leased", b"", k.lease_session(f"{i:x}")))
     yield k.KvChange(k.Put(f"leased/{i}", b"", LARGE_LEASE))
+    yield c.KvPut(f"ttl/{i}", b"", ttl_ms=1_000 * (i + 1), expires_at=i)
     yield c.KvPut(f"keys/{i}/deleted", b"")
     yield c.KvDelete(f"keys/{i}/deleted")
     yield FireEvent(uuid(i), f"event-{i}")

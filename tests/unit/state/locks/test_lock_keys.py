@@ -4,8 +4,10 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease_session
+from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
+from coordd.messages.keyspace import KvChange, KvEvents, KvOutcome, ListKvEvents, Put, SetHistory, lease_session
 from coordd.messages.lock import WantedLock
+from coordd.messages.mirror import FollowKeys
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, ListLocks, LockInfo, Locks, Transacted
 from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness
 
@@ -240,3 +242,60 @@ def test_claims_wait_for_holders_from_before_a_restore(claimed: StateHarness) ->
 
 def oldest(state: StateHarness, prefix: str) -> str:
     return min(state.get(KvPairs, KvList(prefix)).pairs, key=lambda pair: pair.create_index).key
+
+
+def elect(state: StateHarness, *, by_key: bool = False, lock_delay_ms: int = 0) -> None:
+    state.session("leader", lock_delay_ms=lock_delay_ms)
+    if not by_key:
+        state.grant(c.AcquireLocks("leader", (WantedLock("job"),)))
+    state.done(c.KvPut(KEY, b"host 1", LOCK_FLAGS, acquire="leader"))
+
+
+def values(state: StateHarness) -> list[bytes]:
+    return [pair.value for pair in state.get(KvPairs, KvGet(KEY)).pairs]
+
+
+LOSSES = [c.DestroySession("leader"), c.ForceLockRelease("job", "it hangs")]
+
+
+@pytest.mark.parametrize("lock_delay_ms", [0, 15_000])
+@pytest.mark.parametrize("loss", LOSSES)
+def test_leader_that_loses_its_lock_leaves_no_value(loss: c.Command, lock_delay_ms: int) -> None:
+    state = StateHarness(level=17)
+    state.done(SetHistory())
+    elect(state, lock_delay_ms=lock_delay_ms)
+    lost = state.done(loss).index
+    assert {event.pair.value for event in state.get(KvEvents, ListKvEvents(KEY, revision=lost - 1)).events} == {b""}
+    is_delayed = lock_delay_ms or isinstance(loss, c.ForceLockRelease)
+    assert values(state) == ([b""] if is_delayed else [])  # the key keeps etcd clients out
+    state.tick(60)
+    assert values(state) == []
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("case", ["level 16", "no history", "history off", "by key", "other flags", "mirrored"])
+def test_value_stays_after_other_losses(case: str, loss: c.Command) -> None:
+    state = StateHarness(level=16 if case == "level 16" else 17)
+    if case != "no history":
+        state.done(SetHistory(enabled=case != "history off"))
+    elect(state, by_key=case == "by key")
+    if case == "other flags":
+        state.done(c.KvPut(KEY, b"host 1"))
+    if case == "mirrored":
+        state.configure("c1", "dc1")
+        state.done(JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "secret"))
+        state.done(FollowKeys("job/", "dc2"))
+    state.done(loss)
+    state.tick(60)
+    assert values(state) == [b"host 1"]
+
+
+def test_value_stays_after_a_release_and_in_a_leaders_other_keys() -> None:
+    state = StateHarness(level=17)
+    state.done(SetHistory())
+    elect(state)
+    state.done(c.ReleaseLocks("leader", ("job",)))
+    state.grant(c.AcquireLocks("leader", (WantedLock("other"),)))
+    state.done(c.KvPut("other", b"data", LOCK_FLAGS, acquire="leader"))
+    state.done(c.DestroySession("leader"))
+    assert [pair.value for pair in state.get(KvPairs, KvList("")).pairs] == [b"host 1", b"data"]
