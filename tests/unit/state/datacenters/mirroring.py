@@ -1,10 +1,20 @@
 """Helpers that mirror a key prefix from one state machine to another."""
 
+from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.mirror import CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors, ReadCopy
 from coordd.messages.query import KvList, KvPairs
 from tests.support.state.harness import StateHarness
 
 APP = "app/"
+
+
+def cluster(name: str) -> StateHarness:
+    state = StateHarness()
+    state.configure(name, name)
+    state.raise_level(7)
+    for other in ("dc1", "dc2", "dc3"):
+        state.done(JoinDatacenter(other, other, (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "here"))
+    return state
 
 
 def pairs(state: StateHarness, prefix: str = APP) -> dict[str, tuple[bytes, int]]:

@@ -7,7 +7,6 @@ import pytest
 from coordd.errors import ConflictError, HistoryOffError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
-from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import (
@@ -31,18 +30,9 @@ from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
 from tests.support.seeds import seeds
 from tests.support.state.harness import StateHarness, with_rules
-from tests.unit.state.datacenters.mirroring import APP, info, pairs, part, pull
+from tests.unit.state.datacenters.mirroring import APP, cluster, info, pairs, part, pull
 
 pytestmark = pytest.mark.slow
-
-
-def cluster(name: str) -> StateHarness:
-    state = StateHarness()
-    state.configure(name, name)
-    state.raise_level(7)
-    for other in ("dc1", "dc2", "dc3"):
-        state.done(JoinDatacenter(other, other, (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "here"))
-    return state
 
 
 def announce_promotion(local: StateHarness, source: StateHarness, name: str, prefix: str = APP) -> c.CommandResult:

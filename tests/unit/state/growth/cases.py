@@ -122,7 +122,7 @@ def _created(table: str, key: str) -> Callable[[Machine], tuple[tuple[str, int],
 _QUERY_VARIANTS: list[q.Query | Case] = [
     q.KvGet("keys/7/plain"),
     q.KvGet("ttl/7", with_expiry=True),
-    q.KvList("ttl/", lasting=True),
+    q.KvList("keys/", lasting=True),
     q.KvList("keys/7/"),
     q.KvList("keys/"),
     Case(q.KvList("keys/", after=""), reason_above=_PREFIX_INDEX),
