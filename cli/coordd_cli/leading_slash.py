@@ -26,16 +26,21 @@ def stripped(name: str) -> str:
 def read_key(link: "Link", key: str) -> KvPair | None:
     """Return the literal key, or else the stripped one. Raises: DeniedError if neither was found and the token may not
     read one of them, because that key may exist."""
+    return next(iter(read_result(link, key).pairs), None)
+
+
+def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs:
+    """Return the whole result of the read that `read_key` describes."""
     denials = []
     for name in (key, stripped(key)) if stripped(key) else (key,):
         try:
-            if pairs := link.read(KvGet(name), KvPairs).pairs:
-                return pairs[0]
+            if (result := link.read(KvGet(name, with_expiry), KvPairs)).pairs:
+                return result
         except DeniedError as error:
             denials.append(error)
     if denials:
         raise denials[0]
-    return None
+    return KvPairs(())
 
 
 def key_to_put(link: "Link", key: str) -> str:

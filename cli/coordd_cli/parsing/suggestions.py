@@ -165,11 +165,7 @@ OTHERS: Mapping[str, str] = {
     "policy": "acl policy",
 }
 
-_EXPIRING_KEY = """a session that deletes its key, over HTTP:
-  curl -X PUT -d '{"TTL":"60s","Behavior":"delete","LockDelay":"0s"}' ADDRESS/v1/session/create
-  curl -X PUT -d VALUE 'ADDRESS/v1/kv/KEY?acquire=ID'
-ID is in the first response, and the second must be true. The TTL is 10s to 24h. The key lasts about twice the TTL:
-longer after an election, and less if the agent's node fails."""
+_EXPIRING_KEY = "coordctl kv put --ttl DURATION KEY VALUE"
 
 OPTIONS: Mapping[str, str] = {
     # options of one command, which take precedence over the general ones below

@@ -58,7 +58,7 @@ lease timetolive x: session list | session renew x: lock NAME | import etcd: mak
 tls cert create -server -dc dc1: tls cert create HOST | members -server: ADDRESS@KEY
 checks --status critical: checks list --status | kv -keys: kv list --keys
 kv tree: kv list | checks critical: checks | members -filter=x: jq
-kv put a b --lease=1: /v1/session/create | kv put a b --ttl 5s: /v1/session/create | acl token create -ttl=1h: --expires-ttl
+kv put a b --lease=1: kv put --ttl | acl token create -ttl=1h: --expires-ttl
 get --limit 5: kv get | kv list a --limit 5: head | kv get --print-value-only a: prints the value | kv get a -raw: prints the value
 services list -tags: tags are shown | checks -state=critical: listed first | members -status=alive: listed first
 operator raft remove-peer -address=h:1: the name alone | debug -duration=10s: coordctl monitor | validate -quiet x: /dev/null
@@ -66,7 +66,6 @@ kv cp a b: kv copy SOURCE DEST | kv mv a/ b/: kv move SOURCE DEST | kv rename a 
 drain h2: on the host | cordon h2: on the host | uncordon h2: on the host | taint node h2: on the host
 stop web: --service ID
 nodes drain h1: on the host that you want to drain | services web -o table: services list web
-kv put a b --ttl 5s: "Behavior":"delete" | kv put a b --lease=1: "Behavior":"delete"
 services web: services list web | nodes h1: nodes list h1 | session x: session list
 template -template a:b: template --consul | members -segment=x: no segments | acl role create -name x: /v1/acl/role
 """
