@@ -52,7 +52,7 @@ _RECORD_BYTES = 8 * 1024
 _MAX_REASON = 1024
 """Longest reason in a line, in bytes."""
 _READ_METHODS = ("GET", "HEAD", "OPTIONS")
-_KV_PATH = "/v1/kv/"
+_KV_PATH, _EXPIRING_PATH = "/v1/kv/", "/v1/coordd/expiring/"
 _KV_OPERATIONS = {"GET": ("KvGet", "KvList"), "PUT": ("KvPut", ""), "DELETE": ("KvDelete", "KvDeleteTree")}
 """For each method: the operation on a key, and on a prefix."""
 
@@ -260,6 +260,9 @@ def _targets(incoming: Incoming) -> Iterator[Target]:
         key = path.removeprefix(_KV_PATH) or parameters.get("key", "")
         is_prefix = on_prefix and ("recurse" in parameters or "keys" in parameters)
         yield {"op": on_prefix, "prefix": key} if is_prefix else {"op": on_key, "key": key}
+    elif path.startswith(_EXPIRING_PATH) and incoming.method in ("GET", "PUT"):
+        key = path.removeprefix(_EXPIRING_PATH) or parameters.get("key", "")
+        yield {"op": _KV_OPERATIONS[incoming.method][0], "key": key}
     elif names := {name: parameters[name] for name in ("key", "prefix", "lock", "name") if name in parameters}:
         yield {"op": incoming.method} | names
     elif "recurse" in parameters:

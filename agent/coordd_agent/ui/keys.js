@@ -4,8 +4,9 @@
 import { Settings, topRow } from "./address.js";
 import { request, follow, get, isDenied } from "./api.js";
 import { propose } from "./dialog.js";
-import { command, h, link, quoted } from "./dom.js";
+import { clock, command, h, link, quoted } from "./dom.js";
 import { difference, differenceView } from "./difference.js";
+import { ExpiryChoice, expiryOf } from "./expiry.js";
 import { Rows } from "./list.js";
 import { bytesOf, dump, endOf, keyPath, text, withEnds } from "./values.js";
 import { deletedKeys, versions } from "./versions.js";
@@ -13,6 +14,7 @@ import { deletedKeys, versions } from "./versions.js";
 const FIRST_KEYS = 100;
 const [MIN_ROWS, MAX_ROWS] = [6, 16]; // a short value leaves room for its versions
 const TYPING_MS = 200;
+const RENEWALS_MS = 5000; // a renewal wakes no watcher, so the date is polled
 const CHANGED = "This key changed while you were editing. Compare before you save.";
 
 /** Unsaved edits by key, each with the value that it began with, so that they survive a switch to another view. */
@@ -148,15 +150,34 @@ function edit(main, key, report, signal) {
   const changes = h("section");
   const actions = h("p", { class: "line" }, save, remove);
   const history = versions(key, report, signal);
-  main.append(facts, area, binary, actions, note, changes, history);
+  const choice = new ExpiryChoice(() => changes.replaceChildren());
+  const expires = h("p", { class: "facts", hidden: true });
+  main.append(facts, expires, area, binary, choice.element, actions, note, changes, history);
 
   follow(path, take, report, signal);
+  const renewals = setInterval(() => expires.hidden || document.hidden || showExpiry(), RENEWALS_MS);
+  signal.addEventListener("abort", () => clearInterval(renewals));
   isDenied("key", "write", key).then((denied) => denied && makeReadOnly());
 
   function makeReadOnly() {
     area.readOnly = true;
+    choice.element.remove();
     actions.replaceChildren("This token may not change this key.");
     history.classList.add("read-only");
+  }
+
+  async function showExpiry() {
+    const entry = stored;
+    try {
+      const expiry = entry && (await expiryOf(key, "&stale"));
+      if (entry !== stored) return;
+      expires.hidden = !expiry;
+      expires.replaceChildren(...(expiry ? ["Expires at ", clock(expiry.date)] : []));
+      choice.offer(Boolean(expiry));
+    } catch (error) {
+      expires.hidden = false;
+      expires.textContent = `The expiry can't be read: ${error.message}`;
+    }
   }
 
   function keep() {
@@ -173,7 +194,8 @@ function edit(main, key, report, signal) {
     remove.disabled = !stored;
     facts.classList.remove("loading");
     facts.textContent = stored ? about(stored) : "There is no such key, or this token may not see it.";
-    area.hidden = save.hidden = value === null;
+    showExpiry();
+    area.hidden = save.hidden = choice.element.hidden = value === null;
     binary.hidden = value !== null;
     if (value === null) {
       const bytes = bytesOf(stored);
@@ -194,7 +216,7 @@ function edit(main, key, report, signal) {
 
   function compare() {
     const now = stored ? withEnds(text(stored), "\n") : "";
-    if (stored && area.value === now) return (note.textContent = "Nothing has changed.");
+    if (stored && area.value === now && !choice.isChanged) return (note.textContent = "Nothing has changed.");
     const end = stored ? endOf(text(stored)) : "\n";
     confirmChange("Save it", "PUT", withEnds(area.value, end), difference(now, area.value), jsonError(now) ? "" : jsonError(area.value));
   }
@@ -214,11 +236,14 @@ function edit(main, key, report, signal) {
       }
       try {
         const flags = method === "PUT" && stored?.Flags ? `&flags=${stored.Flags}` : "";
-        const answer = await request(`${path}&cas=${index}${flags}`, { method, body: method === "PUT" ? body : undefined });
+        const target = method === "PUT" ? await choice.path(key, index > 0) : path;
+        const answer = await request(`${target}&cas=${index}${flags}`, { method, body: method === "PUT" ? body : undefined });
         const done = (await answer.text()).trim() === "true";
         if (done) {
           known = area.value = withEnds(body, "\n");
           drafts.delete(key);
+          choice.reset();
+          showExpiry();
         } else take(await get(path));
         note.textContent = done ? (method === "PUT" ? "Saved." : "Deleted.") : "Failed: the key was modified concurrently. Compare again.";
       } catch (error) {
@@ -228,6 +253,7 @@ function edit(main, key, report, signal) {
     note.textContent = "";
     changes.replaceChildren(
       problem && h("p", { class: "warning", role: "alert" }, `This was valid JSON, and is not any more: ${problem}`),
+      method === "PUT" ? choice.preview() : "",
       lines.length ? differenceView(lines, "Changes") : "",
       h(
         "p",

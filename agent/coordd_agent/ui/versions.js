@@ -5,6 +5,7 @@ import { ApiError, follow, get, request } from "./api.js";
 import { load, propose } from "./dialog.js";
 import { commonLength, difference, differenceView, hunks } from "./difference.js";
 import { clock, command, h, link, quoted, withReason } from "./dom.js";
+import { BECOMES_PERMANENT, expiryOf } from "./expiry.js";
 import { Rows } from "./list.js";
 import { bytesOf, dump, endOf, keyPath, text, withEnds } from "./values.js";
 
@@ -95,7 +96,7 @@ export function versions(key, report, signal) {
 
   function restore(version) {
     done.textContent = "";
-    const confirm = (entries) => {
+    const confirm = ([entries, expiry]) => {
       const current = entries?.[0];
       if (current && (current.Value ?? "") === version.Value && current.Flags === version.Flags) return propose({ text: `${key} already has this value.`, signal });
       const act = async () => {
@@ -103,11 +104,11 @@ export function versions(key, report, signal) {
         if (!(await response.json())) throw new Error("the key was modified concurrently. Cancel, and compare again.");
         done.textContent = `Restored the version of index ${version.Index}.`;
       };
-      const warning = version.Held ? "A session or lease holds this key." : version.isEphemeral && "This value belonged to a session or lease. The restored key will be permanent.";
-      const details = [comparison(current, version), warning ? h("p", { class: "warning" }, warning) : null];
+      const warning = version.Held ? "A session or lease holds this key." : version.isEphemeral && "This value had a TTL, or belonged to a session or lease. The restored key will be permanent.";
+      const details = [comparison(current, version), ...[warning, expiry && BECOMES_PERMANENT].filter(Boolean).map((text) => h("p", { class: "warning" }, text))];
       open({ text: `This ${current ? "restores" : "recreates"} ${key} as of index ${version.Index}:`, details, action: "Restore it", act, signal });
     };
-    load(() => get(keyPath(key)), confirm, report, signal);
+    load(() => Promise.all([get(keyPath(key)), expiryOf(key)]), confirm, report, signal);
   }
 }
 

@@ -3,9 +3,9 @@
 Keys that were deleted or changed since the backup get their old values back. Newer keys and the
 rest of the state are kept. Each write is a compare-and-swap, so no concurrent change is lost.
 
-Ephemeral keys (bound to a process, session or lease) are not restored, because they would never
-expire. Neither are keys that record lock holders or that a session holds now: clients use them to
-find their leader.
+Ephemeral keys (with a TTL, or bound to a process, session or lease) are not restored, because they
+would never expire. Neither are keys that record lock holders or that a session holds now: clients
+use them to find their leader.
 """
 
 from collections.abc import Iterable

@@ -231,9 +231,14 @@ def _compare(call: Call, backup: "Backup", prefix: str) -> "list[Change]":
 
 
 def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool, yes: bool) -> None:
+    from coordd.backups.archive_file import ArchivedKeyWithTtl
+    from coordd_cli import expiring_keys
     from coordd_cli.backups.prefix import put_back
 
     changes, meta = _compare(call, backup, prefix), backup.first.meta
+    omitted = (pair for pair in backup.all_keys() if pair.key.startswith(prefix) and not pair.lasting)
+    skipped = {pair.key: isinstance(pair, ArchivedKeyWithTtl) for pair in omitted}
+    expiring_keys.note(call, "are skipped", [key for key, has_ttl in skipped.items() if has_ttl])
     if dry_run:
         rows = [change.document() for change in changes]
         if not call.render.json:
@@ -253,7 +258,7 @@ def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool, y
         f"keys restored as they were at {then}: {count}" if count else f"nothing to restore: unchanged since {then}"
     )
     call.render.done(message, keys=count, index=meta.index, new=new)
-    if ephemeral := [pair.key for pair in backup.all_keys() if pair.key.startswith(prefix) and not pair.lasting]:
+    if ephemeral := [key for key, has_ttl in skipped.items() if not has_ttl]:
         call.render.note(f"keys that expire with a session or lease were skipped: {shortened(' '.join(ephemeral))}")
     if new:
         call.render.note(f"keys created after the backup were kept: {shortened(' '.join(new))}")

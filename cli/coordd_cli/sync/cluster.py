@@ -32,15 +32,21 @@ def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool
 
 def read_prefix(link: Link, prefix: str, desired: Iterable[str], *, prune: bool) -> tuple[tuple[KvPair, ...], bool]:
     """Return the result of `read_current`, and whether the prefix may have keys that the token can't read."""
-    result = link.client.read(KvList(prefix))
-    pairs = expect(result.value, KvPairs).pairs
+    listed, is_filtered = read_listing(link, prefix, desired, prune=prune)
+    return listed.pairs, is_filtered
+
+
+def read_listing(link: Link, prefix: str, desired: Iterable[str], *, prune: bool) -> tuple[KvPairs, bool]:
+    """Like `read_prefix`, but return the whole result, which also names the keys with a TTL."""
+    result = link.client.read(KvList(prefix, with_expiring=True))
+    listed = expect(result.value, KvPairs)
     if result.filtered:
         if prune:
             raise DeniedError(f"--prune requires permission to read all keys under {prefix!r}")
         # A list omits a forbidden key, but a read of that key fails.
-        for key in sorted(set(desired) - {pair.key for pair in pairs}):
+        for key in sorted(set(desired) - {pair.key for pair in listed.pairs}):
             link.client.read(KvGet(key))
-    return pairs, result.filtered
+    return listed, result.filtered
 
 
 def apply(

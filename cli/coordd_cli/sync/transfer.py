@@ -5,10 +5,10 @@
 2. If the destination already has the content, a move only deletes the source. That deletion
    requires that the destination is as it was read.
 3. A put and the deletion of its source are in the same transaction, so an interrupted move can resume.
-4. Keys of a session, lease or lock are never copied, changed or deleted.
+4. Keys of a session, lease or lock, and keys with a TTL, are never copied, changed or deleted.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -43,28 +43,42 @@ class Transfer(NamedTuple):
         return self.destination + key.removeprefix(self.source)
 
 
-def select_sources(transfer: Transfer, pairs: Sequence[KvPair]) -> tuple[dict[str, KvPair], list[str]]:
-    """Return the keys to transfer by their destination, and the names of the held keys that a copy skips.
+def select_sources(
+    transfer: Transfer, pairs: Sequence[KvPair], expiring: Container[str] = ()
+) -> tuple[dict[str, KvPair], list[str]]:
+    """Return the keys to transfer by their destination, and the names of the held or expiring keys that a copy skips.
     Raises: ConflictError, InvalidError, or ConfigError if a destination is not a valid key."""
-    held = [pair.key for pair in pairs if is_held(pair)]
-    if held and (transfer.is_move or len(held) == len(pairs)):
-        verb = "move" if transfer.is_move else "copy"
-        raise ConflictError(f"can't {verb} keys that belong to a session, lease or lock: {_names(held)}")
-    sources = {transfer.counterpart(pair.key): pair for pair in pairs if not is_held(pair)}
+    sources = {transfer.counterpart(pair.key): pair for pair in pairs if not _is_exempt(pair, expiring)}
+    if transfer.is_move or not sources:
+        _refuse_exempt("move" if transfer.is_move else "copy", pairs, expiring)
     if large := [pair.key for pair in sources.values() if len(pair.value) > MAX_VALUE_BYTES]:
         raise InvalidError(f"a transaction can't write values above {MAX_VALUE_BYTES >> 10} KiB: {_names(large)}")
     with_prefix("", dict.fromkeys(sources, b""))  # validates the names
-    return sources, held
+    return sources, [pair.key for pair in pairs if _is_exempt(pair, expiring)]
+
+
+def _is_exempt(pair: KvPair, expiring: Container[str]) -> bool:
+    return is_held(pair) or pair.key in expiring
+
+
+def _refuse_exempt(verb: str, pairs: Sequence[KvPair], expiring: Container[str]) -> None:
+    if held := [pair.key for pair in pairs if is_held(pair)]:
+        raise ConflictError(f"can't {verb} keys that belong to a session, lease or lock: {_names(held)}")
+    if with_ttl := [pair.key for pair in pairs if pair.key in expiring]:
+        raise ConflictError(f"can't {verb} keys that have a TTL ({len(with_ttl)}): {_names(with_ttl)}")
 
 
 def plan_transfer(
-    transfer: Transfer, sources: Mapping[str, KvPair], skipped: Iterable[str], current: Iterable[KvPair]
+    transfer: Transfer,
+    sources: Mapping[str, KvPair],
+    skipped: Iterable[str],
+    current: Iterable[KvPair],
+    expiring: Container[str] = (),
 ) -> Plan:
     """Compare the result of `select_sources` with the destination's `current` keys. Raises: ConflictError."""
     pairs = {pair.key: pair for pair in current}
     existing = sorted(pairs.keys() & sources.keys())
-    if held := [key for key in existing if is_held(pairs[key])]:
-        raise ConflictError(f"can't change keys that belong to a session, lease or lock: {_names(held)}")
+    _refuse_exempt("change", [pairs[key] for key in existing], expiring)
     same = {key for key in existing if (pairs[key].value, pairs[key].flags) == (sources[key].value, sources[key].flags)}
     if not transfer.overwrite and (different := [key for key in existing if key not in same]):
         raise ConflictError(f"keys exist with another value or other flags: {_names(different)}; use --overwrite")
@@ -75,7 +89,7 @@ def plan_transfer(
         if transfer.is_move:
             changes.append(Change(source.key, source, None, requires=pairs[key] if key in same else None))
     extra, protected = sorted(pairs.keys() - sources.keys()), set(map(transfer.counterpart, skipped))
-    pruned = {key for key in extra if transfer.prune and key not in protected and not is_held(pairs[key])}
+    pruned = {key for key in extra if transfer.prune and key not in protected and not _is_exempt(pairs[key], expiring)}
     changes += [Change(key, pairs[key], None) for key in extra if key in pruned]
     return Plan(changes, len(same), [key for key in extra if key not in pruned])
 

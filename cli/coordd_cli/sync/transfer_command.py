@@ -3,6 +3,7 @@
 import typer
 
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
+from coordd_cli import expiring_keys
 from coordd_cli.call import Call, UsageError
 from coordd_cli.exits import ExitCode
 from coordd_cli.render import shortened
@@ -18,9 +19,13 @@ from coordd_cli.updates.losses import connection_options
 def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bool) -> None:
     transfer = _resolve(call, requested)
     link, connection = call.link, _connection_options(call)
-    sources, skipped = select_sources(transfer, reads.read_source(link, transfer))
-    current, is_filtered = reads.read_destination(link, transfer, sources)
-    plan = plan_transfer(transfer, sources, skipped, current)
+    source = reads.source_result(link, transfer)
+    expiring = expiring_keys.in_result(call, transfer.source, source, is_prefix=transfer.is_prefix)
+    sources, skipped = select_sources(transfer, source.pairs, expiring)
+    destination, is_filtered = reads.destination_result(link, transfer, sources)
+    if current := destination.pairs:
+        expiring |= expiring_keys.in_result(call, transfer.destination, destination, is_prefix=transfer.is_prefix)
+    plan = plan_transfer(transfer, sources, skipped, current, expiring)
     transactions = split_into_transactions(plan.changes)
     too_large = "" if non_atomic else atomicity_obstacle(transactions)
     if apply and too_large:
@@ -33,7 +38,7 @@ def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bo
         undo = reads.undo_by_versions(link, connection, index, plan.changes) if has_versions else ""
         undo = undo or (reads.undo_by_move(link, connection, transfer, sources) if can_reverse else "")
     _show(call, transfer, plan, {"skipped": skipped, "transactions": len(transactions), "undo": undo or None}, apply)
-    _note_left_out(call, transfer, plan, skipped)
+    _note_left_out(call, transfer, plan, skipped, expiring)
     call.render.note(too_large)
     if not plan.changes:
         return
@@ -93,11 +98,13 @@ def _apply(call: Call, transactions: list[list[Change]]) -> int:
     return indexes[-1]
 
 
-def _note_left_out(call: Call, transfer: Transfer, plan: Plan, skipped: list[str]) -> None:
-    if skipped:
-        call.render.note(f"keys of a session, lease or lock are skipped: {shortened(', '.join(skipped))}")
+def _note_left_out(call: Call, transfer: Transfer, plan: Plan, skipped: list[str], expiring: set[str]) -> None:
+    if held := [key for key in skipped if key not in expiring]:
+        call.render.note(f"keys of a session, lease or lock are skipped: {shortened(', '.join(held))}")
+    expiring_keys.note(call, "are skipped", expiring.intersection(skipped))
     if plan.kept and not transfer.is_move:
-        reason = "they or their sources belong to a session, lease or lock" if transfer.prune else "no --prune"
+        ttl = "have a TTL, or " if expiring else ""
+        reason = f"they or their sources {ttl}belong to a session, lease or lock" if transfer.prune else "no --prune"
         call.render.note(f"other keys under DEST are kept ({reason}): {shortened(', '.join(plan.kept))}")
 
 

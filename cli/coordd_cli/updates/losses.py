@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from coordd.client import request_types
 from coordd.errors import CoorddError, TimedOutError
+from coordd.messages.durations import moment
 from coordd.messages.keyspace import HistoryInfo, SetHistory
 from coordd.messages.query import KvGet, KvPairs, ListPolicies, ListTokens, Policies, PolicyInfo, Query, Tokens
 from coordd.processes.advice import command_line, shell_command
@@ -16,7 +17,7 @@ from coordd_cli.call import Call
 T = TypeVar("T")
 
 MAX_KEYS = 3
-"""A write of more keys does not read their flags first, because each key costs a request."""
+"""A write of more keys does not read their flags and TTLs first, because each key costs a request."""
 READ_TIMEOUT_S = 1.0
 """How long a read that serves only a warning may delay the write."""
 
@@ -63,18 +64,23 @@ def connection_options(call: Call, *, with_token: bool = True) -> list[str]:
 
 
 @contextmanager
-def of_keys(call: Call, keys: Iterable[str], advice: str) -> Iterator[None]:
-    """Warn after the block, which writes these keys without flags, of the flags that they had.
+def of_keys(call: Call, keys: Iterable[str], advice: str, *, without_ttl: Iterable[str] = ()) -> Iterator[None]:
+    """Warn after the block of the flags and TTLs that it has removed. The block writes `keys` without flags.
 
     `advice` has {} for the old flags. Unreadable keys are skipped, and more than `MAX_KEYS` are not read.
     """
-    reader, distinct, old = OptionalReader(call), dict.fromkeys(keys), dict[str, int]()
+    without_flags, permanent = dict.fromkeys(keys), dict.fromkeys(without_ttl)
+    reader, distinct, old = OptionalReader(call), without_flags | permanent, dict[str, KvPairs]()
     for key in distinct if len(distinct) <= MAX_KEYS else ():
         with suppress(CoorddError):  # a token may be allowed to write a key that it can't read
-            old |= {pair.key: pair.flags for pair in reader.read(KvGet(key), KvPairs).pairs if pair.flags}
+            old[key] = reader.read(KvGet(key, with_expiry=key in permanent), KvPairs)
     yield
-    for key, flags in old.items():
-        warn(call, f"key {key}", [f"its flags {flags}"], advice.format(flags))
+    for key, result in old.items():
+        if key in without_flags and result.pairs and (flags := result.pairs[0].flags):
+            warn(call, f"key {key}", [f"its flags {flags}"], advice.format(flags))
+        if result.expires_at:
+            restore = f"to let it expire, as it would have at {moment(result.expires_at)}, use `coordctl kv put --ttl`"
+            warn(call, f"key {key}", ["its TTL, and is now permanent"], restore)
 
 
 def read_policy(call: Call, name: str) -> PolicyInfo | None:

@@ -10,7 +10,11 @@ from coordd_cli.render import shortened, visible
 from coordd_cli.sync.diff import change_lines
 from coordd_cli.sync.plan import Change
 
-_VERBS = {"initial": "had the value", "expire": "expire with its session or lease", "restore": "restore of a backup"}
+_VERBS = {
+    "initial": "had the value",
+    "expire": "expire with its session, lease or TTL",
+    "restore": "restore of a backup",
+}
 
 
 def document(version: KeyVersion) -> Document:

@@ -53,7 +53,7 @@ def make_plan(versions: Iterable[KeyVersion], rewritten: Iterable[KvPair], *, is
             now = pair(key, version.value, version.flags, version.modify_index)
             changes.append(Change(key, now, version.previous, version.previous_flags))
     if len(kept) == len(latest):
-        refused["part of a session, lease or lock"] = kept
+        refused["part of a session, lease or lock, or written with a TTL"] = kept
     if refused:
         reasons = "; ".join(f"{reason}: {shortened(', '.join(keys))}" for reason, keys in refused.items())
         raise ConflictError(f"nothing was changed; {reasons}{advice}")

@@ -7,6 +7,7 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.select import Select
 
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, resize, retry_stale
@@ -35,6 +36,36 @@ def test_prefix_is_deleted_except_for_later_writes(page: Page, cluster: DevClust
     page.click("Delete 3 keys")
     page.wait_for_text("Kept 1 key written in the meantime")
     assert cluster.coordctl("kv", "list", "old", "--output", "json").count('"key"') == 2
+
+
+def test_editor_sets_keeps_and_removes_a_ttl(page: Page, cluster: DevCluster) -> None:
+    def save(choice: str, *preview: str, ttl: str = "", typed: str = "") -> None:
+        Select(page.driver.find_element(By.CSS_SELECTOR, "main select")).select_by_visible_text(choice)
+        if ttl:
+            page.driver.find_element(By.CSS_SELECTOR, "[aria-label=TTL]").send_keys(ttl)
+        page.driver.find_element(By.TAG_NAME, "textarea").send_keys(typed)
+        page.click("Compare and save…")
+        page.wait_for_text("Save it", *preview)
+        page.click("Save it")
+        page.wait_for_text("Saved.")
+
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
+        client.kv_put("muted", "a", flags=7)
+        page.open("keys/muted")
+        page.wait_for_text("Changed at index")
+        save("Expire after…", "deleted after 1h", ttl="1h")
+        page.wait_for_text("Expires at")
+
+        client.kv_put("muted", "a", flags=7, ttl=86_400)  # a renewal, which wakes no watcher
+        save("Keep the expiry", typed="b")
+        pair = client.kv_get("muted")
+        assert pair
+        assert (pair.value, pair.flags) == (b"ab", 7)
+        assert (client.kv_ttl("muted") or 0) > 7200
+
+        wait_for(lambda: f"index {pair.modify_index}" in page.text(), "the editor to see the write")
+        save("Make permanent", "It will become permanent")
+        assert client.kv_ttl("muted") is None
 
 
 def test_lock_release_requires_a_reason(page: Page, cluster: DevCluster) -> None:

@@ -155,6 +155,7 @@ ARGUMENTS = {
     "/v1/agent/check": "service:web",
     "/v1/health/state/{}": "any",
     "/v1/kv/{}": "other/a",
+    "/v1/coordd/expiring/{}": "other/a",
     "/v1/event/fire/{}": "deploy",
     "/v1/query/{}": QUERY,
     "/v1/session": SESSION,
@@ -166,6 +167,7 @@ PARAMETERS = {
     ("PUT", "/v1/agent/service/maintenance/{id*}"): "?enable=true",
     ("DELETE", "/v1/operator/raft/peer"): "?id=gone",
     ("GET", "/v1/coordd/keys/versions"): "?key=other/a",
+    ("PUT", "/v1/coordd/expiring/{key*}"): "?ttl=1h",
     ("GET", "/v1/coordd/why"): "?accessor=anonymous&resource=operator&access=read",
 }
 _SESSION_TTL_MS = 3_600_000

@@ -2,10 +2,16 @@
 
 import json
 from datetime import datetime
+from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from coordd.client import request_types
+from coordd.errors import DeniedError
 from coordd.messages.client import Read
+from coordd.messages.command import CreateSession, KvPut
+from coordd.messages.query import KvGet, KvList
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -26,10 +32,117 @@ def test_get_shows_the_date_with_one_read(cli: Cli, server: SmallCluster) -> Non
     assert expiry(cli, "/k") == first
     cli("kv", "put", "k", "v", "--ttl", "366d")
     last = expiry(cli, "k")
-    assert first and last and (last - first).days == 365
+    assert first
+    assert last
+    assert (last - first).days == 365
 
 
 @pytest.mark.parametrize("ttl", ["0", "0s", "999ms", "366d1s"])
 def test_ttl_out_of_range_is_a_usage_error(cli: Cli, ttl: str) -> None:
     assert "from 1 second to 366 days" in cli("kv", "put", "k", "v", "--ttl", ttl, status=2)
     cli("kv", "get", "k", status=3)
+
+
+def test_held_key_gets_no_ttl(cli: Cli, server: SmallCluster) -> None:
+    server.seed(CreateSession("s", "", ttl_ms=600_000, node_checks=()))
+    server.seed(KvPut("k", b"v", acquire="s"))
+    assert "both a TTL and a session" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
+
+
+def test_held_upgrade_refuses_a_ttl(cli: Cli, server: SmallCluster) -> None:
+    server.feature_level = 16
+    assert "feature level 17" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
+    cli("kv", "get", "k", status=3)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        ("kv", "put", "k", "v"),
+        ("kv", "put", "k", "v", "--flags", "1"),
+        ("txn", "put k v"),
+        ("kv", "import", '[{"key": "k", "value": "dg==", "flags": 0}]'),
+    ],
+)
+def test_write_without_ttl_warns(cli: Cli, write: tuple[str, ...]) -> None:
+    for _ in range(2):
+        assert not cli.run("kv", "put", "k", "v", "--ttl", "1h").stderr
+    assert "key k lost its TTL" in cli.run(*write).stderr
+    assert expiry(cli, "k") is None
+    assert not cli.run(*write).stderr
+
+
+@pytest.fixture
+def mixed(cli: Cli) -> Cli:
+    """Return the CLI of a cluster in which a/ttl and a/ttl2 have a TTL, and a/kept has none."""
+    cli("kv", "put", "a/kept", "v")
+    for key in ("a/ttl", "a/ttl2"):
+        cli("kv", "put", key, "v", "--ttl", "1h")
+    return cli
+
+
+def drop_new_fields(monkeypatch: pytest.MonkeyPatch, *, denies_lasting: bool = False) -> None:
+    """Send queries as an agent of 0.8 passes them on."""
+    read = request_types.read
+
+    def old_read(query, *arguments, **options):
+        if isinstance(query, KvList) and query.lasting and denies_lasting:
+            raise DeniedError("injected")
+        query = KvGet(query.key) if isinstance(query, KvGet) else query
+        return read(replace(query, with_expiring=False) if isinstance(query, KvList) else query, *arguments, **options)
+
+    monkeypatch.setattr(request_types, "read", old_read)
+
+
+@pytest.mark.parametrize("is_agent_old", [False, True])
+def test_copy_and_move_leave_such_keys_alone(mixed: Cli, monkeypatch: pytest.MonkeyPatch, is_agent_old: bool) -> None:
+    if is_agent_old:
+        drop_new_fields(monkeypatch)
+    output = mixed("kv", "copy", "a/", "b/", "--apply")
+    assert "keys with a TTL are skipped (2): a/ttl, a/ttl2" in output
+    assert "session" not in output
+    assert mixed.stdout("kv", "list", "b/", "--keys").split() == ["KEY", "b/kept"]
+    mixed("kv", "put", "c/ttl", "v")
+    for arguments in ("move a/ d/", "move a/ttl d", "copy a/ttl d", "copy b/kept a/ttl", "move c/ a/"):
+        assert "keys that have a TTL" in mixed("kv", *arguments.split(), "--overwrite", "--apply", status=1)
+    assert "have a TTL" in mixed("kv", "copy", "b/", "a/", "--prune", "--apply")
+    mixed("kv", "move", "a/kept", "a/moved", "--apply")
+    assert mixed.stdout("kv", "list", "a/", "--keys").split() == ["KEY", "a/moved", "a/ttl", "a/ttl2"]
+
+
+def test_failed_check_through_an_old_agent_only_warns(mixed: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    drop_new_fields(monkeypatch, denies_lasting=True)
+    assert "can't check for keys with a TTL" in mixed("kv", "copy", "a/kept", "b", "--apply")
+
+
+def test_export_counts_omitted_keys_in_its_one_read(mixed: Cli, server: SmallCluster) -> None:
+    server.seen.clear()
+    done = mixed.run("kv", "export", "a/")
+    assert [pair["key"] for pair in json.loads(done.stdout)] == ["a/kept"]
+    assert "keys with a TTL are omitted (2): a/ttl, a/ttl2" in done.stderr
+    assert sum(isinstance(body, Read) for body in server.seen) == 1
+    assert not mixed.run("kv", "export", "a/kept").stderr
+
+
+def test_sync_makes_only_written_keys_permanent(mixed: Cli, tmp_path: Path) -> None:
+    (source := tmp_path / "a.json").write_text('{"ttl": "v", "ttl2": "new"}')
+    assert "will become permanent (1): a/ttl2" in mixed("kv", "sync", str(source), "a/", status=8)
+    assert "still expire (1): a/ttl\n" in mixed("kv", "sync", str(source), "a/", "--apply")
+    assert expiry(mixed, "a/ttl")
+    assert not expiry(mixed, "a/ttl2")
+
+
+def test_restore_of_a_prefix_skips_such_keys(mixed: Cli, tmp_path: Path) -> None:
+    mixed("backup", "save", file := str(tmp_path / "a.snap"))
+    mixed("kv", "delete", "--recurse", "a/")
+    for options in (["--dry-run"], []):
+        assert "with a TTL are skipped (2)" in mixed("backup", "restore", file, "--prefix", "a/", *options)
+    assert mixed.stdout("kv", "list", "--keys").split() == ["KEY", "a/kept"]
+
+
+def test_undo_restores_such_a_key_only_by_name(mixed: Cli) -> None:
+    mixed("kv", "versions", "on", "a/")
+    index = json.loads(mixed.stdout("-o", "json", "kv", "delete", "--recurse", "a/"))["index"]
+    assert "are left out (2): a/ttl, a/ttl2" in mixed("kv", "undo", "--index", str(index))
+    assert "a/ttl had a session, lease or TTL" in mixed("kv", "undo", "a/ttl")
+    assert expiry(mixed, "a/ttl") is None

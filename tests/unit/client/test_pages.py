@@ -125,3 +125,13 @@ def test_key_that_existed_only_during_a_filtered_pass_is_detected() -> None:
         for reply in version, page(first, first[-1], filtered=True), page("c", filtered=True), version:
             pages.add(reply)
     assert (pages.complete, keys(pages.result)) == (True, "ac")
+
+
+@pytest.mark.parametrize(("last", "expected"), [(("b",), ("a", "b")), (None, None)])
+def test_expiring_keys_are_known_only_if_every_page_names_them(
+    last: tuple[str, ...] | None, expected: tuple[str, ...] | None
+) -> None:
+    pages = Pages(KvList("", lasting=True, with_expiring=True))
+    pages.add(ReadResult(5, KvPairs((), "a", expiring=("a",))))
+    pages.add(ReadResult(5, KvPairs((), expiring=last)))
+    assert pages.result.value == KvPairs((), expiring=expected)

@@ -55,9 +55,9 @@ def sync(
     if prefix and not prefix.startswith(requested):
         call.render.note(f"the prefix is {prefix}, without the first slash")
     desired = with_prefix(prefix, source.values)
-    current = cluster.read_current(call.link, prefix, desired, prune=prune)
-    hidden = {pair.key for pair in current if source.skips(pair.key.removeprefix(prefix))}
-    plan = make_plan(desired, current, prune=prune, keep=hidden)
+    current, _ = cluster.read_listing(call.link, prefix, desired, prune=prune)
+    hidden = {pair.key for pair in current.pairs if source.skips(pair.key.removeprefix(prefix))}
+    plan = make_plan(desired, current.pairs, prune=prune, keep=hidden)
     _refuse_pruning_empty_directories(path, source, prefix, plan)
     transactions = split_into_transactions(plan.changes)
     too_large = "" if non_atomic else atomicity_obstacle(transactions)
@@ -67,6 +67,7 @@ def sync(
     _show(call, prefix, plan, len(transactions), applied=apply)
     call.render.note(_undo_advice(call, prefix, transactions, indexes))
     _note_kept(call, path, plan, hidden, prune=prune)
+    _note_expiring(call, plan, desired.keys() & (current.expiring or ()), applied=apply)
     call.render.note(too_large)
     if plan.changes and not apply:
         raise typer.Exit(ExitCode.DIFFERENT)
@@ -118,6 +119,14 @@ def _note_kept(call: Call, path: str, plan: "Plan", hidden: set[str], *, prune: 
         )
 
 
+def _note_expiring(call: Call, plan: "Plan", expiring: set[str], *, applied: bool) -> None:
+    from coordd_cli.expiring_keys import note
+
+    written = expiring.intersection(change.key for change in plan.changes)
+    note(call, "are now permanent" if applied else "will become permanent", written)
+    note(call, "are unchanged, and still expire", expiring - written)
+
+
 def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: bool) -> None:
     from coordd_cli.sync.diff import change_document, change_lines, summary
 
@@ -156,7 +165,7 @@ def copy(
     """Copy a key, or the keys under a prefix, with values and flags.
 
     Without --apply, only print the difference; the exit code is 8 if there is one. Keys of a session, lease or lock
-    are skipped.
+    are skipped, and so are keys with a TTL.
     """
     from coordd_cli.sync.transfer import Transfer
     from coordd_cli.sync.transfer_command import run_transfer

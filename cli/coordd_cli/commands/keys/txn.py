@@ -60,7 +60,8 @@ def transact(
     parsed = _steps(lines)
     written = [step.change.key for step in parsed if isinstance(step.change, KvPut)]
     slash_warning = leading_slash.txn_warning(call, written)
-    with losses.of_keys(call, written, "to restore, write the key again with `coordctl kv put` and --flags {}"):
+    advice = "to restore, write the key again with `coordctl kv put` and --flags {}"
+    with losses.of_keys(call, written, advice, without_ttl=written):
         result = call.link.client.transact(parsed)
         if isinstance(result, Done):  # the reply to a retry has no details
             if not result.ok:

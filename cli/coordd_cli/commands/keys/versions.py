@@ -229,11 +229,12 @@ def _show(call: Call, planned: "Undo", transactions: int, *, applied: bool) -> N
             print(*change_lines(change), sep="\n")
         print(f"undo of index {planned.change_index}: {summary(plan, applied=applied)}")
     if plan.kept:
-        call.render.note(f"keys of a session, lease or lock are left out: {shortened(', '.join(plan.kept))}")
+        names = shortened(", ".join(plan.kept))
+        call.render.note(f"keys with a TTL, or of a session, lease or lock, are left out ({len(plan.kept)}): {names}")
     for change in plan.changes:
         if change.is_large and change.flags != (change.old.flags if change.old else 0):
             call.render.note(
                 f"the flags of {change.key} are not restored: its value is too large for a write with flags"
             )
     for key in planned.now_permanent:
-        call.render.note(f"{key} had a session or lease, and without one it does not expire")
+        call.render.note(f"{key} had a session, lease or TTL, and without one it does not expire")

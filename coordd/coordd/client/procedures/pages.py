@@ -29,6 +29,7 @@ instances arrive in one reply.
 """
 
 from bisect import bisect_left
+from itertools import chain
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -37,7 +38,7 @@ from coordd.client.protocol.routing import NO_SNAPSHOT, cluster_of
 from coordd.errors import ConflictError, RequestError
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.pages import first_page, joined, next_page
-from coordd.messages.query import Keys, KvList, KvPair, KvPairs, Query
+from coordd.messages.query import Keys, KvList, KvPair, KvPairs, Query, QueryResult
 from coordd.types import Index
 
 _MAX_PASSES = 2
@@ -60,6 +61,13 @@ def _merged(pairs: tuple[KvPair, ...], changes: KvPairs) -> KvPairs:
             merged.append(written[key])
         start = end + 1 if end < len(pairs) and pairs[end].key == key else end
     return KvPairs((*merged, *pairs[start:]))
+
+
+def _joined(pages: list[QueryResult]) -> QueryResult:
+    """Merge the pages, with their expiring keys if every page names them."""
+    whole = joined(pages)
+    names = [page.expiring for page in pages if isinstance(page, KvPairs) and page.expiring is not None]
+    return replace(whole, expiring=tuple(chain(*names))) if len(names) == len(pages) else whole
 
 
 def _scope(page: ReadResult) -> str:
@@ -221,7 +229,7 @@ class Pages:
         return replace(
             first,
             index=max(min(indexes), min(self._floor, max(indexes))),
-            value=joined([page.value for page in self._pages]),
+            value=_joined([page.value for page in self._pages]),
             age_ms=max((page.age_ms for page in self._pages), key=lambda age: (age < 0, age)),
             known_leader=all(page.known_leader for page in self._pages),
             filtered=any(page.filtered for page in self._pages),

@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import cast
+from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -36,12 +36,20 @@ from coordd.client.protocol.deltas import Assembler
 from coordd.client.token_rotation import TokenRotation
 from coordd.errors import RequestError
 from coordd.messages.client import Subscribe, View
-from coordd.messages.query import Query
+from coordd.messages.query import KvGet, Query
 from coordd.messages.stream import Checkpoint, Delta, has_deltas
 from coordd.types import Index
 
+Q = TypeVar("Q")
+
 CREDIT = 8
 """Views that may be on their way or unread. Credit is returned for half as many at a time."""
+
+
+def without_expiry(query: Q) -> Q | KvGet:
+    """Return the query for a view. A renewal sends no view, so a view's date of expiry would look current
+    although it is not."""
+    return KvGet(query.key) if isinstance(query, KvGet) else query
 
 
 @dataclass(eq=False, slots=True)
@@ -127,7 +135,7 @@ class Subscription:
         """Return the request that starts the subscription at a server."""
         credit = CREDIT - self.unread  # may be 0: reading the views that are there returns credit
         deltas = self.raw or (self.deltas and has_deltas(self.query))
-        return Subscribe(self.number, self.query, credit, deltas, self.checkpoint)
+        return Subscribe(self.number, without_expiry(self.query), credit, deltas, self.checkpoint)
 
 
 class Subscriptions:

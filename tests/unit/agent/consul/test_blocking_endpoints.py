@@ -76,6 +76,7 @@ TARGETS = [
     "/v1/event/list?name=deploy&node=here&service=web&tag=v1",
     "/v1/kv/a",
     "/v1/kv/?key=a&raw",
+    "/v1/coordd/expiring/?key=a",
     "/v1/kv/b/?recurse",
     "/v1/kv/b/?keys&separator=/",
     "/v1/coordd/keys?prefix=b/&containing=1&limit=5",

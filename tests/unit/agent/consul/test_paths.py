@@ -22,6 +22,9 @@ async def test_key_with_unusual_segments_is_addressed_exactly(consul: ConsulApi,
     assert (await consul.put(f"{target}flags=7", b"1")).json is True
     assert (await consul.get(target)).json[0]["Key"] == name
     assert (await consul.get(f"{target}raw")).body == b"1"
+    expiring = target.replace("/v1/kv/", "/v1/coordd/expiring/")
+    assert (await consul.put(f"{expiring}ttl=1h", b"1")).json is True
+    assert (await consul.get(expiring)).json["ExpiresAt"]
     assert (await consul.ask("DELETE", f"{target}cas=1")).json is False
     assert (await consul.ask("DELETE", target)).json is True
     assert (await consul.get(target)).status == 404

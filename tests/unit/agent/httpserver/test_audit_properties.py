@@ -127,12 +127,13 @@ async def test_every_consul_read_names_its_key(site: Site) -> None:
     await site.cluster.client().write(c.KvPut("app/a", b"1"))
     options = ("", "raw", "recurse", "stale", "cached", "cached", "index=1&wait=1s", "index=99999&wait=1s")
     urls = [f"{path}&{option}" for path in ("/v1/kv/app/a?", "/v1/kv/?key=app/a") for option in options]
+    urls += ["/v1/coordd/expiring/app/a", "/v1/coordd/expiring/?key=app/a"]
     urls += ["/v1/coordd/keys/versions?key=app/a", "/v1/kv/?recurse", "/v1/coordd/keys/versions?recurse"]
     for url in urls:
         assert (await site.host.http("GET", url, token="user")).status == 200
     await site.host.http("PUT", "/v1/txn", [{"KV": {"Verb": "get", "Key": "app/a"}}], token="user")
     named: list[Any] = [next(iter(record.get("targets", ())), {}) for record in of_user(await site.records())]
-    assert [target.get("key", target.get("prefix")) for target in named] == [*["app/a"] * 17, "", "", "app/a"]
+    assert [target.get("key", target.get("prefix")) for target in named] == [*["app/a"] * 19, "", "", "app/a"]
 
 
 ETCD_READS: dict[str, dict[str, Any]] = {
