@@ -49,9 +49,9 @@ def test_held_key_gets_no_ttl(cli: Cli, server: SmallCluster) -> None:
     assert "both a TTL and a session" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
 
 
-def test_held_upgrade_refuses_a_ttl(cli: Cli, server: SmallCluster) -> None:
+def test_lower_feature_level_refuses_a_ttl(cli: Cli, server: SmallCluster) -> None:
     server.feature_level = 16
-    assert "feature level 17" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
+    assert "--ttl is not available yet" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
     cli("kv", "get", "k", status=3)
 
 

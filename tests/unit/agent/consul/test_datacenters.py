@@ -103,6 +103,8 @@ async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: Consul
     for datacenter in ("dc=dc2", "datacenter=dc2", "datacenter=&dc=dc2"):
         assert (await consul.get(f"/v1/kv/a?{datacenter}&raw")).body == b"1"
     session = await consul.put("/v1/session/create?dc=dc2", {"Node": "far"})
+    assert (await consul.put("/v1/coordd/expiring/muted?dc=dc2&ttl=1h", b"1")).json is True
+    assert (await consul.get("/v1/coordd/expiring/muted?dc=dc2")).json["ExpiresAt"]
     assert (await consul.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
 
 
