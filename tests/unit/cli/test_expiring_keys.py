@@ -143,6 +143,6 @@ def test_restore_of_a_prefix_skips_such_keys(mixed: Cli, tmp_path: Path) -> None
 def test_undo_restores_such_a_key_only_by_name(mixed: Cli) -> None:
     mixed("kv", "versions", "on", "a/")
     index = json.loads(mixed.stdout("-o", "json", "kv", "delete", "--recurse", "a/"))["index"]
-    assert "are left out (2): a/ttl, a/ttl2" in mixed("kv", "undo", "--index", str(index))
+    assert "are left out: a/ttl, a/ttl2 (2 in all)" in mixed("kv", "undo", "--index", str(index))
     assert "a/ttl had a session, lease or TTL" in mixed("kv", "undo", "a/ttl")
     assert expiry(mixed, "a/ttl") is None

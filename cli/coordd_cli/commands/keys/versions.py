@@ -229,8 +229,8 @@ def _show(call: Call, planned: "Undo", transactions: int, *, applied: bool) -> N
             print(*change_lines(change), sep="\n")
         print(f"undo of index {planned.change_index}: {summary(plan, applied=applied)}")
     if plan.kept:
-        names = shortened(", ".join(plan.kept))
-        call.render.note(f"keys with a TTL, or of a session, lease or lock, are left out ({len(plan.kept)}): {names}")
+        names = f"{shortened(', '.join(plan.kept))} ({len(plan.kept)} in all)"
+        call.render.note(f"keys with a TTL and keys of a session, lease or lock are left out: {names}")
     for change in plan.changes:
         if change.is_large and change.flags != (change.old.flags if change.old else 0):
             call.render.note(
