@@ -293,7 +293,7 @@ def _wanted_files(record: Record, consul: Consul) -> list[File]:
     settings = {name: value for name, value in converted.agent.items() if name != "servers"}
     file = plan.agent_file(record.ticket, settings)
     if not exists(AGENT.config) or _FOLLOWS in read_text(AGENT.config, "text"):  # a file of 0.8 keeps its digest
-        file = file._replace(text=file.text.replace(HEADER, f"{HEADER}\n{_FOLLOWS}", 1))
+        file = file._replace(text=f"{HEADER}\n{_FOLLOWS}{file.text[len(HEADER) :]}")
     return [*(File(*new, USER, USER) for new in others), file]
 
 
