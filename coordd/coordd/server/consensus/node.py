@@ -193,7 +193,7 @@ class Node(Role):
 
     def receive(self, message: RaftMessage, now: float) -> None:
         """Handle a message. The caller must have authenticated its sender."""
-        self.clocks.heard(message)
+        self.clocks.heard(message, now)
         self.rooms.record(message)
         self._step(events.Received(message), now)
         if isinstance(message, InstallSnapshot) and self.resync.can_adopt(message.snapshot):

@@ -4,7 +4,7 @@ A key has two deadlines, and is due when either has passed:
 
 - A replicated time, which no clock can move. It is late after an election, which loses the time since the last entry,
   and a restore discards it.
-- A date, which counts once the `Calendar` and the majority's clocks have both passed it.
+- A date, which counts once the `Calendar` and a quorum's clocks have both passed it.
 
 A pass goes through the keys that were due at its start, with one `ExpireKeys` in flight. It skips the keys that a
 prepared transaction has locked or that don't fit on the disk, and the next pass tries them again.
@@ -19,7 +19,7 @@ from coordd.state.machine import StateView
 from coordd.types import Index
 
 _SKEW_NS = int(2 * MAX_S * 1e9)
-"""Skew below `MAX_S` goes unnoticed, both at the leader that sets a date and at the one that reads it."""
+"""A margin for clocks that count as right, both when a date is set and when it is read."""
 _MAX_KEYS = 256
 _MAX_SCANS = 8
 """The chunks that one call examines, if all their keys are locked."""
@@ -27,9 +27,9 @@ _OVERDUE_NS = 5 * 10**9
 _COUNT_S = 1.0
 
 
-def passed_date(calendar: int, clocks: float) -> int:
-    """Return the latest date of expiry that counts. `calendar` is the result of `Calendar.over`."""
-    return min(calendar, int(clocks * 1e9) - _SKEW_NS)
+def passed_date(calendar: int, clocks: int) -> int:
+    """Return the latest date of expiry that counts, given `Calendar.over` and the date that a quorum has reached."""
+    return min(calendar, clocks - _SKEW_NS)
 
 
 class KeyExpiry:
@@ -46,11 +46,12 @@ class KeyExpiry:
         self._limit = _MAX_KEYS
         self._count_at = -math.inf
 
+    def clear(self) -> None:
+        """End the pass, because no key has a TTL."""
+        self.overdue, self._scans = 0, []
+
     def tick(self, state: StateView, date: int, time: int, now: float) -> ExpireKeys | None:
         """Return the command to propose, if any. `date` is the `passed_date`, and `time` the replicated time."""
-        if not state.has_expiring_keys:
-            self.overdue = 0
-            return None
         scans = [ExpiryScan("due_at", time), ExpiryScan("expires_at", date)]
         if now >= self._count_at:
             self._count_at = now + _COUNT_S
@@ -63,7 +64,8 @@ class KeyExpiry:
         if state.applied < self.in_flight:
             return None
         if self.in_flight:
-            self.in_flight, self._limit = 0, min(2 * self._limit, _MAX_KEYS)
+            self.in_flight = 0
+            self._grow()
         for _ in range(_MAX_SCANS):
             if not self._scans:
                 break
@@ -72,7 +74,11 @@ class KeyExpiry:
             self._scans[:1] = [] if rest is None else [rest]
             if command.keys:
                 return command
+            self._grow()
         return None
+
+    def _grow(self) -> None:
+        self._limit = min(2 * self._limit, _MAX_KEYS)
 
     def refused(self, command: ExpireKeys) -> None:
         """Try again with half as many keys. A single key waits for the next pass."""

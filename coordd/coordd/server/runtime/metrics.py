@@ -78,8 +78,9 @@ class ServerMetrics:
     archiver_polls: int = 0
     """Requests of `coordctl backup follow` that this server has accepted as the leader."""
     expiries_postponed: int = 0
-    overdue_keys: int = 0
     """Overdue sessions whose expiry this leader has postponed for lack of disk space."""
+    overdue_keys: int = 0
+    """On the leader: keys whose expiry has been due for some seconds."""
 
     def values(self) -> dict[str, int | float]:
         return {name: getattr(self, name) for name in self.__slots__ if name != "durations"}

@@ -129,6 +129,7 @@ COMMANDS: dict[type, c.Command] = {
         key_versions.EnableVersions("other/"),
         key_versions.DisableVersions("other/"),
         key_versions.PurgeVersions("other/a"),
+        c.ExpireKeys((("other/a", 1),)),
     )
 }
 BODIES: dict[type, tuple[Body, str]] = {

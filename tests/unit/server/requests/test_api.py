@@ -95,6 +95,7 @@ FREE_COMMANDS = {c.AclBootstrap, acl.AclStart, acl.AclEnrol}
 INTERNAL = {
     c.SetNodeStatus,
     c.ExpireSessions,
+    c.ExpireKeys,
     c.ExpireClients,
     c.RaiseFeatureLevel,
     acl.AclExpireTokens,

@@ -39,6 +39,12 @@ def take_records(lines: list[bytes]) -> list[dict[str, Any]]:
     ]
 
 
+def test_ttl_is_logged_without_the_date_that_the_leader_ignores(make_server: MakeServer) -> None:
+    lines: list[bytes] = []
+    audited(make_server, lines).request(write(c.KvPut("mine/a", b"", ttl_ms=5_000, expires_at=1)), token=USER)
+    assert [record["about"] for record in take_records(lines)] == ["key='mine/a' value=<0 bytes> flags=0 ttl_ms=5000"]
+
+
 def test_changes_and_denials_are_logged_with_caller_and_request(make_server: MakeServer) -> None:
     lines: list[bytes] = []
     server = audited(make_server, lines)

@@ -546,3 +546,61 @@ def test_version_has_its_author_even_if_versions_are_enabled_during_the_prepare(
     assert clusters.values() == [b"new", b"new"]
     [version] = result_of(root.node.machine, KeyVersions, ListVersions(recurse=True)).versions
     assert (version.key, version.accessor, version.author) == ("root", "user", "deploy-bot")
+
+
+def put_with_ttl(key: str, ttl_ms: int) -> c.Step:
+    return c.Step(change=c.KvPut(key, b"new", ttl_ms=ttl_ms, expires_at=1))
+
+
+def test_ttl_reaches_both_clusters_with_the_roots_date(clusters: Clusters) -> None:
+    clusters.root.write(c.Transaction((put_with_ttl("m/a", 2_000), put_with_ttl("root", 2_000))))
+    clusters.deliver_all()
+    for server, key in ((clusters.group, "m/a"), (clusters.root, "root")):
+        date = result_of(server.node.machine, KvPairs, KvGet(key, with_expiry=True)).expires_at
+        assert date == pytest.approx((clusters.root.wall + 2) * 1e9, abs=1e9)
+    clusters.host.advance(1.9)
+    assert clusters.values() == [b"new", b"new"]
+    clusters.host.advance(0.4)
+    assert clusters.values() == [None, None]
+
+
+def test_group_below_level_17_refuses_only_a_ttl(
+    make_server: MakeServer, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upgrade(root := make_server(3))
+    monkeypatch.setattr("tests.unit.server.rpc.group_harness.raise_level", partial(upgrade, level=16))
+    clusters = add_group(root)
+    request = root.write(c.Transaction((put_with_ttl("m/a", 2_000), put("root", "new"))))
+    clusters.deliver_all()
+    (reply,) = root.replies.to(request)
+    assert isinstance(reply, Error)
+    assert "feature level 17" in reply.text
+    assert clusters.values() == [b"old", None]
+    root.write(c.Transaction((put("m/a", "new"), put_with_ttl("root", 2_000))))
+    clusters.deliver_all()
+    assert clusters.values() == [b"new", b"new"]
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_locked_keys_expire_after_their_intent_and_delay_no_others(clusters: Clusters, commits: bool) -> None:
+    group, locked = clusters.group, [f"m/locked/{number:03}" for number in range(300)]
+    for first in range(0, 300, 100):
+        clusters.in_group(write(c.Transaction(tuple(put_with_ttl(key, 1_000) for key in locked[first : first + 100]))))
+    clusters.in_group(write(c.Transaction((put_with_ttl("m/a", 1_200),))))
+    steps = (c.Step(look=c.Look("key", "m/locked/", prefix=True)), put_with_ttl(locked[0], 60_000))
+    clusters.in_group(write(c.PrepareTransaction("t", steps)), SECRET)
+    prepared = group.node.machine.applied
+    clusters.host.advance(1)
+    group.duties.key_expiry.refused(c.ExpireKeys((("m/a", 0),)))  # chunks shrink to one key
+    clusters.host.advance(0.4)
+
+    def remaining() -> list[str]:
+        return list(map(str, group.node.machine._rows.kv.column("key", "ORDER BY key")))
+
+    assert remaining() == locked
+    before = group.last_index
+    clusters.host.advance(0.3)
+    assert group.last_index == before, "locked keys cause no entries"
+    clusters.in_group(write(ResolveIntent("t", prepared if commits else 0)), SECRET)
+    clusters.host.advance(0.2)
+    assert remaining() == locked[:commits]

@@ -21,6 +21,7 @@ from coordd.errors import (
 from coordd.messages.client import ReadResult, ReplyBody, Written
 from coordd.messages.command import Command, DecideTransaction, KvDelete, KvPut, Transaction
 from coordd.messages.footprint import of_steps
+from coordd.messages.levels import KEY_EXPIRY
 from coordd.messages.query import KvList, Query, ReadTransaction, Transacted
 from coordd.messages.shard_map import may_span
 from coordd.quotas import Caller
@@ -33,7 +34,7 @@ from coordd.server.requests.two_phase.commit import Commit, Propose, Run
 from coordd.server.requests.two_phase.participants import TIMEOUT_S, Participants
 from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
 from coordd.server.requests.two_phase.snapshot_read import SnapshotRead, steps_of
-from coordd.server.requests.two_phase.split import as_transaction, split, without_hidden_groups
+from coordd.server.requests.two_phase.split import Plan, as_transaction, split, without_hidden_groups
 from coordd.server.requests.two_phase.sweep import Sweep
 from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, error_body
@@ -167,7 +168,7 @@ class Coordinator:
         plan = split(transaction, state.shard_map)
         if not locks:
             plan = without_hidden_groups(plan)
-        unsupported = _unsupported(state.shard_map.refusal(request))
+        unsupported = _unsupported(state.shard_map.refusal(request), plan)
         if plan.groups and not self._is_enabled:
             raise unsupported
         for part in (plan.root, *plan.groups.values()):
@@ -254,12 +255,13 @@ class Coordinator:
             self._sweep.tick(now)
 
 
-def _unsupported(refusal: RequestError | None) -> RequestError:
-    """Return the error for a request that spans clusters while one of them is below feature level 12."""
+def _unsupported(refusal: RequestError | None, plan: Plan | None = None) -> RequestError:
+    """Return the error for a request that spans clusters while the feature level of one of them is too low."""
     if refusal is None:
         return InternalError()
+    advice = "upgrade all servers, and run `coordctl operator upgrade finalize`"
+    if plan and any(isinstance(step.change, KvPut) and step.change.ttl_ms for step in plan.group_steps):
+        return reworded(refusal, f"a key with a TTL needs feature level {int(KEY_EXPIRY)} in its Raft group: {advice}")
     return reworded(
-        refusal,
-        f"{refusal.text}. Requests across groups need feature level {DecideTransaction.introduced}:"
-        " upgrade all servers, and run `coordctl operator upgrade finalize`",
+        refusal, f"{refusal.text}. Requests across groups need feature level {DecideTransaction.introduced}: {advice}"
     )
