@@ -10,7 +10,7 @@ from tests.correctness.sim.bugs import BUGS
 from tests.lint.definitions import ROOT, is_test, names_in
 
 PAGE = ROOT / "docs" / "dev" / "rules.md"
-RULES = range(1, 116)
+RULES = range(1, 117)
 
 LOCATION = re.compile(r"`([a-z_.]+):([A-Za-z_.0-9]+)`")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from tests.correctness.sim.mutation import Edit, read_table
 
 PROGRESS, PARTIAL_FAILURES, APPLICATIONS, OPERATOR = "progress", "partial failures", "applications", "operator"
+EXPIRY = "expiry"
 """The `rule` of bugs that only one of the simulations with real agents can detect."""
 
 

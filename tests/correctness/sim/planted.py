@@ -16,10 +16,11 @@ from typing import NamedTuple
 
 from tests.correctness.sim.agents import simulation
 from tests.correctness.sim.agents.applications import simulation as applications
+from tests.correctness.sim.agents.expiry import simulation as expiry
 from tests.correctness.sim.agents.operator import simulation as operator
 from tests.correctness.sim.agents.partial_failures import simulation as partial_failures
 from tests.correctness.sim.agents.system import fix_hash_seed
-from tests.correctness.sim.bugs import APPLICATIONS, BUGS, OPERATOR, PARTIAL_FAILURES, PROGRESS
+from tests.correctness.sim.bugs import APPLICATIONS, BUGS, EXPIRY, OPERATOR, PARTIAL_FAILURES, PROGRESS
 from tests.correctness.sim.mutation import planted
 from tests.correctness.sim.parallel import map_forked
 from tests.correctness.sim.run import run
@@ -84,6 +85,8 @@ def _failure(bug: str, seed: int) -> str:
         return applications.run(seed).failure
     if BUGS[bug].rule == OPERATOR:
         return operator.run(seed).failure
+    if BUGS[bug].rule == EXPIRY:
+        return expiry.run(seed).failure
     return run(Options(seed, SIMULATED_S)).failure
 
 

@@ -27,12 +27,13 @@ from coordd.messages import acl, archive, key_versions, keyspace
 from coordd.messages import command as c
 from coordd.messages.lock import WantedLock
 from coordd.raft.output import Refusal
-from coordd.server.leader import detection, duties, expiry
+from coordd.server.leader import detection, duties, expiry, key_expiry
 from coordd.server.requests import deletion_space
 from coordd.server.rpc.replies import Waiter
 from coordd.server.settings import ClientSettings
 from coordd.state.access import invalidation
 from coordd.state.file import meter
+from coordd.state.keys import expiry as due_keys
 from coordd.state.limits import Limits
 from coordd.state.machine import StateView
 from coordd.state.services.catalog import MAX_PARTS
@@ -54,6 +55,8 @@ LOWERED = {
     detection: {"GRACE_S": math.inf},  # time may jump
     duties: {"_ROWS_PER_TICK": 4, "_MAX_EXPIRED_TOKENS": 4},
     expiry: {"_MAX_AT_ONCE": 4, "_MAX_NODES_AT_ONCE": 4},
+    key_expiry: {"_MAX_KEYS": 4},
+    due_keys: {"_MAX_COUNTED": 4},
     invalidation: {"_MAX_TOKENS": 4},
     deletion_space: {"_MAX_INLINE_KEYS": 4},
 }
@@ -203,6 +206,13 @@ def expire_a_large_lease(leader: Leader) -> None:
     leader.wait(10, until=lambda: not leader.node.machine.has_session(lease))
 
 
+def expire_many_keys(leader: Leader) -> None:
+    before = leader.count("key_expiries")
+    date = int((leader.wall + 5) * 1e9)
+    leader.add(*(c.KvPut(f"due/{i}", b"", ttl_ms=5_000, expires_at=date) for i in range(leader.size)))
+    leader.wait(20, until=lambda: leader.count("key_expiries") <= before)
+
+
 def time_out_a_waiter(leader: Leader) -> None:
     waiting = leader.count("lock_waiters")
     leader.add(c.AcquireLocks("session-8", (WantedLock("lock-7"),), 2_000))
@@ -244,6 +254,7 @@ DUTIES = (
     begin_a_term,
     idle,
     expire_a_large_lease,
+    expire_many_keys,
     time_out_a_waiter,
     expire_many_sessions,
     remove_a_critical_service,

@@ -8,7 +8,7 @@
 A test that waits costs only the CPU time of the heartbeats in between. `fixtures` shows how to use
 the harness from pytest.
 
-`python -m tests.correctness.sim.agents --seeds 1..20` runs the four simulations that are built on it,
+`python -m tests.correctness.sim.agents --seeds 1..20` runs the five simulations that are built on it,
 or one of them with `--only`. With `--trace FILE` it records every message, fault and value of a run.
 
     simulation     `views`: the two phases of a run, and the deadlines that readers must meet
@@ -20,6 +20,7 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
                    `partial-failures`: one bad server, link or neighbour must cost nobody a lock
     applications/  `applications`: the HTTP clients, and the files that `coordctl template` writes
     holders/       `holders`: what the users of locks and recipes believe that they hold
+    expiry/        `expiry`: keys with a TTL end on time, also with wrong clocks and in a Raft group
     operator/      an operator who follows the manual; it has its own command
     versions/      key versions against a model; it has its own command
     runs           the outcome and the trace of a run

@@ -22,6 +22,7 @@ from coordd_agent.keys import replicas
 from coordd_agent.settings import DnsSettings
 from tests.correctness.sim.agents import readers, views
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, SimulatedCluster
+from tests.correctness.sim.agents.expiry.keys import ExpiringKeys
 from tests.correctness.sim.agents.faults import HEALTHY_HOSTS, Faults
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.readers import Reader
@@ -115,7 +116,10 @@ class _Simulation:
         self._rng = rng
         self._plan = plan
         self._outcome = outcome
-        self._workload = Workload(cluster, rng.branch("workload"), instances=plan.instances, rate=plan.rate)
+        self._expiring = ExpiringKeys(cluster, "app/expiring/", outcome)
+        self._workload = Workload(
+            cluster, rng.branch("workload"), self._expiring, instances=plan.instances, rate=plan.rate
+        )
         self._faults = Faults(cluster, rng.branch("faults"))
         self._oracle = views.ViewOracle(
             time.monotonic, lambda view: cluster.record("true", f"{view}: {readers.describe(view.value)}")
@@ -135,6 +139,7 @@ class _Simulation:
         hosts, view = list(cluster.hosts.values())[:HEALTHY_HOSTS], self._oracle.view(views.CANARY, TEAM)
         self._readers.append(readers.StaleBlockingReader(cluster, hosts, view, self._rng.branch("canary"), self._fail))
         cluster.on_applied = self._oracle.applied
+        self._expiring.observe()
         await self._workload.provision()
         if self._plan.bootstraps_again:
             await self._workload.raise_index()
@@ -196,6 +201,7 @@ class _Simulation:
             self._cluster.record("user", "new bootstrap")
             self._outcome.counts["new bootstrap"] += 1
             self._oracle.forget_indexes()
+            self._expiring.forget()
             await self._cluster.bootstrap()
             current_from = time.monotonic() + BOOTSTRAP_S
             await self._workload.provision()

@@ -30,6 +30,7 @@ from coordd.messages.command import (
 from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
+from tests.correctness.sim.agents.expiry.keys import ExpiringKeys
 from tests.correctness.sim.agents.views import ETCD_PREFIX
 from tests.correctness.sim.randomness import SeededRandom
 
@@ -51,11 +52,14 @@ _OUTAGE_S = 3.5
 
 
 class Workload:
-    def __init__(self, cluster: SimulatedCluster, rng: SeededRandom, *, instances: int, rate: float) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, rng: SeededRandom, expiring: ExpiringKeys, *, instances: int, rate: float
+    ) -> None:
         """`web` has this many instances, of which `rate` change each second."""
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         self._rng = rng
+        self._expiring = expiring
         self._nodes = [f"{'ab'[number % 3 == 2]}{number}" for number in range(instances)]
         self._rate = rate
         self._versions = itertools.count(1)
@@ -85,6 +89,7 @@ class Workload:
         return [
             self._deploy(),
             self._write_keys(),
+            self._expiring.write(lambda: self._client, self._rng.branch("expiring"), ttls=(1.0, 2.0), interval_s=2.0),
             self._operate(),
             self._alternate(_instance("api", "a1", 1, "v1", "new"), Deregister("a1", service_id="api")),
             self._alternate(_instance("api", "b9", 1, "v1"), Deregister("b9")),
