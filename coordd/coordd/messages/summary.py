@@ -11,14 +11,23 @@ from coordd.messages.acl import AclRemoveMethod, AclSetToken, AclStart
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import ClearRestore, FinishRestore
 from coordd.messages.codec import unwrap_forwarded
-from coordd.messages.command import Command, Done, ExpireClients, Failure, KvDeleteTree, RegisterClient, command_decoder
+from coordd.messages.command import (
+    Command,
+    Done,
+    ExpireClients,
+    Failure,
+    KvDeleteTree,
+    KvPut,
+    RegisterClient,
+    command_decoder,
+)
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere, JoinDatacenter
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import BelongTo
 from coordd.messages.key_versions import PurgeVersions
 from coordd.messages.keyspace import KvOutcome, TxnResult, parts
 from coordd.messages.mirror import ForgetAside, UnfollowKeys
-from coordd.messages.query import Transacted
+from coordd.messages.query import KvGet, Transacted
 
 _LONGEST = 60
 _SECRET = ("secret_hash", "shown_hash", "secret", "sealed", "config", "proofs", "run")
@@ -165,8 +174,15 @@ def described(message: msgspec.Struct) -> str:
     return " ".join(
         f"{name}={_shown(name, getattr(message, name))}"
         for name in message.__struct_fields__
-        if not is_secret(type(message), name) and getattr(message, name) not in (None, "", (), {})
+        if not is_secret(type(message), name) and _is_set(message, name)
     )
+
+
+def _is_set(message: msgspec.Struct, name: str) -> bool:
+    field, value = (type(message), name), getattr(message, name)
+    if field == (KvPut, "expires_at"):  # the leader ignores a client's date
+        return False
+    return bool(value) if field in ((KvPut, "ttl_ms"), (KvGet, "with_expiry")) else value not in (None, "", (), {})
 
 
 def _shown(name: str, value: object) -> str:
