@@ -25,46 +25,20 @@ def in_result(
         return {name} if result.expires_at else set()
     if result.expiring is not None or not (result.pairs or is_prefix):
         return set(result.expiring or ())
-    return _search(call, name, result, is_prefix, consistency)[0]
-
-
-def _search(call: Call, name: str, result: KvPairs, is_prefix: bool, consistency: Consistency) -> tuple[set[str], bool]:
-    """Return the keys with a TTL, and whether a key of the result may have expired before this search."""
 
     def pages(*, lasting: bool) -> Iterator[KvPairs]:  # a key is on the first page of its own prefix
         return islice(_pages(call, name, consistency, lasting=lasting), None if is_prefix else 1)
 
     named, omitted = set[str](), {(pair.key, pair.modify_index) for pair in result.pairs if not pair.session}
-    vanished, knows_ttls = {key for key, _ in omitted}, False
     try:
         for page in pages(lasting=True):
-            knows_ttls |= page.expiring is not None
-            vanished.difference_update(pair.key for pair in page.pairs)
             named.update(page.expiring or () if is_prefix else ())
             omitted.difference_update((pair.key, pair.modify_index) for pair in page.pairs)
         for page in pages(lasting=False) if omitted else ():  # a key may be missing because it has changed
             named.update(pair.key for pair in page.pairs if (pair.key, pair.modify_index) in omitted)
     except CoorddError as error:
         call.render.note(f"warning: can't check for keys with a TTL, so they may be treated as permanent: {error}")
-        return named, False
-    return named, knows_ttls and not vanished <= named
-
-
-def read_lasting(call: Call, prefix: str, consistency: Consistency) -> tuple[KvPairs, set[str]]:
-    """Return a `lasting` list, and the keys with a TTL, which the caller must still remove from that list.
-
-    A snapshot across Raft groups includes such keys, and one may expire before the search finds it. So if a
-    key has vanished, the list is read again, and the names from before and after that read both count.
-    """
-    query = KvList(prefix, lasting=True, with_expiring=True)
-    listed = call.link.read(query, KvPairs)
-    if listed.expiring is not None:
-        return listed, set(listed.expiring)
-    expiring, has_vanished = _search(call, prefix, listed, True, consistency)
-    if has_vanished:
-        listed = call.link.read(query, KvPairs)
-        expiring |= in_result(call, prefix, listed, is_prefix=True, consistency=consistency)
-    return listed, expiring
+    return named
 
 
 def _pages(call: Call, prefix: str, consistency: Consistency, *, lasting: bool) -> Iterator[KvPairs]:

@@ -8,10 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.client import request_types
-from coordd.client.protocol.routing import NO_SNAPSHOT
 from coordd.errors import DeniedError
 from coordd.messages.client import Read
-from coordd.messages.command import CreateSession, KvDelete, KvPut
+from coordd.messages.command import CreateSession, KvPut
 from coordd.messages.query import KvGet, KvList
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -123,24 +122,6 @@ def test_export_counts_omitted_keys_in_its_one_read(mixed: Cli, server: SmallClu
     assert "keys with a TTL are omitted (2): a/ttl, a/ttl2" in done.stderr
     assert sum(isinstance(body, Read) for body in server.seen) == 1
     assert not mixed.run("kv", "export", "a/kept").stderr
-
-
-@pytest.mark.parametrize("expired", [["a/ttl"], ["a/ttl", "a/ttl2"]])
-def test_export_across_groups_omits_a_key_that_expires_meanwhile(
-    mixed: Cli, server: SmallCluster, monkeypatch: pytest.MonkeyPatch, expired: list[str]
-) -> None:
-    read = request_types.read
-
-    def read_across_groups(query, *arguments, **options):
-        if query.after == NO_SNAPSHOT:
-            for key in expired:
-                server.seed(KvDelete(key))
-        else:  # a snapshot has the groups' keys with a TTL, and does not name them
-            query = replace(query, lasting=False, with_expiring=False)
-        return read(query, *arguments, **options)
-
-    monkeypatch.setattr(request_types, "read", read_across_groups)
-    assert [pair["key"] for pair in json.loads(mixed.stdout("kv", "export", "a/"))] == ["a/kept"]
 
 
 def test_sync_makes_only_written_keys_permanent(mixed: Cli, tmp_path: Path) -> None:
