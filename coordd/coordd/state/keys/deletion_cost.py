@@ -36,6 +36,8 @@ _INDEX_BYTES = f"160 + 6 * {_KEY} + {_OVERFLOW}"
 """SQL for the index entries that a key's deletion changes, including its tombstone."""
 _COPY_BYTES = f"128 + 4 * {_KEY} + length(value) * 1.01 + min(length(value) / 2, 1024) + {_OVERFLOW}"
 """SQL for one copy of a key, with its index entries and partly used pages."""
+_EXPIRY_BYTES = f"EXISTS (SELECT 1 FROM key_expiries e WHERE e.key = kv.key) * (25 + 1.25 * {_KEY})"  # noqa: S608
+"""SQL for a key's entry in one index of `key_expiries`, or 0 if the key has no TTL."""
 _FILE_PAGES = "(SELECT page_count FROM pragma_page_count)"
 _IN_BULK, _SINGLY, _RELEASED = "0", "1", "2"
 """SQL for how a key is removed."""
@@ -185,9 +187,10 @@ class _Scan:
         entry, and the next entry reuses its WAL. With `is_one_group`, only the largest group counts."""
         is_versioned, bounds = self._is_versioned()
         has_version = "EXISTS (SELECT 1 FROM key_versions v WHERE v.key = kv.key)" if self._rows.versioned else "0"
+        expiring = self._rows.key_expiries.count
         sizes = (
             f"SELECT session, {self._page} AS page, {_INDEX_BYTES} AS indexes, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
-            f" {removal} AS removal,"
+            f" {removal} AS removal, {_EXPIRY_BYTES if expiring else 0} AS expiry,"
             # 1: the value is copied; 2: its copy is rewritten. A release changes no value.
             f" ({removal} <> {_RELEASED}) * max(2 * {has_version}, {is_versioned}) AS versions"
             f" FROM kv WHERE {keys.where} ORDER BY {keys.order} LIMIT ?"
@@ -199,7 +202,11 @@ class _Scan:
         rewrites = f"total(copy * (removal = {_RELEASED}))"
         # A copy can't reuse the page of a deleted row while other keys remain on it.
         new_pages = f"max({early_copies}, min({copies}, {pages} - total(copy)))"
-        wal = f"{pages} + {copies} + {new_pages} + {rewrites} + total(indexes + 256 * (versions > 0))"
+        # Each key with a TTL may be on another page of the two indexes by time. Keys that expire together are
+        # measured singly, and are scattered in the indexes by name instead, of which there are more.
+        scattered = 4 if removal == _SINGLY else 2
+        expiries = f"{scattered} * min({_PAGE_BYTES} * total(expiry > 0), {_PAGE_BYTES} + {expiring} * max(expiry))"
+        wal = f"{pages} + {copies} + {new_pages} + {rewrites} + {expiries} + total(indexes + 256 * (versions > 0))"
         growth = f"total(copy * ({history} AND versions = 1))"
         source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"  # noqa: S608
         groups = f"SELECT count(*) AS count, {wal} AS wal, {growth} AS growth FROM {source}"  # noqa: S608

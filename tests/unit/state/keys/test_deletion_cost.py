@@ -97,6 +97,21 @@ def test_estimate_for_held_keys_is_near_the_real_need(
         assert 0.3 < used_share(state, command) < 1.25  # a lease copies up to 1 MiB before it frees a row
 
 
+@pytest.mark.parametrize("has_history", [False, True])
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_estimate_covers_the_indexes_of_ttls(tmp_path: Path, has_expired: bool, has_history: bool) -> None:
+    """The keys of a prefix have scattered dates, and keys with adjacent dates have scattered names."""
+    dates = random.Random(1).sample(range(1, 10**6), 4_000)
+    puts = [c.KvPut(f"{n // 50}/{n}".ljust(60, "x"), b"", ttl_ms=date, expires_at=date) for n, date in enumerate(dates)]
+    with closing(StateHarness(str(tmp_path / "state.db"), level=levels.SUPPORTED)) as state:
+        state.done(SetHistory(enabled=has_history))
+        for first in range(0, len(puts), 100):
+            state.run(transaction(*puts[first : first + 100]))
+        due = sorted(puts, key=lambda put: put.expires_at)[:50]
+        changes = [c.KvDelete(put.key) for put in due] if has_expired else [c.KvDeleteTree("7/")]
+        assert 0.4 < used_share(state, transaction(*changes)) < 1.1
+
+
 @pytest.mark.parametrize("value_bytes", [10, 1100, 16_000])
 def test_estimate_covers_a_file_with_the_old_layout(tmp_path: Path, value_bytes: int) -> None:
     create_old_file(tmp_path / "state.db")
