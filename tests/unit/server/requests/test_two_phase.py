@@ -552,6 +552,13 @@ def put_with_ttl(key: str, ttl_ms: int) -> c.Step:
     return c.Step(change=c.KvPut(key, b"new", ttl_ms=ttl_ms, expires_at=1))
 
 
+def test_lasting_list_omits_a_groups_keys_with_a_ttl(clusters: Clusters) -> None:
+    clusters.in_group(write(c.Transaction((put_with_ttl("m/expiring", 60_000),))))
+    lasting = clusters.root.send(Read(KvList("", lasting=True)))
+    clusters.deliver_all()
+    assert b"new" not in listed_values(clusters, lasting)
+
+
 def test_ttl_reaches_both_clusters_with_the_roots_date(clusters: Clusters) -> None:
     clusters.root.write(c.Transaction((put_with_ttl("m/a", 2_000), put_with_ttl("root", 2_000))))
     clusters.deliver_all()
