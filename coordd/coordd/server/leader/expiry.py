@@ -298,13 +298,16 @@ class HeartbeatTimers:
         if self._silent.pop(node, None) is not None:
             self._silent[node] = now
 
-    def reap(self, now: float) -> list[Deregister]:
-        """Return the commands that remove nodes after a long silence, each node once."""
+    def reap(self, now: float, is_spared: Callable[[str], bool] = lambda _: False) -> list[Deregister]:
+        """Return the commands that remove nodes after a long silence, each node once. A spared node's
+        timer restarts instead."""
         oldest = islice(self._silent.items(), _MAX_NODES_AT_ONCE)
         ended = [node for node, _ in takewhile(lambda silent: now - silent[1] >= self.reap_after, oldest)]
         for node in ended:
             del self._silent[node]
-        return [Deregister(node) for node in ended]
+        spared = dict.fromkeys(filter(is_spared, ended), now)
+        self._silent.update(spared)
+        return [Deregister(node) for node in ended if node not in spared]
 
     def reap_refused(self, command: Deregister) -> None:
         if command.node not in self._silent:

@@ -34,6 +34,7 @@ from coordd.state.topics import Topic
 _ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
     (
         command.Register,
+        command.SetDrain,
         command.UpdateCoordinates,
         command.CreateSession,
         command.LockAcquire,

@@ -39,7 +39,7 @@ from coordd.state.limits import check_name, check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns, to_json
 from coordd.state.schema import CoordinateRow, NodeRow, ServiceDetailsRow, ServiceRow
-from coordd.state.services import extension_fields, health, ownership
+from coordd.state.services import drains, extension_fields, health, ownership
 from coordd.state.services.check_rows import touch_instance
 from coordd.state.topics import fold
 
@@ -52,6 +52,10 @@ def register(rows: Rows, command: Register) -> Done:
     _check(rows, command)
     for check in command.checks:
         health.check_definition(rows, command, check)
+    services = (service.id for service in command.services)
+    checks, removed = drains.guarded(
+        rows, command.node, command.checks, command.removed_checks, services, by_agent=command.run is not None
+    )
     if command.run is None:
         owner, replaced = None, renamed_by(rows, command)
     else:
@@ -67,8 +71,8 @@ def register(rows: Rows, command: Register) -> Done:
         beside = _put_details(rows, command.node, details.get(service.id, ServiceDetails(service.id)))
         beside |= extension_fields.put(rows, command.node, "service", service.id, fields)
         changed |= _put_service(rows, command.node, service, beside)
-    health.remove_checks(rows, command.node, dict.fromkeys(command.removed_checks))
-    changed |= health.put_checks(rows, command.node, command.checks, command.check_details, fields)
+    health.remove_checks(rows, command.node, dict.fromkeys(removed))
+    changed |= health.put_checks(rows, command.node, checks, command.check_details, fields)
     if changed:
         rows.touch("node", fold(command.node))
     return Done(rows.index)
@@ -83,7 +87,10 @@ def deregister(rows: Rows, command: Deregister) -> Done:
     if command.service_id:
         _remove_service(rows, command.node, command.service_id)
     elif command.check_id:
-        health.remove_checks(rows, command.node, [command.check_id])
+        checks, removed = drains.guarded(rows, command.node, (), [command.check_id], (), by_agent=bool(command.run))
+        health.remove_checks(rows, command.node, removed)
+        if health.put_checks(rows, command.node, checks):
+            rows.touch("node", fold(command.node))
     else:
         _remove_node(rows, command.node)
     return Done(rows.index)

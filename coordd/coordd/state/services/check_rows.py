@@ -2,12 +2,11 @@
 
 from collections.abc import Iterable
 
-from coordd.messages import levels
-from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from coordd.messages import drain, levels
 from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.stream import SEPARATOR
 from coordd.state.events import timeline
-from coordd.state.rows import Rows
+from coordd.state.rows import Rows, columns
 from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
 from coordd.state.topics import fold
 
@@ -19,7 +18,8 @@ def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:
     rows.checks.put(new)
     if rows.feature_level >= levels.TIMELINE and (old is None or old.status != new.status):
         rows.check_times.put(CheckTimeRow(new.node, new.id, rows.now))
-    if rows.feature_level >= levels.TIMELINE_OF_CHECKS and (old is None or old.service_id != new.service_id):
+    is_other = old is None or old.service_id != new.service_id or is_drain(rows, old) != is_drain(rows, new)
+    if rows.feature_level >= levels.TIMELINE_OF_CHECKS and is_other:
         if old is not None:
             note_removal(rows, old)
         _note_addition(rows, new)
@@ -27,7 +27,22 @@ def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:
         _note_status(rows, new)
 
 
+def is_drain(rows: Rows, check: CheckRow) -> bool:
+    """Return whether this is a drain's version of the check for maintenance. `SetDrain` writes its timeline."""
+    if check.name != drain.EFFECT_NAME or drain_reason(rows, check.node, check.service_id) is None:
+        return False
+    return check[1:-2] == columns(drain.effect(check.service_id, check.notes))
+
+
+def drain_reason(rows: Rows, node: str, service_id: str) -> str | None:
+    """Return the reason of the drain of an instance, or of the node for "". Return None if there is no such drain."""
+    row = rows.checks.get(node, drain.RECORD + service_id) if rows.feature_level >= levels.DRAINS else None
+    return row.notes if row is not None and row.type == drain.RECORD_TYPE and not row.service_id else None
+
+
 def _note_addition(rows: Rows, check: CheckRow) -> None:
+    if is_drain(rows, check):
+        return
     if _is_maintenance(check):
         _note_maintenance(rows, check, "maintenance on", check.notes)
     elif check.status != "passing":
@@ -36,6 +51,8 @@ def _note_addition(rows: Rows, check: CheckRow) -> None:
 
 def note_removal(rows: Rows, check: CheckRow) -> None:
     """Record in the timeline that a node or service has lost a check, unless the check was passing."""
+    if is_drain(rows, check):
+        return
     if _is_maintenance(check):
         _note_maintenance(rows, check, "maintenance off")
     elif check.status != "passing":
@@ -44,8 +61,7 @@ def note_removal(rows: Rows, check: CheckRow) -> None:
 
 
 def _is_maintenance(check: CheckRow) -> bool:
-    reserved_id = SERVICE_MAINTENANCE + check.service_id if check.service_id else NODE_MAINTENANCE
-    return check.id == reserved_id and check.status == "critical"
+    return check.id == drain.maintenance_id(check.service_id) and check.status == "critical"
 
 
 def _note_maintenance(rows: Rows, check: CheckRow, what: str, reason: str = "") -> None:
