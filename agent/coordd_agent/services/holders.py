@@ -20,6 +20,7 @@ from msgspec.structs import astuple, replace
 
 from coordd import limits
 from coordd.errors import BusyError, InvalidError
+from coordd.messages.check import CheckSpec
 from coordd.messages.local import RegisterService
 from coordd.messages.validation import name_fault
 from coordd_agent.services.registrations import (
@@ -121,8 +122,10 @@ def _newest(holders: dict[str, Holder], now_ms: int) -> Holder:
 
 
 def _digest(request: RegisterService) -> str:
-    # Digests are saved, so they must match those of 0.7, whose checks lack the last field, `is_renamed`.
-    checks = [astuple(spec)[:-1] for spec in request.checks]
+    # Digests are saved, so they must match those of 0.7, whose checks end before `is_renamed`. Later
+    # fields count only if one of them is set.
+    end = CheckSpec.__struct_fields__.index("is_renamed")
+    checks = [fields if any(fields[end + 1 :]) else fields[:end] for fields in map(astuple, request.checks)]
     content = msgspec.msgpack.encode((request.service, checks, request.later), order="deterministic")
     return hashlib.blake2b(content, digest_size=8).hexdigest()
 

@@ -9,7 +9,7 @@ import typer
 
 from coordd.messages.check import CheckSpec
 from coordd.messages.named_ports import ports_error
-from coordd.services.check_kinds import KINDS, SETTINGS, find_error, kinds_of
+from coordd.services.check_kinds import CONDITIONS, KINDS, SETTINGS, find_error, kinds_of
 from coordd.services.service import PORTS, SERVICE, Described, Field, describe
 from coordd_cli.call import Call, UsageError
 from coordd_cli.parsing import typer_compat
@@ -62,6 +62,9 @@ def _check_advice(options: Sequence[Given]) -> Iterator[str]:
             yield "  port = PORT"
             yield f"  checks = [{{{kind.field} = {first}}}, {{{kind.field} = {second}}}]"
             yield "then run: coordctl reload"
+    for option in (flag(SETTINGS[name]) for name in CONDITIONS):
+        if option in by_flag and not by_flag[option].values[-1][-1]:
+            yield f"warning: {option} is empty, so it sets no condition: is a variable not set?"
     if "--timeout" in by_flag and "--check-timeout" not in by_flag and any(kind.repeated for kind in kinds):
         yield "warning: --timeout limits this command's request; to limit the check, use --check-timeout"
 

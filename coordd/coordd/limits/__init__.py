@@ -175,6 +175,9 @@ ETCD_WATCHES = Limit("a watch stream of etcd's API", 100_000, "watches")
 AGENT_SERVICES = Limit("an agent's registry", 4096, "services")
 AGENT_CHECKS = Limit("an agent's registry", 16_384, "checks")
 SERVICE_CHECKS = Limit("a service at an agent", 64, "checks")
+CHECK_CONDITION = Limit(
+    "a condition of an HTTP check", 256, CHARACTERS, note="Each of `expect_status`, `expect_text` and `reject_text`."
+)
 AGENT_HOLDERS = Limit("an agent's registry", 16_384, "holders", note="Each `with Service(...)` block is one.")
 SERVICE_HOLDERS = Limit("a service at an agent", 1024, "holders")
 CONTAINER_LIST = Limit("a list from Docker or Podman", 16 * MIB, is_stream=True)

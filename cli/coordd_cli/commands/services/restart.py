@@ -13,7 +13,14 @@ import typer
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, TimedOutError
 from coordd.messages.client import Ok, ReadResult
-from coordd.messages.local import OBSERVED_RESTARTS, RESTARTS, ListLocalServices, PollChecks, SetMaintenance
+from coordd.messages.local import (
+    CHECK_CONDITIONS,
+    OBSERVED_RESTARTS,
+    RESTARTS,
+    ListLocalServices,
+    PollChecks,
+    SetMaintenance,
+)
 from coordd.messages.reasons import AGENT_READS_FILTERED
 from coordd.messages.results import Registered, RestartProgress
 from coordd.processes.advice import shell_command
@@ -32,7 +39,7 @@ _REQUEST_S = 5.0
 """The timeout of one poll. The agent stops a restart after 15 s without one."""
 _DAY_S = 86_400
 _MAX_HEALTHY = 1_000_000
-_FIRST_VERSIONS = {RESTARTS: "0.8", OBSERVED_RESTARTS: "0.9"}
+_FIRST_VERSIONS = {RESTARTS: "0.8", OBSERVED_RESTARTS: "0.9", CHECK_CONDITIONS: "0.9"}
 _ERROR_CODES = {ExitCode.NOT_NOW: "not-now", ExitCode.NO_REDUNDANCY: "no-redundancy", ExitCode.TIMED_OUT: "timed-out"}
 
 
@@ -85,7 +92,7 @@ def restart(
     After a failure the instance stays drained, and the other hosts exit with 9. Repeat the command to resume.
     """
     _validate(id, arguments or [], abandon=abandon)
-    _require_support(call, "`services restart`", "use `services maintenance on` and `off` around the command")
+    require_support(call, "`services restart`", "use `services maintenance on` and `off` around the command")
     host, run = _Host(call), os.urandom(8).hex()
     options = Options(id, run, drain, within, command_timeout, min_healthy, tuple(ignore or ()), observe)
     if abandon:
@@ -93,7 +100,7 @@ def restart(
         call.render.done(f"the restart of {id} is abandoned", id=id, abandoned=True)
         return
     if observe:
-        _require_support(call, "`services restart --observe`", "omit --observe", OBSERVED_RESTARTS)
+        require_support(call, "`services restart --observe`", "omit --observe", OBSERVED_RESTARTS)
     exit_on_sigterm()
     _complete(call, rolling_restart.restart(host, _Command(arguments or [], is_json=call.render.json), options))
     call.render.done(f"{id} has restarted", id=id, restarted=True)
@@ -124,14 +131,14 @@ def enable_maintenance(call: Call, id_: str, reason: str, wait_s: float) -> Ok:
 
 def wait_for_checks(call: Call, id_: str, wait_s: float) -> None:
     """Wait for new passing results of an instance's checks, or of all checks for an empty id."""
-    _require_support(call, "`maintenance off --wait`", "omit --wait")
+    require_support(call, "`maintenance off --wait`", "omit --wait")
     host, deadline = _Host(call), time.monotonic() + wait_s
     for refresh in (True, False):
         waiting = rolling_restart.repeat(host, PollChecks(id_, refresh), deadline)
         _complete(call, waiting, "The maintenance stays on. `coordctl checks list --local` shows the results.")
 
 
-def _require_support(call: Call, subject: str, alternative: str, feature: str = RESTARTS) -> None:
+def require_support(call: Call, subject: str, alternative: str, feature: str = RESTARTS) -> None:
     """Raise ConflictError if the agent is too old. It would ignore the option, or not answer at all."""
     listed = call.link.local(ListLocalServices(with_owners=True, with_features=True), ReadResult).value
     if not isinstance(listed, Registered) or feature not in listed.features:

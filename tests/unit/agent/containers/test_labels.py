@@ -252,6 +252,12 @@ def test_port_with_tcp_and_udp_gives_two_services() -> None:
         ({"grpc": "true", "tls": "true"}, {"tcp": "true"}, CheckSpec(tcp="localhost:32769", tls=True)),
         ({"http": "/"}, {"interval": "5s"}, CheckSpec(http="http://localhost:32769/", interval_ms=5_000)),
         ({"http": "/"}, {"http": "", "tcp": "true"}, CheckSpec(tcp="localhost:32769")),
+        ({"http": "/", "expect_text": "UP"}, {"tcp": "h:1"}, CheckSpec(tcp="h:1")),
+        (
+            {"http": "http://h/", "expect_status": "200,401"},
+            {"expect_text": "true", "reject_text": "a, b"},
+            CheckSpec(http="http://h/", expect_status="200,401", expect_text="true", reject_text="a, b"),
+        ),
         ({"alias": "db"}, {"alias_node": "n"}, CheckSpec(alias="db", alias_node="n")),
     ],
 )

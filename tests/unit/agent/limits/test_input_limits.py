@@ -240,6 +240,17 @@ CASES = (
         "400",
         "more than 64 checks",
     ),
+    Case(
+        limits.CHECK_CONDITION,
+        LARGE,
+        document(
+            "PUT",
+            SERVICE,
+            lambda n: {"Name": "a", "Check": {"HTTP": "http://127.0.0.1:0/", "Interval": "1h", "ExpectText": "x" * n}},
+        ),
+        "400",
+        "Invalid check: expect_text",
+    ),
 )
 
 

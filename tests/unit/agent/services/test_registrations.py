@@ -334,3 +334,11 @@ def test_registrations_of_version_0_1_are_read() -> None:
 def test_unreadable_or_newer_registrations_are_refused(saved: bytes, complaint: str) -> None:
     with pytest.raises(StorageError, match=complaint):
         from_bytes(saved)
+
+
+def test_holders_whose_checks_differ_only_in_a_condition_have_different_digests() -> None:
+    requests = (
+        RegisterService(WEB, (TTL, CheckSpec(http="http://h/", expect_text=text)), holder="a")
+        for text in ("", "a", "b")
+    )
+    assert len({join(NO_REGISTRATIONS, request, set(), 0).services["web"].digest for request in requests}) == 3

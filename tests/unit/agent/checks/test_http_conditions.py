@@ -1,0 +1,192 @@
+"""The conditions of an HTTP check: how they judge a response, and how each front end reads them."""
+
+import asyncio
+import json
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordd.errors import InvalidError
+from coordd.messages.check import CheckSpec
+from coordd.services.check_kinds import CONDITIONS, find_error
+from coordd_agent.checks.http import http
+from coordd_agent.checks.network import Network
+from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome, run_once
+from coordd_agent.services.consul_checks import ConsulCheck, Definition, definition_text, to_check
+from coordd_agent.services.consul_json import decode
+from tests.support.check_targets import Handler, answering, listening, saying
+from tests.unit.agent.services.test_services_files import load
+
+NETWORK = Network(allow_link_local=False)
+OK = b"HTTP/1.1 200 OK\r\n"
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+@pytest.fixture(autouse=True)
+def _no_body_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.checks.http.BODY_S", 60.0)
+
+
+async def check(handler: Handler, user: str = "", **settings: Any) -> Outcome:
+    """Run a check against this handler, and return the result as the agent publishes it."""
+    async with listening(handler) as port:
+        spec = CheckSpec(http=f"http://{user}127.0.0.1:{port}/", timeout_ms=240_000, **settings)
+        return await run_once(spec, partial(http, spec, NETWORK))
+
+
+@pytest.mark.parametrize(
+    ("listed", "status", "expected"),
+    [
+        ("401", 401, "passing"),
+        ("401", 200, "critical"),
+        ("200-299, 401", 299, "passing"),
+        ("200-299, 401", 300, "critical"),
+        ("200-299, 401", 401, "passing"),
+        ("401", 429, "warning"),
+        ("429", 429, "passing"),
+    ],
+)
+async def test_listed_statuses_pass_instead_of_2xx(listed: str, status: int, expected: str) -> None:
+    outcome = await check(answering(f"{status} X"), expect_status=listed)
+    assert outcome.status == expected
+    assert outcome.output.startswith("HTTP GET" if expected == "passing" else f"the status is not {listed}: HTTP GET")
+
+
+@pytest.mark.parametrize(("listed", "expected"), [("302", "passing"), ("200", "critical"), ("503", "passing")])
+async def test_only_unlisted_redirect_is_followed(listed: str, expected: str) -> None:
+    async with listening(answering("503 Down")) as target:
+        redirect = answering("302 Found", b"", f"Location: http://127.0.0.1:{target}/\r\n")
+        assert (await check(redirect, follow_redirects=True, expect_status=listed)).status == expected
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "conditions", "expected"),
+    [
+        ("200 OK", "is UP", {"expect_text": "UP"}, "passing"),
+        ("200 OK", "is up", {"expect_text": "UP"}, "critical"),
+        ("200 OK", "is UP", {"expect_text": "U."}, "critical"),
+        ("200 OK", "läuft", {"expect_text": "läuft"}, "passing"),
+        ("200 OK", "", {"expect_text": "OK"}, "critical"),
+        ("200 Output: UP Output: UP", "", {"expect_text": "UP"}, "critical"),
+        ("200 OK", "UP" + "x" * 10_000, {"expect_text": "UP"}, "passing"),
+        ("200 OK", "is UP", {"reject_text": "DOWN"}, "passing"),
+        ("200 DOWN", "", {"reject_text": "DOWN"}, "passing"),
+        ("200 OK", "is DOWN", {"reject_text": "DOWN"}, "critical"),
+        ("200 OK", "UP, DOWN", {"expect_text": "UP", "reject_text": "DOWN"}, "critical"),
+        ("500 Oops", "UP", {"expect_text": "UP"}, "critical"),
+        ("429 Slow", "DOWN", {"reject_text": "DOWN"}, "warning"),
+        ("401 Who", "DOWN", {"expect_status": "401", "reject_text": "DOWN"}, "critical"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+async def test_texts_are_literal_and_follow_the_status(
+    status: str, body: str, conditions: dict[str, Any], expected: str
+) -> None:
+    assert (await check(answering(status, body.encode()), **conditions)).status == expected
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"see http://ann:hunter2@db/",
+        b"see /?token=hunter2",
+        b"got hunter2-own",
+        b"x" * (MAX_OUTPUT_BYTES - 10) + b"hunter2",
+    ],
+    ids=["password", "parameter", "echo", "beyond the output"],
+)
+async def test_status_reveals_nothing_that_the_output_hides(body: bytes) -> None:
+    run = partial(check, answering("200 OK", body), "ann:hunter2-own@")
+    assert "hunter" not in (await run()).output
+    for condition in ("expect_text", "reject_text"):
+        right, wrong = await run(**{condition: "hunter"}), await run(**{condition: "gather"})
+        assert (right.status, right.output.partition("HTTP")[0]) == (wrong.status, wrong.output.partition("HTTP")[0])
+
+
+@pytest.mark.parametrize("conditions", [{"expect_text": "UP"}, {"reject_text": "DOWN"}])
+async def test_body_of_another_host_is_not_searched(conditions: dict[str, Any]) -> None:
+    async with listening(answering("200 OK", b"UP")) as target:
+        redirect = answering("302 Found", b"", f"Location: http://127.0.0.1:{target}/\r\n")
+        assert (await check(redirect, follow_redirects=True, **conditions)).status == "critical"
+
+
+@pytest.mark.parametrize(
+    ("response", "is_whole"),
+    [
+        pytest.param(OK + b"\r\nUP", True, id="until close"),
+        pytest.param(CHUNKED + b"2\r\nUP\r\n0\r\n\r\n", True, id="chunked"),
+        pytest.param(b"HTTP/1.1 204 No Content\r\n\r\n", True, id="no content"),
+        pytest.param(OK + b"\r\n" + b"x" * 10_000, False, id="long"),
+        pytest.param(OK + b"\r\n" + b"x" * (MAX_OUTPUT_BYTES - 1), False, id="longer than the output"),
+        pytest.param(OK + b"Content-Length: 9\r\n\r\nUP", False, id="truncated"),
+        pytest.param(OK + b"Content-Length: -1\r\n\r\nDOWN", False, id="negative length"),
+        pytest.param(CHUNKED + b"2\r\nUP\r\n", False, id="truncated chunks"),
+        pytest.param(OK + b"Server: x\r\n", False, id="truncated headers"),
+        pytest.param(OK + b"Content-Encoding: gzip\r\n\r\nxyz", False, id="compressed"),
+        pytest.param(OK + b"Transfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", False, id="gzip in chunks"),
+    ],
+)
+async def test_reject_text_needs_the_whole_body(response: bytes, is_whole: bool) -> None:
+    assert (await check(saying(response))).status == "passing"
+    outcome = await check(saying(response), reject_text="DOWN")
+    assert outcome.status == ("passing" if is_whole else "critical")
+    assert outcome.output.startswith("HTTP GET" if is_whole else "reject_text needs the whole body")
+
+
+async def test_late_body_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.checks.http.BODY_S", 0.01)
+
+    async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await saying(OK + b"\r\n")(reader, writer)
+        await reader.read()
+
+    assert (await check(stall, reject_text="DOWN")).output.startswith("reject_text needs the whole body")
+    assert (await check(stall, expect_text="UP")).output.startswith("expect_text is not in")
+
+
+# --- definitions ---
+
+_SETTINGS = 'http = "http://h/"\nexpect_status = "200,401"\nexpect_text = "UP"\nreject_text = "DOWN"\n'
+_JSON = {"http": "http://h/", "interval": "5s", "expect_status": "200,401", "ExpectText": "UP", "reject_text": "DOWN"}
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"web_toml": f'[[services]]\nname = "web"\n[[services.checks]]\n{_SETTINGS}'},
+        {"web_hcl": f'service {{\nname = "web"\ncheck {{\ninterval = "5s"\n{_SETTINGS}}}\n}}'},
+        {"web_json": json.dumps({"service": {"name": "web", "check": _JSON}})},
+        {"host_json": json.dumps({"check": {"name": "host", **_JSON}})},
+    ],
+)
+def test_files_define_conditions(tmp_path: Path, files: dict[str, str]) -> None:
+    known, errors = load(tmp_path, **files)
+    assert not errors
+    (defined,) = known.checks.values()
+    assert [getattr(defined.spec, name) for name in CONDITIONS] == ["200,401", "UP", "DOWN"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        *(({"expect_status": text}, "expect_status") for text in ("2xx", "199", "600", "299-200", "200,", " ", "٢٠٠")),
+        ({"expect_status": "200," * 64 + "200"}, "exceeds 256 characters"),
+        ({"reject_text": "x" * 257}, "exceeds 256 characters"),
+        ({"method": "HEAD", "expect_text": "UP"}, "returns no body"),
+        ({"method": "HEAD", "reject_text": "DOWN"}, "returns no body"),
+        *(({"http": "", "tcp": "h:1", name: "200"}, f"{name} has no effect") for name in CONDITIONS),
+    ],
+)
+def test_invalid_conditions_are_refused_also_over_http(settings: dict[str, Any], named: str) -> None:
+    settings = {"http": "http://h/"} | settings
+    assert find_error(CheckSpec(**settings))
+    request = {"Name": "c", "Interval": "5s"} | {name.replace("_", ""): value for name, value in settings.items()}
+    with pytest.raises(InvalidError, match=named):
+        to_check(decode(json.dumps(request).encode(), ConsulCheck))
+
+
+def test_catalog_ignores_conditions_like_any_unknown_field() -> None:
+    definition = decode(b'{"HTTP": "http://h/", "ExpectStatus": 401, "ExpectText": "UP"}', Definition)
+    assert json.loads(definition_text(definition)) == {"HTTP": "http://h/"}

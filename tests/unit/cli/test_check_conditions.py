@@ -1,0 +1,29 @@
+"""`services register` sends the conditions of an HTTP check only to an agent that reads them."""
+
+import pytest
+
+from coordd.messages.check import CheckSpec
+from coordd.messages.client import Ok, ReadResult
+from coordd.messages.local import CHECK_CONDITIONS, RESTARTS, ListLocalServices, RegisterService
+from coordd.messages.results import Registered
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import Cli
+
+REGISTER = ("services", "register", "web", "--http", "http://h/")
+
+
+def sent_checks(agent: SmallCluster) -> list[CheckSpec]:
+    return [check for body in agent.seen if isinstance(body, RegisterService) for check in body.checks]
+
+
+@pytest.mark.parametrize("option", ["--expect-status", "--expect-text", "--reject-text"])
+def test_conditions_need_an_agent_that_reads_them(agent: SmallCluster, agent_cli: Cli, option: str) -> None:
+    agent.replies[RegisterService] = Ok(1)
+    agent.replies[ListLocalServices] = ReadResult(1, Registered((), features=(RESTARTS,)))
+    assert f"{option} needs an agent of version 0.9" in agent_cli(*REGISTER, option, "401", status=1)
+    assert not sent_checks(agent)
+
+    assert f"warning: {option} is empty" in agent_cli.run(*REGISTER, option, "").stderr
+    agent.replies[ListLocalServices] = ReadResult(1, Registered((), features=(CHECK_CONDITIONS,)))
+    agent_cli(*REGISTER, option, "401")
+    assert [getattr(check, option[2:].replace("-", "_")) for check in sent_checks(agent)] == ["", "401"]
