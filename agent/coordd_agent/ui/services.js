@@ -99,11 +99,19 @@ function healthSummary(services, nodes, servers, tickets) {
   return failed ? badge("warning", `${counted(failed, "restart")} failed`) : badge("passing", "All healthy");
 }
 
+const MONITORS = "/v1/health/service/consul-esm?passing&stale";
+const MONITORS_EVERY_MS = 10_000;
+
+/** Agents never publish the targets of their checks, so a definition with a target was written for a monitor such as consul-esm. */
+const needsMonitor = ({ Definition }) => ["HTTP", "TCP", "UDP", "GRPC", "H2PING"].some((target) => Definition?.[target]);
+
+const unmonitoredNote = (check) => check?.isUnmonitored && `No agent runs the check ${check.CheckID}, so it stays ${check.Status} unless another program updates it.`;
+
 export const checkRows = () =>
   new Rows({
     columns: ["Check", "Status", "Output"],
     id: (check) => `${check.Node}/${check.CheckID}`,
-    row: (check) => [check.Name || check.CheckID, [badge(check.status), since(check.Since)], h("pre", {}, [check.Notes, check.Output].filter(Boolean).join("\n"))],
+    row: (check) => [withReason(check.Name || check.CheckID, unmonitoredNote(check)), [badge(check.status), since(check.Since)], h("pre", {}, [check.Notes, check.Output].filter(Boolean).join("\n"))],
   });
 
 /** Checks for `checkRows`, failing ones first. */
@@ -121,7 +129,7 @@ export const instances = (column, of, empty) =>
     // Servers that share a node also share their id, and differ only in the port.
     id: ({ Node, Service }) => `${Node.Node}/${Service.ID}${Service.ID === OF_SERVERS ? `:${Service.Port}` : ""}`,
     row: ({ Node, Service, Checks, status }) => [
-      withReason(Service.ID, reasonOf(Checks)),
+      withReason(Service.ID, reasonOf(Checks) || unmonitoredNote(Checks.find((check) => check.isUnmonitored))),
       [badge(status), since(sinceOf(ofInstance(Checks), status))],
       of({ Node, Service }),
       withReason(copyable(address(Service.Address || Node.Address, Service.Port)), namedPorts(Service)),
@@ -149,15 +157,22 @@ function address(host, port) {
 const timeKey = ({ Node, CheckID, Status }) => [Node, CheckID, Status].join("/");
 
 /** Follow what has checks, each with the time since when it has its status. These times are asked for after each change: waiting for them
- * would take another of the few connections that a browser has. */
+ * would take another of the few connections that a browser has. A check that needs a monitor gets `isUnmonitored` while no passing
+ * monitor is visible. */
 export function followWithTimes(path, which, show, report, signal) {
   let found = null;
   let times = new Map();
-  const timed = (check) => ({ ...check, Since: times.get(timeKey(check)) });
+  let pollsMonitors = false;
+  let lacksMonitor = false;
+  const timed = (check) => ({ ...check, Since: times.get(timeKey(check)), isUnmonitored: lacksMonitor && needsMonitor(check) });
   const draw = () => found && show(found.map((one) => (one.Checks ? { ...one, Checks: one.Checks.map(timed) } : timed(one))));
   const take = async (all) => {
     found = all ?? [];
     draw();
+    if (!pollsMonitors && found.flatMap((one) => one.Checks ?? one).some(needsMonitor)) {
+      pollsMonitors = true;
+      repeat(MONITORS, (monitors) => ((lacksMonitor = !monitors?.length), draw()), () => {}, signal, MONITORS_EVERY_MS);
+    }
     const known = await get(`/v1/coordd/checks?${which}&stale`).catch(() => null);
     if (!known || signal.aborted || found !== all) return;
     times = new Map(known.map((one) => [timeKey(one), one.Since]));

@@ -13,6 +13,7 @@ from coordd.processes.advice import command_line, shell_command
 from coordd_cli.consul.settings import KEY_LIST_POLICY
 from coordd_cli.consul.source_state import Document, OldState
 from coordd_cli.consul.state_changes import Present
+from coordd_cli.external_checks import ADVICE, MONITOR, needs_monitor
 
 _AUTOPILOT: dict[str, tuple[str, object]] = {
     "CleanupDeadServers": ("--cleanup-dead-servers", True),
@@ -54,6 +55,17 @@ def possible_losses(old: OldState) -> Iterator[str]:
     if old.autopilot is None:
         yield "Consul's autopilot settings can't be read: compare them with `consul operator autopilot get-config`"
     yield from nomad_warnings(old)
+    yield from monitor_warnings(old)
+
+
+def monitor_warnings(old: OldState) -> Iterator[str]:
+    names = [node["Node"] for node in old.nodes if any(needs_monitor(row.get("Definition")) for row in node["Checks"])]
+    if names:
+        nodes = f"node {names[0]}" if len(names) == 1 else f"nodes {names[0]} and {len(names) - 1} more"
+        yield (
+            f"no agent runs the checks of the external {nodes}, so they keep their status unless a program"
+            f" such as {MONITOR} updates them; {ADVICE}"
+        )
 
 
 def nomad_warnings(old: OldState) -> Iterator[str]:

@@ -18,7 +18,7 @@ from coordd_cli.connect import Link
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.exact_copy import NODES, Source
-from coordd_cli.consul.losses import nomad_warnings, not_imported
+from coordd_cli.consul.losses import monitor_warnings, nomad_warnings, not_imported
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import ConsulApi, OldState
 from coordd_cli.consul.state_changes import Change
@@ -193,6 +193,7 @@ def _warnings(old: OldState) -> Iterator[str]:
     for row in dropped_fields(old):
         yield f"the field {row.field} is not copied for {shortened(' '.join(row.names))}"
     yield from nomad_warnings(old)
+    yield from monitor_warnings(old)
 
 
 def _copy(job: _Import, old: OldState, consul_index: int) -> None:

@@ -50,6 +50,22 @@ def test_each_view(page: Page) -> None:
     page.wait_for_text("leader", "healthy", "Writes per second", "Write latency", "Elections")
 
 
+def test_checks_that_nobody_runs_get_a_note(page: Page, cluster: DevCluster) -> None:
+    check = {"Status": "passing", "Definition": {"TCP": "127.0.0.1:161", "Interval": "5s"}}
+    checks = [check | {"CheckID": "snmp", "Name": "snmp", "ServiceID": "ups"}, check | {"CheckID": "on", "Name": "on"}]
+    node = {"Node": "ups1", "Address": "127.0.0.1"}
+    cluster.put("/v1/catalog/register", node | {"Service": {"ID": "ups", "Service": "ups"}, "Checks": checks})
+    try:
+        page.open("services/ups")
+        page.wait_for_text("No agent runs the check", "so it stays passing unless another program updates it")
+        page.open("nodes/ups1")
+        page.wait_for_text("No agent runs the check on,", "No agent runs the check snmp,")
+        cluster.put("/v1/catalog/register", node | {"Service": {"Service": "consul-esm"}})
+        wait_for(lambda: "No agent runs" not in page.text(), "the notes to disappear")
+    finally:
+        cluster.put("/v1/catalog/deregister", {"Node": "ups1"})
+
+
 def test_lack_of_fault_tolerance_is_shown_as_a_warning(page: Page) -> None:
     page.open("servers")
     page.wait_for_text("no fault tolerance", where="p.warning")

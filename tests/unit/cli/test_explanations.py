@@ -8,7 +8,8 @@ import pytest
 from coordd.client import Client, request_types
 from coordd.errors import CoorddError, DeniedError, NoLeaderError, OutcomeUnknownError, TimedOutError
 from coordd.messages.client import Info, ServerInfo
-from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
+from coordd.messages.definition import CheckDetails
 from coordd.messages.results import Trouble
 from coordd.messages.server_health import GetServerStatuses, SetServerStatus
 from coordd.types import ServerId, server_name
@@ -84,6 +85,27 @@ def test_notes_name_failed_servers_and_maintenance(cli: Cli, server: SmallCluste
     assert (before.stderr, after.stdout) == ("", before.stdout)
     assert f"the server {server_name(member)} has the status critical" in after.stderr
     assert not cli.run("checks", "list", "--status", "warning").stderr
+
+
+def test_checks_that_nobody_runs_get_a_note(cli: Cli, server: SmallCluster) -> None:
+    def register(node: str, service: str, definitions: list[str], status: CheckStatus = "passing") -> None:
+        checks = tuple(CheckDefinition(f"c{number}", "", status, service) for number in range(len(definitions)))
+        details = tuple(CheckDetails(check.id, text) for check, text in zip(checks, definitions, strict=True))
+        services = (ServiceDefinition(service, service),)
+        server.seed(Register(node, "10.0.0.1", services=services, checks=checks, check_details=details))
+
+    commands = (["services", "list", "ups"], ["checks", "list", "--status", "passing"])
+    register("ups0", "ups", ["", '{"Interval": "5s"}', '{"TCP": ""}'])
+    assert not any(cli.run(*command).stderr for command in commands)
+    register("ups1", "ups", ['{"TCP": "10.0.0.40:161"}'] * 12)
+    register("h1", "consul-esm", [""], "critical")
+    for command in commands:
+        first, *others, omitted, advice = cli.run(*command).stderr.splitlines()
+        assert "ups1: no agent runs the check c0, so it stays passing unless another program updates it" in first
+        assert (len(others), "and 2 more" in omitted, "Hosts without an agent" in advice) == (9, True, True)
+        assert not cli.run(*command, "-o", "json").stderr
+    register("h1", "consul-esm", [""])
+    assert not any(cli.run(*command).stderr for command in commands)
 
 
 @pytest.mark.parametrize(("error", "status"), [(NoLeaderError, 5), (OutcomeUnknownError, 7)])

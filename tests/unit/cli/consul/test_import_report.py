@@ -4,7 +4,7 @@ import json
 import random
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -18,11 +18,12 @@ from coordd.messages.acl import AclSetPolicy
 from coordd.messages.command import Done
 from coordd_cli.connect import Link
 from coordd_cli.consul.conversion import DIFFERS, MISSING
-from coordd_cli.consul.losses import Loss, not_imported
+from coordd_cli.consul.losses import Loss, not_imported, possible_losses
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import Key, OldState
 from coordd_cli.consul.transfer import target, transfer
 from coordd_cli.settings import resolve
+from coordd_cli.setup import consul_import
 from coordd_cli.setup.cluster import create_backup_token, find_token
 from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, WITHOUT_ACL, consul
 from tests.unit.cli.consul.reports import DOCUMENTED, HTTPS, converted, report_of
@@ -329,6 +330,20 @@ def test_consul_client_that_hides_the_acls_of_its_servers_is_reported(
     with consul(through_client(WITHOUT_ACL, False, probe)) as address:
         report = report_of(environment, "--from", address, "--dry-run", *server.option)
     assert ("its servers enforce ACLs" in str(report["warnings"])) == (probe[0] == 403)
+
+
+@pytest.mark.parametrize("warnings", [possible_losses, consul_import._warnings], ids=["import consul", "setup import"])
+def test_checks_that_need_a_monitor_get_a_warning(warnings: Callable[[OldState], Iterator[str]]) -> None:
+    def about(*definitions: Any) -> list[str]:
+        nodes = [
+            {"Node": f"n{number}", "Services": [], "Checks": [{"CheckID": "c", "Definition": definition}]}
+            for number, definition in enumerate(definitions)
+        ]
+        return [warning for warning in warnings(OldState(nodes=nodes)) if "consul-esm" in warning]
+
+    assert not about(None, {}, {"HTTP": "", "Interval": "0s"})
+    assert "the checks of the external node n1, so" in about({}, {"TCP": "h:1"})[0]
+    assert "external nodes n0 and 1 more" in about({"HTTP": "http://h/"}, {"TCP": "h:1"})[0]
 
 
 @pytest.mark.processes
