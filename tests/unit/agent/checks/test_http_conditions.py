@@ -16,8 +16,8 @@ from coordd_agent.checks.network import Network
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome, run_once
 from coordd_agent.services.consul_checks import ConsulCheck, Definition, definition_text, to_check
 from coordd_agent.services.consul_json import decode
+from coordd_agent.services.services_files import read_files
 from tests.support.check_targets import Handler, answering, listening, saying
-from tests.unit.agent.services.test_services_files import load
 
 NETWORK = Network(allow_link_local=False)
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -155,17 +155,18 @@ _JSON = {"http": "http://h/", "interval": "5s", "expect_status": "200,401", "Exp
 @pytest.mark.parametrize(
     "files",
     [
-        {"web_toml": f'[[services]]\nname = "web"\n[[services.checks]]\n{_SETTINGS}'},
-        {"web_hcl": f'service {{\nname = "web"\ncheck {{\ninterval = "5s"\n{_SETTINGS}}}\n}}'},
-        {"web_json": json.dumps({"service": {"name": "web", "check": _JSON}})},
-        {"host_json": json.dumps({"check": {"name": "host", **_JSON}})},
+        {"web.toml": f'[[services]]\nname = "web"\n[[services.checks]]\n{_SETTINGS}'},
+        {"web.hcl": f'service {{\nname = "web"\ncheck {{\ninterval = "5s"\n{_SETTINGS}}}\n}}'},
+        {"web.json": json.dumps({"service": {"name": "web", "check": _JSON}})},
+        {"host.json": json.dumps({"check": {"name": "host", **_JSON}})},
     ],
 )
 def test_files_define_conditions(tmp_path: Path, files: dict[str, str]) -> None:
-    known, errors = load(tmp_path, **files)
-    assert not errors
-    (defined,) = known.checks.values()
-    assert [getattr(defined.spec, name) for name in CONDITIONS] == ["200,401", "UP", "DOWN"]
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    (content,) = read_files(tmp_path).contents
+    (spec,) = content.services[0].checks if content.services else [check.spec for check in content.checks]
+    assert [getattr(spec, name) for name in CONDITIONS] == ["200,401", "UP", "DOWN"]
 
 
 @pytest.mark.parametrize(
