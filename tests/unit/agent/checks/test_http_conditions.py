@@ -124,6 +124,7 @@ async def test_body_of_another_host_is_not_searched(conditions: dict[str, Any]) 
         pytest.param(OK + b"Content-Length: -1\r\n\r\nDOWN", False, id="negative length"),
         pytest.param(CHUNKED + b"2\r\nUP\r\n", False, id="truncated chunks"),
         pytest.param(OK + b"Server: x\r\n", False, id="truncated headers"),
+        pytest.param(OK + b"\r\n{'db':'http://db/?token=1','status':'DOWN'}", False, id="masked"),
         pytest.param(OK + b"Content-Encoding: gzip\r\n\r\nxyz", False, id="compressed"),
         pytest.param(OK + b"Transfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", False, id="gzip in chunks"),
     ],
@@ -133,6 +134,12 @@ async def test_reject_text_needs_the_whole_body(response: bytes, is_whole: bool)
     outcome = await check(saying(response), reject_text="DOWN")
     assert outcome.status == ("passing" if is_whole else "critical")
     assert outcome.output.startswith("HTTP GET" if is_whole else "reject_text needs the whole body")
+
+
+async def test_reject_text_fails_if_masking_the_own_password_hides_it() -> None:
+    assert (
+        await check(answering("200 OK", b"database error"), "ann:base@", reject_text="database")
+    ).status == "critical"
 
 
 async def test_late_body_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
