@@ -6,7 +6,8 @@ A drain of a node or of one instance consists of two checks:
 - Its **effect** is a critical check with Consul's id for maintenance, because proxies such as Fabio know no other.
 
 The host's own maintenance has that id too. So the check with that id is absent, the *drain's version*, or a *local
-version*: any other critical check of the same node or instance.
+version*: any other critical check of the same node or instance. A check of the type `session` counts as non-critical,
+because a new session would make it passing.
 
 | State | Begin the drain | End the drain | Write a local version | Remove or move the check, or make it non-critical |
 |---|---|---|---|---|

@@ -19,6 +19,7 @@ from coordd.messages.command import (
     KvDeleteTree,
     KvPut,
     RegisterClient,
+    SetDrain,
     command_decoder,
 )
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere, JoinDatacenter
@@ -182,6 +183,8 @@ def _is_set(message: msgspec.Struct, name: str) -> bool:
     field, value = (type(message), name), getattr(message, name)
     if field == (KvPut, "expires_at"):  # the leader ignores a client's date
         return False
+    if field == (SetDrain, "reason"):  # None ends a drain, and "" begins one
+        return True
     return bool(value) if field in ((KvPut, "ttl_ms"), (KvGet, "with_expiry")) else value not in (None, "", (), {})
 
 

@@ -19,7 +19,7 @@ from coordd.state.access.permissions import INTERNAL
 from coordd.state.commands import _KINDS, frees_space
 from coordd.storage.reserve import Reserve
 from tests.support.server.builders import expect, put, write
-from tests.support.server.harness import MakeServer, NodeHarness, RequestHarness, get, value
+from tests.support.server.harness import MakeServer, NodeHarness, RequestHarness, get, upgrade, value
 from tests.support.small_disk import small_disk
 from tests.unit.server.acl_setup import ROOT, secured
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
@@ -33,6 +33,7 @@ FREEING: list[c.Command] = [
     c.Transaction((c.Step(change=c.KvDelete("other/0")),)),
     keyspace.KvChange(keyspace.DeleteRange("other/0")),
     keyspace.SetHistory(enabled=False),
+    c.SetDrain("n1"),
     c.SetNodeStatus(1, (c.NodeStatus("n1", "critical"),)),
 ]
 """An example of each command that claims to free space, and of those that do so only in some forms."""
@@ -62,11 +63,13 @@ def run_maintenance(fixture: CompactionFixture, seconds: int) -> None:
 def test_full_disk_accepts_commands_that_free_space(make_server: MakeServer) -> None:
     """A client's registration is accepted too, because it precedes the client's first write."""
     server = make_server(1)
-    server.request(write(c.KvPut("a", b"1")))
+    upgrade(server)
+    server.write_all(c.KvPut("a", b"1"), c.Register("n1", "10.0.0.1"), c.SetDrain("n1", reason=""))
     server.node.reserve.whole = False
+    assert expect(Error, server.request(write(c.SetDrain("n1", reason="")))).code == "busy"
     refused = expect(Error, server.request(write(c.KvPut("b", b"1"))))
     assert (refused.code, "no space left" in refused.text) == ("busy", True)
-    for command in (c.RegisterClient(id=7), c.KvDelete("a"), c.KvDeleteTree("")):
+    for command in (c.RegisterClient(id=7), c.KvDelete("a"), c.KvDeleteTree(""), c.SetDrain("n1")):
         assert isinstance(expect(Written, server.request(write(command))).result, c.Done)
     server.node.reserve.whole = True
     assert isinstance(server.request(write(c.KvPut("b", b"1"))), Written)
@@ -81,6 +84,7 @@ def test_command_that_frees_space_is_applied_on_a_full_volume(tmp_path: Path, co
         server.become_leader()
         secured(lambda: server)
         server.write_all(EnableVersions(""), c.KvPut("mine/lock", b"", acquire="session1"), token=ROOT)
+        server.write_all(c.SetDrain("n1", reason=""), token=ROOT)
         node, fixture = server.node, CompactionFixture(server, compact_after_bytes=3 * MIB)
         node.reserve = Reserve(server.directory, 64 * MIB)
         node.renew_reserve(server.now)

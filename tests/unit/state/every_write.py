@@ -68,6 +68,12 @@ def _catalog(base: c.Register) -> Iterator[c.Command]:
     variants += [replace(base, checks=(replace(_CHECK, **{name: value}),)) for name, value in _CHECK_FIELDS.items()]
     for variant in variants:
         yield from (base, variant)
+    yield base
+    for instance in ("", "web1"):
+        yield from (c.SetDrain("n1", instance, reason) for reason in ("disk", "other", None, ""))
+    local = replace(base, checks=(c.CheckDefinition("_node_maintenance", "Local"),))
+    yield from (local, c.Deregister("n1", check_id="_node_maintenance"), local, c.SetDrain("n1"))
+    yield from (c.Deregister("n1", "web1"), base, c.Deregister("n1", "web1"), c.SetDrain("n1", "web1"))
     yield from (base, c.Deregister("n1", check_id="alive"), c.Deregister("n1", "web1"), c.Deregister("n1"))
 
 

@@ -22,7 +22,7 @@ import msgspec
 from coordd.errors import UnsupportedError
 from coordd.messages import acl as a
 from coordd.messages import command as c
-from coordd.messages import key_versions, levels, two_phase
+from coordd.messages import drain, key_versions, levels, two_phase
 from coordd.messages import keyspace as k
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RecordBackup, RestoreRows
 from coordd.messages.autopilot import Autopilot, SetAutopilot
@@ -857,6 +857,35 @@ STORY += [  # from level 17 on, a leader that loses its lock leaves no value whi
     *dead_leader("delayed17", 1_000),
     *dead_leader("forced17", 0, c.ForceLockRelease("forced17", "it hangs")),
     c.DestroySession("forced17"),
+]
+
+
+def on_drained(*checks: c.CheckDefinition, **fields: Any) -> c.Register:
+    return c.Register("d17", "10.0.17.1", checks=checks, **fields)
+
+
+LOCAL17 = c.CheckDefinition("_service_maintenance:w", "Local", "critical", "w", notes="deploy", type="maintenance")
+STORY += [  # from level 17 on, nodes and instances can be drained
+    c.SetDrain("d17", reason=""),
+    on_drained(drain.effect("w", "forged"), services=(WEB,), run=c.AgentRun("r17")),
+    c.SetDrain("d17", "missing", ""),
+    *(c.SetDrain("d17", instance, reason) for instance in ("", "w") for reason in (None, "disk", "disk", "other")),
+    on_drained(drain.record("x", "forged")),
+    c.Deregister("d17", check_id="_drain:w"),
+    on_drained(removed_checks=("_drain:", "_drain:w", "_node_maintenance", LOCAL17.id), run=c.AgentRun("r17")),
+    *(
+        command
+        for fields in ({"status": "passing"}, {"service_id": ""}, {"type": "session"}, {"name": "Drained"})
+        for command in (
+            on_drained(LOCAL17),
+            on_drained(msgspec.structs.replace(LOCAL17, **fields), check_details=(c.CheckDetails(LOCAL17.id, "{}"),)),
+        )
+    ),
+    *(on_drained(LOCAL17), c.Deregister("d17", check_id=LOCAL17.id)),
+    *(c.Deregister("d17", "w"), on_drained(services=(WEB,))),
+    *(on_drained(LOCAL17), c.SetDrain("d17", "w"), c.SetDrain("d17", "w", "")),
+    *(c.Deregister("d17", "w"), c.SetDrain("d17", "w"), c.SetDrain("d17")),
+    *(c.SetDrain("d17", reason=""), c.Deregister("d17")),
 ]
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [

@@ -21,6 +21,8 @@ from tests.support.state.harness import StateHarness
         (c.Transaction((c.Step(change=c.KvDelete("a")), c.Step(look=c.Look("key", "a")))), True),
         (c.Transaction((c.Step(change=c.KvDelete("a")), c.Step(change=c.KvPut("b", b"")))), False),
         (c.CreateSession("s", "n"), False),
+        (c.SetDrain("n"), True),
+        (c.SetDrain("n", reason=""), False),
         (KvChange(Choice(success=(DeleteRange("a", "b"), Choice()))), True),
         (KvChange(Choice(failure=(Put("a", b""),))), False),
     ],

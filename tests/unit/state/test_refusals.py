@@ -36,11 +36,15 @@ ADDED_LATER: set[Reason] = {
     Conflict.MOVES_EXPIRING_KEY,
     Conflict.MOVES_VERSIONED_KEYS,
     Conflict.VERSIONS_IN_GROUP,
+    Invalid.RECORD_OF_DRAIN,
+    Invalid.TOO_MANY_DRAINS,
     Invalid.TOO_MANY_VERSIONED_PREFIXES,
     Invalid.VERSIONED_PREFIX,
     Invalid.VERSION_AGE_RANGE,
     Invalid.VERSION_COUNT_RANGE,
     Invalid.VERSION_SIZE_RANGE,
+    NotFound.UNKNOWN_INSTANCE,
+    NotFound.UNKNOWN_NODE,
     NotFound.UNKNOWN_VERSIONED_PREFIX,
 }
 """Reasons that are newer than feature level 14."""

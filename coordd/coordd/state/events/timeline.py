@@ -165,7 +165,8 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
         where, values = "node = ? COLLATE NOCASE AND ", (query.node,)
     if query.service:
         runs_there = "SELECT 1 FROM services WHERE name = ? COLLATE NOCASE AND node = timeline.node"
-        where = f"(service = ? COLLATE NOCASE OR (service = '' AND node <> '' AND EXISTS ({runs_there}))) AND "
+        of_node = "service = '' AND node <> '' AND kind <> 'service'"  # a drain can end after its instance is gone
+        where = f"(service = ? COLLATE NOCASE OR ({of_node} AND EXISTS ({runs_there}))) AND "
         values = (query.service, query.service)
     window, first, end = _window(rows, "timeline", "entry", query.after, _MAX_SCANNED)
     matches = rows.look(

@@ -6,16 +6,19 @@ from typing import TypeVar
 import msgspec
 
 from coordd.messages import command as c
+from coordd.messages import drain, levels
 from coordd.state.file.indexes import ANY_SPELLING
 from coordd.state.file.tables import Table
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, ServiceRow
 from coordd.state.services.catalog import MAX_PARTS, parts_of
+from coordd.state.services.check_rows import definition_of
 from coordd.state.topics import fold
 
 Part = TypeVar("Part", c.Expect, c.Look)
 Named = TypeVar("Named", c.ServiceDefinition, c.ServiceDetails, c.CheckDetails)
 replace = msgspec.structs.replace
+_ALIKE = f"WHERE {ANY_SPELLING} = ? ORDER BY id"
 
 
 def known_ids(rows: Rows, command: c.Command) -> c.Command:
@@ -26,8 +29,8 @@ def known_ids(rows: Rows, command: c.Command) -> c.Command:
     if isinstance(command, c.Register) and command.external and 0 < parts_of(command) <= MAX_PARTS:
         return _registration(rows, command)
     if isinstance(command, c.Deregister) and command.external and (command.service_id or command.check_id):
-        service = _known(rows.services, command.node, command.service_id)
-        check = _known(rows.checks, command.node, command.check_id)
+        service = _known_service(rows, command.node, command.service_id)
+        check = _known_check(rows, command.node, command.check_id)
         if (service, check) != (command.service_id, command.check_id):
             return replace(command, service_id=service, check_id=check)
     return command
@@ -44,19 +47,18 @@ def known_ids_in_step(rows: Rows, step: c.Step) -> c.Step:
 def _part(rows: Rows, part: Part | None) -> Part | None:
     if part is None or part.thing not in ("service", "check"):
         return part
-    table = rows.services if part.thing == "service" else rows.checks
-    known = _known(table, part.name, part.id)
+    known = (_known_service if part.thing == "service" else _known_check)(rows, part.name, part.id)
     return replace(part, id=known) if known != part.id else part
 
 
 def _registration(rows: Rows, command: c.Register) -> c.Register:
     """Return the registration with stored ids. A check may belong to a service of the same command."""
     node = command.node
-    services = {part.id: _known(rows.services, node, part.id) for part in command.services}
-    checks = {check.id: _known(rows.checks, node, check.id) for check in command.checks}
+    services = {part.id: _known_service(rows, node, part.id) for part in command.services}
+    checks = {check.id: _known_check(rows, node, check.id) for check in command.checks}
     beside = {fold(known): known for known in services.values()}
     owners = {
-        check.service_id: beside.get(fold(check.service_id)) or _known(rows.services, node, check.service_id)
+        check.service_id: beside.get(fold(check.service_id)) or _known_service(rows, node, check.service_id)
         for check in command.checks
     }
     if all(given == known for ids in (services, checks, owners) for given, known in ids.items()):
@@ -78,8 +80,24 @@ def _renamed(things: tuple[Named, ...], ids: dict[str, str]) -> tuple[Named, ...
     return tuple(replace(part, id=ids.get(part.id, part.id)) for part in things)
 
 
-def _known(table: Table[ServiceRow] | Table[CheckRow], node: str, given: str) -> str:
+def _known_service(rows: Rows, node: str, given: str) -> str:
+    """Return an instance's stored id. A drain outlives its instance, and keeps that spelling meanwhile."""
+    alike = _spellings(rows.services, node, given)
+    if not alike and rows.feature_level >= levels.DRAINS:
+        records = rows.checks.select(_ALIKE, (fold(f"{node}\0{drain.RECORD}{given}"),))
+        alike = list(drain.reasons(map(definition_of, records)))
+    return _preferred(alike, given)
+
+
+def _known_check(rows: Rows, node: str, given: str) -> str:
+    return _preferred(_spellings(rows.checks, node, given), given)
+
+
+def _spellings(table: Table[ServiceRow] | Table[CheckRow], node: str, given: str) -> list[str]:
     if not given or table.get(node, given) is not None:
-        return given
-    alike = table.column("id", f"WHERE {ANY_SPELLING} = ? ORDER BY id", (fold(f"{node}\0{given}"),))
-    return given if given in alike or not alike else str(alike[0])
+        return [given]
+    return list(map(str, table.column("id", _ALIKE, (fold(f"{node}\0{given}"),))))
+
+
+def _preferred(alike: list[str], given: str) -> str:
+    return given if given in alike or not alike else alike[0]

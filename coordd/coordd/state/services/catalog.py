@@ -52,9 +52,8 @@ def register(rows: Rows, command: Register) -> Done:
     _check(rows, command)
     for check in command.checks:
         health.check_definition(rows, command, check)
-    services = (service.id for service in command.services)
-    checks, removed = drains.guarded(
-        rows, command.node, command.checks, command.removed_checks, services, by_agent=command.run is not None
+    guarded = drains.guarded(
+        rows, command.node, command.checks, command.removed_checks, command.services, by_agent=command.run is not None
     )
     if command.run is None:
         owner, replaced = None, renamed_by(rows, command)
@@ -71,8 +70,9 @@ def register(rows: Rows, command: Register) -> Done:
         beside = _put_details(rows, command.node, details.get(service.id, ServiceDetails(service.id)))
         beside |= extension_fields.put(rows, command.node, "service", service.id, fields)
         changed |= _put_service(rows, command.node, service, beside)
-    health.remove_checks(rows, command.node, dict.fromkeys(removed))
-    changed |= health.put_checks(rows, command.node, checks, command.check_details, fields)
+    health.remove_checks(rows, command.node, dict.fromkeys(guarded.removed))
+    changed |= health.put_checks(rows, command.node, guarded.written, command.check_details, fields)
+    changed |= health.put_checks(rows, command.node, guarded.effects)
     if changed:
         rows.touch("node", fold(command.node))
     return Done(rows.index)
@@ -87,9 +87,9 @@ def deregister(rows: Rows, command: Deregister) -> Done:
     if command.service_id:
         _remove_service(rows, command.node, command.service_id)
     elif command.check_id:
-        checks, removed = drains.guarded(rows, command.node, (), [command.check_id], (), by_agent=bool(command.run))
-        health.remove_checks(rows, command.node, removed)
-        if health.put_checks(rows, command.node, checks):
+        guarded = drains.guarded(rows, command.node, (), [command.check_id], (), by_agent=bool(command.run))
+        health.remove_checks(rows, command.node, guarded.removed)
+        if health.put_checks(rows, command.node, guarded.effects):
             rows.touch("node", fold(command.node))
     else:
         _remove_node(rows, command.node)

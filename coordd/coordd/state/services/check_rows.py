@@ -3,10 +3,11 @@
 from collections.abc import Iterable
 
 from coordd.messages import drain, levels
+from coordd.messages.definition import CheckDefinition
 from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.stream import SEPARATOR
 from coordd.state.events import timeline
-from coordd.state.rows import Rows, columns
+from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
 from coordd.state.topics import fold
 
@@ -31,13 +32,17 @@ def is_drain(rows: Rows, check: CheckRow) -> bool:
     """Return whether this is a drain's version of the check for maintenance. `SetDrain` writes its timeline."""
     if check.name != drain.EFFECT_NAME or drain_reason(rows, check.node, check.service_id) is None:
         return False
-    return check[1:-2] == columns(drain.effect(check.service_id, check.notes))
+    return drain.is_effect(definition_of(check))
+
+
+def definition_of(check: CheckRow) -> CheckDefinition:
+    return CheckDefinition(*check[1:-2])  # type: ignore[arg-type]  # a stored status is valid
 
 
 def drain_reason(rows: Rows, node: str, service_id: str) -> str | None:
     """Return the reason of the drain of an instance, or of the node for "". Return None if there is no such drain."""
     row = rows.checks.get(node, drain.RECORD + service_id) if rows.feature_level >= levels.DRAINS else None
-    return row.notes if row is not None and row.type == drain.RECORD_TYPE and not row.service_id else None
+    return row.notes if row is not None and drain.is_record(definition_of(row)) else None
 
 
 def _note_addition(rows: Rows, check: CheckRow) -> None:

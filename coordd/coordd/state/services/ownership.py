@@ -14,7 +14,7 @@ from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.state.limits import check_name
 from coordd.state.rows import Rows
 from coordd.state.schema import NodeRunRow
-from coordd.state.services import health
+from coordd.state.services import drains, health
 
 _MAX_RUNS = 16
 
@@ -49,6 +49,13 @@ def earlier_names(rows: Rows, command: Register, run: AgentRun) -> list[str]:
     """Return the nodes that the new name replaces: the agent's own under other names, and a dead one
     under another spelling."""
     return [name for name in _other_names(rows, command) if _may_take(rows, name, command.node_id, run)]
+
+
+def names_at_stake(rows: Rows, command: Register, run: AgentRun) -> list[str]:
+    """Return the `earlier_names`, and the nodes with drains that would be among them if they failed
+    between the command's authorization and its turn in the log."""
+    others = _other_names(rows, command)
+    return [name for name in others if _may_take(rows, name, command.node_id, run) or drains.count(rows, name)]
 
 
 def may_respell(rows: Rows, command: Register, node: str) -> bool:

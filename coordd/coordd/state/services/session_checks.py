@@ -7,7 +7,7 @@ that name is created on its node, and critical when the session ends.
 import msgspec
 
 from coordd.messages import levels
-from coordd.messages.command import CheckStatus
+from coordd.messages.command import CheckDefinition, CheckStatus
 from coordd.messages.entry import UNREADABLE
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow
@@ -23,7 +23,7 @@ class _Definition(msgspec.Struct, frozen=True, rename="pascal"):
     session_name: str = ""
 
 
-def follows_a_session(rows: Rows, check: CheckRow) -> bool:
+def follows_a_session(rows: Rows, check: CheckRow | CheckDefinition) -> bool:
     return rows.feature_level >= levels.SESSION_CHECKS and check.type == _TYPE
 
 

@@ -130,6 +130,7 @@ COMMANDS: dict[type, c.Command] = {
         key_versions.DisableVersions("other/"),
         key_versions.PurgeVersions("other/a"),
         c.ExpireKeys((("other/a", 1),)),
+        c.SetDrain("n1", "web1", "new disk"),
     )
 }
 BODIES: dict[type, tuple[Body, str]] = {

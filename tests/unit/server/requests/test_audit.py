@@ -45,6 +45,18 @@ def test_ttl_is_logged_without_the_date_that_the_leader_ignores(make_server: Mak
     assert [record["about"] for record in take_records(lines)] == ["key='mine/a' value=<0 bytes> flags=0 ttl_ms=5000"]
 
 
+def test_beginning_and_ending_a_drain_are_logged_differently(make_server: MakeServer) -> None:
+    lines: list[bytes] = []
+    server = audited(make_server, lines)
+    server.write_all(c.SetDrain("n1", "web1", ""), c.SetDrain("n1", "web1"), token=ROOT)
+    target = {"op": "SetDrain", "node": "n1", "service_id": "web1"}
+    assert [json.loads(line)["targets"] for line in lines] == [[target]] * 2
+    assert [(record["accessor"], record["about"]) for record in take_records(lines)] == [
+        ("root", "node='n1' service_id='web1' reason=''"),
+        ("root", "node='n1' service_id='web1' reason=None"),
+    ]
+
+
 def test_changes_and_denials_are_logged_with_caller_and_request(make_server: MakeServer) -> None:
     lines: list[bytes] = []
     server = audited(make_server, lines)

@@ -45,6 +45,7 @@ def test_group_allows_what_the_root_cluster_allows(host: GroupAndRoot) -> None:
     assert (reply.value.accessor, reply.value.enabled) == ("user", True)
     for command in (c.Register("n1", "10.0.0.1"), c.CreateSession("s", "n1"), c.AclBootstrap("a", bytes(32))):
         assert host.code(write(command), ROOT) == "moved"
+    assert host.code(write(c.SetDrain("n1", reason="")), ROOT) == "moved"
 
 
 def test_requests_wait_while_a_group_bootstraps(host: GroupAndRoot) -> None:
