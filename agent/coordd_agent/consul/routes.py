@@ -23,7 +23,7 @@ from coordd_agent.consul.host import agent
 from coordd_agent.consul.keys import kv, txn, versions
 from coordd_agent.consul.locks import locks, session
 from coordd_agent.consul.members import operator, servers
-from coordd_agent.consul.services import catalog, coordinate, health, health_counts, query, unhealthy
+from coordd_agent.consul.services import catalog, coordinate, drain, health, health_counts, query, unhealthy
 
 _DESCRIBED: tuple[Endpoint, ...] = (
     *bootstrap.ENDPOINTS,
@@ -31,6 +31,7 @@ _DESCRIBED: tuple[Endpoint, ...] = (
     *catalog.ENDPOINTS,
     *coordinate.ENDPOINTS,
     *datacenters.ENDPOINTS,
+    *drain.ENDPOINTS,
     *health.ENDPOINTS,
     *health_counts.ENDPOINTS,
     *event.ENDPOINTS,

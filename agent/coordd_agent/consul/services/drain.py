@@ -1,0 +1,46 @@
+"""/v1/coordd/drain/{node}: takes any host, or one of its instances, out of DNS (`coordd/messages/drain.py`)."""
+
+from coordd.errors import RequestError
+from coordd.messages import reasons
+from coordd.messages.command import Done, SetDrain
+from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request
+from coordd_agent.httpserver.errors import HttpError
+
+_OLD_SERVERS = "drains need servers of version 0.9: upgrade all servers first"
+_LOW_LEVEL = "drains are available once the upgrade to version 0.9 is complete"
+
+
+async def _begin(request: Request) -> Answer[bool]:
+    return await _write(request, request.first("reason"))
+
+
+async def _end(request: Request) -> Answer[bool]:
+    return await _write(request, None)
+
+
+async def _write(request: Request, reason: str | None) -> Answer[bool]:
+    node, service_id = request.arguments["node"], request.first("service")
+    if not node:
+        raise HttpError(400, "Missing node name")
+    # An unset variable in a script must not drain the whole host.
+    if request.has("service") and (not service_id or len(request.parameters["service"]) > 1):
+        raise HttpError(400, "Invalid service: expected the id of one instance; omit the parameter for the whole host")
+    try:
+        done = await request.cluster.write(SetDrain(node, service_id, reason))
+    except RequestError as error:
+        if error.reason == reasons.UNREADABLE_COMMAND:
+            raise HttpError(501, _OLD_SERVERS) from error
+        if error.reason == reasons.FEATURE_LEVEL_TOO_LOW:
+            raise HttpError(409, f"{_LOW_LEVEL}: {error.text}", reason=error.reason) from error
+        raise
+    return Answer(isinstance(done, Done) and done.ok)
+
+
+_PATH = "/v1/coordd/drain/{node}"
+_SERVICE = Parameter("service", "The id of one instance; by default the whole host")
+_REASON = Parameter("reason", "Why it is drained")
+
+ENDPOINTS = (
+    Endpoint("PUT", _PATH, _begin, "Drain a host or an instance", parameters=(_SERVICE, _REASON)),
+    Endpoint("DELETE", _PATH, _end, "End a drain; false if there was none", parameters=(_SERVICE,)),
+)

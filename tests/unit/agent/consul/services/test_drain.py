@@ -1,0 +1,63 @@
+"""/v1/coordd/drain, and what the agent's own endpoints show of a drain."""
+
+import pytest
+
+from coordd.errors import InvalidError
+from coordd.messages import levels, reasons
+from coordd.messages.command import Register, ServiceDefinition
+from tests.unit.agent.consul.served import AclApi, ConsulApi
+from tests.unit.agent.support.cluster import UnitCluster
+
+PATH = "/v1/coordd/drain"
+H2 = Register("h2", "10.0.0.2", services=(ServiceDefinition("web1", "web"), ServiceDefinition("web2", "web")))
+
+
+async def passing(consul: ConsulApi) -> list[str]:
+    return [entry["Service"]["ID"] for entry in (await consul.get("/v1/health/service/web?passing")).json]
+
+
+async def test_host_and_instance_are_drained_independently(consul: ConsulApi) -> None:
+    await consul.cluster.apply(H2)
+    for _ in range(2):
+        assert (await consul.put(f"{PATH}/h2?service=web1&reason=new%20disk")).json is True
+    assert await passing(consul) == ["web2"]
+    assert [check["Notes"] for check in (await consul.get("/v1/health/checks/web")).json] == ["new disk"]
+    assert (await consul.put(f"{PATH}/h2")).json is True
+    assert await passing(consul) == []
+    assert [(await consul.ask("DELETE", f"{PATH}/h2")).json for _ in range(2)] == [True, False]
+    assert await passing(consul) == ["web2"]
+    assert (await consul.ask("DELETE", f"{PATH}/h2?service=web1")).json is True
+    assert await passing(consul) == ["web1", "web2"]
+
+
+async def test_invalid_request_drains_nothing(consul: ConsulApi) -> None:
+    await consul.cluster.apply(H2)
+    for method in ("PUT", "DELETE"):
+        for target, status in (("", 400), ("h2?service=", 400), ("h2?service=web1&service=web2", 400), ("h3", 404)):
+            assert (await consul.ask(method, f"{PATH}/{target}")).status == status, (method, target)
+    assert (await consul.put(f"{PATH}/h2?service=web")).status == 404
+    assert await passing(consul) == ["web1", "web2"]
+
+
+async def test_drain_requires_node_write_on_its_target(acl_api: AclApi) -> None:
+    acl_api.cluster.state.done(H2)
+    token = await acl_api.create("/v1/acl/token", NodeIdentities=[{"NodeName": "h2", "Datacenter": "dc1"}])
+    headers = {"X-Consul-Token": token["SecretID"]}
+    for method in ("PUT", "DELETE"):
+        for node, status in (("h2", 200), ("here", 403), ("unknown", 403)):
+            assert (await acl_api.ask(method, f"{PATH}/{node}", headers=headers)).status == status
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_held_cluster_and_older_servers_get_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def unreadable(*_: object) -> None:
+        raise InvalidError("unreadable", reason=reasons.UNREADABLE_COMMAND)
+
+    async with UnitCluster(levels.DRAINS - 1) as cluster:
+        consul = ConsulApi(cluster)
+        held = await consul.put(f"{PATH}/here")
+        monkeypatch.setattr(type(consul.requests), "write", unreadable)
+        old = await consul.put(f"{PATH}/here")
+    assert (held.status, old.status) == (409, 501)
+    assert "once the upgrade to version 0.9 is complete" in held.text
+    assert "upgrade all servers first" in old.text
