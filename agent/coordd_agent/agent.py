@@ -35,6 +35,7 @@ from coordd_agent.access.tokens import OwnToken
 from coordd_agent.access.unwritable import UnwritableServices
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
+from coordd_agent.catalog.drains import OwnDrains
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
@@ -263,6 +264,7 @@ class Agent:
             self._control,
             self._overlay,
             self._authorizers,
+            OwnDrains(self._cache, self._anti_entropy, lambda: self._authorizers.known(self._dns_token)),
         )
         self._audit = self._make_audit()
         self._replicas = Replicas(self._client)

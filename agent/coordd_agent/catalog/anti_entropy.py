@@ -19,6 +19,9 @@ next full sync starts early, at a random time that spreads the load of the fleet
 **Filtered reads.** If the agent's token may not read a service, the copy lacks it. Such a service is
 written again in each full sync, and is removed by its remembered id (`written_ids.py`).
 
+**Drains.** The copy lacks a drain's two checks, so the agent writes and removes its own maintenance as
+if there were no drain. The servers combine the two (`coordd/messages/drain.py`).
+
 **Duplicate node names.** Each write carries the id of this agent run, and the servers accept writes
 from only one run (`coordd.state.services.ownership`). The rejected agent changes nothing, and only
 reports the conflict in the catalog, where operators can see it.
@@ -40,6 +43,7 @@ from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
 from coordd.messages.client import HeartbeatAck, Read, ReadResult
 from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
+from coordd.messages.drain import RECORD
 from coordd.messages.query import ResolveToken
 from coordd.services.check_kinds import CONFLICT_CHECK
 from coordd.types import Index
@@ -156,6 +160,8 @@ class AntiEntropy:
         self.slowdown = slowdown
         """The factor for the interval of full syncs."""
         self.synced_at: float | None = None
+        self.drains: dict[str, str] = {}
+        """The node's drains at the last read, as in `drain.reasons`. They are kept in an outage."""
         self.node = node
         self._describe = describe
         self._run = run
@@ -631,6 +637,9 @@ class AntiEntropy:
         previous = self._copy if self._lineage == self._written_ids.lineage else None
         copy = await read_entry(self._cluster, self.node, self._registry, previous)
         self._keep_report(copy)
+        self.drains = copy.drains
+        for check_id in sorted({RECORD + key for key in copy.drains} & self._registry.checks.keys()):
+            log.warning("check %s has no effect, because a drain uses its id; give the check another id", check_id)
         return copy
 
     def _throttled_checks(self, now: float) -> frozenset[str]:

@@ -13,6 +13,7 @@ import msgspec
 
 from coordd.backoff import doubled
 from coordd.errors import CoorddError
+from coordd.messages import drain
 from coordd.messages.command import (
     CheckDefinition,
     CheckDetails,
@@ -67,6 +68,9 @@ class CatalogCopy(msgspec.Struct):
     """What this agent has written earlier, and a filtered read has not shown. Each may still exist."""
     is_oversized: bool = False
     """Whether `is_filtered` is set because an older server could not send the whole entry."""
+    drains: dict[str, str] = {}
+    """As `drain.reasons`, when the entry was read. `checks` leaves out their records and effects, which
+    belong to the servers."""
 
 
 SyncCommand: TypeAlias = Register | Deregister
@@ -77,15 +81,22 @@ Item: TypeAlias = tuple[Literal["node", "service", "check", "removal"], str]
 def catalog_copy(entry: CatalogEntry | None) -> CatalogCopy:
     if entry is None:
         return CatalogCopy(node=None, services={}, checks={})
-    info = entry.node
+    info, checks = entry.node, [info.check for info in entry.checks]
+    drains = drain.reasons(checks)
     return CatalogCopy(
         LocalNode(info.node, info.address, info.node_id, info.meta, info.tagged_addresses, info.later),
         {info.service.id: info.service for info in entry.services},
-        {info.check.id: info.check for info in entry.checks if info.check.id not in RESERVED_CHECKS},
+        {check.id: check for check in checks if not _belongs_to_servers(check, drains)},
         {info.check.id: info.definition for info in entry.checks if info.definition},
         {info.service.id: info.later for info in entry.services},
-        any(info.check.id == NODE_CHECK for info in entry.checks),
+        any(check.id == NODE_CHECK for check in checks),
+        drains=drains,
     )
+
+
+def _belongs_to_servers(check: CheckDefinition, drains: Collection[str]) -> bool:
+    is_effect = check.service_id in drains and drain.is_effect(check)
+    return check.id in RESERVED_CHECKS or drain.is_record(check) or is_effect
 
 
 def ids_in(catalog: CatalogCopy) -> set[CatalogId]:
@@ -140,7 +151,7 @@ def difference(
         key: item.definition if key in renewed else _kept_tags(item.definition, catalog.services.get(key))
         for key, item in registry.services.items()
     }
-    wanted_checks = registry.catalog_checks()
+    wanted_checks = _writable_checks(registry, catalog.drains)
     present = {*catalog.services, *(service_id for service_id, _ in catalog.hidden)}
     gone = [key for key in sorted(present) if key not in wanted_services and ("removal", key) not in refused]
     remaining = {
@@ -211,6 +222,17 @@ def batch_of(command: SyncCommand) -> Batch:
     if isinstance(command, Deregister):
         return Batch(removed_checks=[command.check_id] if command.check_id else [])
     return Batch(list(command.services), list(command.checks), list(command.removed_checks))
+
+
+def _writable_checks(registry: Registry, drains: Collection[str]) -> dict[str, CheckDefinition]:
+    """Return the local checks, except those that the servers would discard because a drain has their id."""
+    checks = registry.catalog_checks()
+    for service_id in drains:
+        checks.pop(drain.RECORD + service_id, None)
+        local = checks.get(drain.maintenance_id(service_id))
+        if local is not None and (local.status, local.service_id) != ("critical", service_id):
+            del checks[local.id]
+    return checks
 
 
 def _kept_tags(definition: ServiceDefinition, known: ServiceDefinition | None) -> ServiceDefinition:

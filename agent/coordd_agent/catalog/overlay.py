@@ -3,15 +3,19 @@
 During an outage, DNS and `?cached` reads answer from the last results that the servers sent. For
 its own host the agent knows better: instances that were registered, deregistered, put into
 maintenance, or whose checks have changed since. Instances on other hosts stay as they are.
+
+The servers keep drains, so those in a cached result stay too. For a result without any instance of
+this host, the drains of the last full sync apply.
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import drain
 from coordd.messages.node_check import ALIVE, NODE_CHECK
 from coordd.messages.query import (
     Catalog,
@@ -30,6 +34,7 @@ from coordd.messages.query import (
 from coordd.services.query_selection import is_plain_lookup, limit_to_selection
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
+from coordd_agent.catalog.drains import with_effects
 from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.services.registry import Registry
 
@@ -74,13 +79,17 @@ class _Snapshot:
         for check in entry.checks:
             self._by_owner[check.check.service_id].append(check)
 
-    def health(self, query: ServiceHealth, cached: Health, authorizer: Authorizer | None) -> Health:
+    def health(
+        self, query: ServiceHealth, cached: Health, authorizer: Authorizer | None, synced_drains: Mapping[str, str] = {}
+    ) -> Health:
         node = self.entry.node
         own = {entry.service.service.id: entry for entry in cached.entries if entry.node.node == node.node}
         if any(entry.node.node_id not in ("", node.node_id) for entry in own.values()):
             return cached  # the node belongs to another agent
+        # Records are checks of the node, so each instance has them all.
+        drains = drain.reasons(info.check for info in next(iter(own.values())).checks) if own else synced_drains
         entries = [
-            self._instance(service, own.get(service.service.id))
+            self._instance(service, own.get(service.service.id), drains)
             for service in self._matching(query)
             if service.service.id in own or self._may_add(service.service.id, service.service.name, authorizer)
         ]
@@ -94,9 +103,15 @@ class _Snapshot:
         node = self.entry.node.node
         own = {info.check.id: info for info in cached.checks if info.node == node and info.check.id != NODE_CHECK}
         tags = {info.check.service_id: info.service_tags for info in own.values()}
+        records = {key: info for key, info in own.items() if drain.is_record(info.check)}
+        # A list of one service or status has the effects without their records.
+        drains = {info.check.service_id: info.check.notes for info in own.values() if drain.is_effect(info.check)}
+        drains |= drain.reasons(info.check for info in records.values())
+        services = (info.service for info in self.entry.services)
+        local = {info.check.id: info for info in with_effects(node, self.entry.checks, services, drains)} | records
         checks = [
             self._with_catalog_tags(_updated(own.get(key), info), tags.get(info.check.service_id, ()))
-            for key, info in self.checks.items()
+            for key, info in local.items()
             if _selects(query, info)
             and (
                 (key in own and own[key].service_name == info.service_name)
@@ -115,12 +130,13 @@ class _Snapshot:
         is_visible = authorizer is not None and authorizer.sees(self.entry.node.node, name)
         return is_visible and service_id not in self._refused
 
-    def _instance(self, service: ServiceInfo, cached: HealthEntry | None) -> HealthEntry:
+    def _instance(self, service: ServiceInfo, cached: HealthEntry | None, drains: Mapping[str, str]) -> HealthEntry:
         node = self.entry.node
         # The agent that answers is alive.
         alive = CheckInfo(node.node, ALIVE, service_name="", service_tags=(), create_index=0, modify_index=0)
         checks = [alive, *self._by_owner.get("", ()), *self._by_owner.get(service.service.id, ())]
-        checks.sort(key=lambda info: info.check.id)
+        records = (replace(alive, check=drain.record(key, reason)) for key, reason in drains.items())
+        checks = with_effects(node.node, (*checks, *records), [service.service], drains)
         if cached is None:
             return HealthEntry(node, service, tuple(checks))
         definition, old = service.service, {info.check.id: info for info in cached.checks}
@@ -173,7 +189,7 @@ class LocalOverlay:
         if not self._is_active or self._anti_entropy.has_conflict:
             return cached
         if isinstance(query, ServiceHealth) and isinstance(cached, Health) and not query.mesh:
-            health = self._snapshot.health(query, cached, authorizer)
+            health = self._snapshot.health(query, cached, authorizer, self._anti_entropy.drains)
             return limit_to_selection(health, cached)[0] if query.prepared else health
         if isinstance(query, ListChecks) and isinstance(cached, Checks):
             return self._snapshot.check_list(query, cached, authorizer)
@@ -186,7 +202,7 @@ class LocalOverlay:
             return Catalog((self._snapshot.entry,)) if authorizer is not None and authorizer.sees(node) else None
         if not is_plain_lookup(query):
             return None
-        health = self._snapshot.health(query, Health(()), authorizer)
+        health = self._snapshot.health(query, Health(()), authorizer, self._anti_entropy.drains)
         return health if health.entries else None
 
     def registry_changed(self, checks: Collection[str]) -> None:

@@ -19,6 +19,7 @@ from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
 from coordd.errors import CoorddError, DeniedError, RequestError
+from coordd.messages import drain
 from coordd.messages.definition import in_maintenance
 from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
 from coordd.messages.node_check import NODE_CHECK
@@ -269,13 +270,17 @@ class Restarts:
         entries = (await self._read(ServiceHealth(restart.service_name), Health, deadline)).entries
         instances = {(row.node.node.lower(), row.service.service.id): row for row in entries}
         entry = instances.pop((node, restart.instance_id), None)
+        checks = [info.check for info in entry.checks] if entry else []
+        has_drain = bool(drain.reasons(checks).keys() & {"", restart.instance_id})
+        # An operator may end a drain while the command runs, so its effect can't replace the restart's maintenance.
+        is_hidden = any(in_maintenance(check.id) is not None and not drain.is_effect(check) for check in checks)
         return Observation(
             has_own_ticket,
             tickets,
             other_instances=len(instances),
             serving=sum(self._is_served(row.status) for row in instances.values()),
-            is_healthy=self._is_healthy(restart),
-            is_drain_published=entry is None or any(in_maintenance(info.check.id) is not None for info in entry.checks),
+            is_healthy=self._is_healthy(restart) and not has_drain,
+            is_drain_published=entry is None or is_hidden,
         )
 
     def _is_served(self, status: str) -> bool:
@@ -389,6 +394,7 @@ class Restarts:
         return {self._registry.checks[key].status for key in own}
 
     def _is_passing(self, restart: Restart) -> bool:
+        """Ignore an operator's drain: the instance can't return to DNS, so only its checks are observed."""
         return self._is_healthy(restart) and self._own_statuses(restart) <= {"passing"}
 
 

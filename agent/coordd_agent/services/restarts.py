@@ -268,7 +268,7 @@ class Observation(NamedTuple):
     is_healthy: bool
     """Whether DNS would return this instance, if the restart did not drain it."""
     is_drain_published: bool
-    """Whether this instance is in maintenance in the catalog, or is not there."""
+    """Whether this instance is in local maintenance in the catalog, or is not there."""
 
 
 class Decision(NamedTuple):

@@ -8,12 +8,12 @@ from functools import partial
 
 import msgspec
 
-from coordd.access.authorizer import Authorizer
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.definition import worst_of
 from coordd.messages.results import status_of
 from coordd_agent.access.local_permissions import authorized, may_see_service, require_change, require_registration
+from coordd_agent.catalog.drains import with_effects
 from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
@@ -161,7 +161,7 @@ async def _health_by_name(request: Request) -> Answer[list[AgentServiceHealth]]:
     name = request.arguments["name"]
     if not name:
         raise HttpError(400, "Bad request: Missing service Name")
-    result = _instances(request, await request.cluster.authorizer(), lambda service: service.name == name)
+    result = await _instances(request, lambda service: service.name == name)
     if not result:
         reason = f"ServiceName {name} Not Found"
         return _health(request, [], reason, 404)
@@ -172,7 +172,7 @@ async def _health_by_id(request: Request) -> Answer[AgentServiceHealth]:
     service_id = request.arguments["id"]
     if not service_id:
         raise HttpError(400, "Bad request: Missing serviceID")
-    result = _instances(request, await request.cluster.authorizer(), lambda service: service.id == service_id)
+    result = await _instances(request, lambda service: service.id == service_id)
     if not result:
         reason = f"ServiceId {service_id} not found"
         absent = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
@@ -195,12 +195,11 @@ def _wants_text(request: Request) -> bool:
     return request.headers.get("accept", "").startswith("text/plain") or request.first("format") == "text"
 
 
-def _instances(
-    request: Request, authorizer: Authorizer, wanted: Callable[[ServiceDefinition], bool]
-) -> list[AgentServiceHealth]:
+async def _instances(request: Request, wanted: Callable[[ServiceDefinition], bool]) -> list[AgentServiceHealth]:
     """Return the requested services that the caller may see, with their checks and the host's
-    checks."""
-    local = request.agent.local
+    checks. A drain appears as maintenance, without its reason."""
+    local, authorizer = request.agent.local, await request.cluster.authorizer()
+    drains = dict.fromkeys(await local.drains.drained_ids() if local.drains else (), "")
     services = [
         service_info
         for service_info in local.registered.services.values()
@@ -210,6 +209,7 @@ def _instances(
     instances: list[AgentServiceHealth] = []
     for service in services:
         checks = [check for check in all_checks if check.check.service_id in ("", service.definition.id)]
+        checks = with_effects(request.agent.node, checks, [service.definition], drains)
         status = status_of(checks)
         shown = list(map(documents.check_of_health, checks))
         instances.append({"AggregatedStatus": status, "Service": _shown(request, service), "Checks": shown})

@@ -15,6 +15,7 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
     views          what readers follow, and the oracle
     readers        DNS, `?cached`, blocking queries, subscribers, etcd's watches and ranges
     workload       writes, and what operators do
+    drains         drains among local maintenance, and their checks
     faults         faults of servers, agents and links
     partial_failures/
                    `partial-failures`: one bad server, link or neighbour must cost nobody a lock

@@ -17,11 +17,13 @@ from unittest import mock
 from coordd.errors import CoorddError
 from coordd.messages.query import ServiceHealth
 from coordd.server.runtime.tasks import Budget
+from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog, key_log
 from coordd_agent.keys import replicas
 from coordd_agent.settings import DnsSettings
 from tests.correctness.sim.agents import readers, views
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, SimulatedCluster
+from tests.correctness.sim.agents.drains import Drains
 from tests.correctness.sim.agents.expiry.keys import ExpiringKeys
 from tests.correctness.sim.agents.faults import HEALTHY_HOSTS, Faults
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -121,6 +123,7 @@ class _Simulation:
             cluster, rng.branch("workload"), self._expiring, instances=plan.instances, rate=plan.rate
         )
         self._faults = Faults(cluster, rng.branch("faults"))
+        self._drains = Drains(cluster, rng.branch("drains"), self._workload.write, self._fail)
         self._oracle = views.ViewOracle(
             time.monotonic, lambda view: cluster.record("true", f"{view}: {readers.describe(view.value)}")
         )
@@ -138,7 +141,7 @@ class _Simulation:
         # The hardest case for an index: a filtered result with two values, and no server that sees both.
         hosts, view = list(cluster.hosts.values())[:HEALTHY_HOSTS], self._oracle.view(views.CANARY, TEAM)
         self._readers.append(readers.StaleBlockingReader(cluster, hosts, view, self._rng.branch("canary"), self._fail))
-        cluster.on_applied = self._oracle.applied
+        cluster.on_applied = self._applied
         self._expiring.observe()
         await self._workload.provision()
         if self._plan.bootstraps_again:
@@ -149,6 +152,7 @@ class _Simulation:
         background = [*self._workload.writers(), *(reader.run() for reader in self._readers)]
         background += [self._check_readers(), *map(self._check_metrics, cluster.hosts.values())]
         background += map(self._check_own_service, cluster.hosts.values())
+        background += self._drains.tasks()
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(work) for work in background]
             await self._faults.run(FAULTS_S)
@@ -156,12 +160,16 @@ class _Simulation:
             for task in tasks:
                 task.cancel()
         counts = self._outcome.counts
-        counts.update(self._workload.counts + self._faults.counts)
+        counts.update(self._workload.counts + self._faults.counts + self._drains.counts)
         for reader in self._readers:
             counts[f"updates: {reader.kind}"] += reader.updates
         counts["replica reads"] += sum(self._replica_reads.values())
         for server in cluster.servers.values():
             counts["long queries"] += server.node.observed.long_queries
+
+    def _applied(self, machine: Machine) -> None:
+        self._oracle.applied(machine)
+        self._drains.applied(machine)
 
     def _add_hosts(self) -> dict[str, str]:
         """Add the hosts, and return the token that each uses for DNS."""
@@ -207,7 +215,7 @@ class _Simulation:
             await self._workload.provision()
         healthy = await self._faults.heal()
         current_from = max(current_from, time.monotonic() + FAILOVER_S)
-        self._current_from = {host.name: current_from for host in healthy}
+        self._current_from = self._drains.current_from = {host.name: current_from for host in healthy}
         await asyncio.sleep(current_from - time.monotonic())
         if rng.happens(0.3):
             host = rng.choice(healthy)

@@ -12,7 +12,7 @@ import pytest
 from coordd.client import request_types
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NotFoundError, TransportError
 from coordd.messages.client import Body
-from coordd.messages.command import Deregister, ServiceDefinition
+from coordd.messages.command import Deregister, ServiceDefinition, SetDrain
 from coordd.messages.local import (
     ChangeRestart,
     CheckSpec,
@@ -607,6 +607,21 @@ async def test_check_with_a_long_interval_runs_often_only_while_it_is_awaited(
     probes.clear()
     await asyncio.sleep(20)
     assert not probes
+
+
+@pytest.mark.parametrize("service_id", ["", "web-h1"])
+async def test_drain_outlasts_a_restart_and_does_not_count_as_healthy(fleet: Fleet, service_id: str) -> None:
+    client = fleet.cluster.client()
+    await client.write(SetDrain("h1", service_id, "repair"))
+    assert await Run(fleet.apps[1], min_healthy=2).task == 9
+    # The drained instance does not serve, so its restart takes nothing away.
+    assert await Run(fleet.apps[0], min_healthy=3, observe_s=5.0).task == 0
+    assert (await fleet.serving(), await fleet.tickets()) == ({"web-h2", "web-h3"}, {})
+    run = Run(fleet.apps[0], boot_s=8.0)
+    await eventually(lambda: run.app.commands == 2, timeout_s=60)
+    await client.write(SetDrain("h1", service_id))
+    assert "web-h1" not in await fleet.serving()
+    assert (await run.task, len(await fleet.serving())) == (0, 3)
 
 
 # --- observation ------------------------------------------------------------------------------------------------------

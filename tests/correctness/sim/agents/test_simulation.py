@@ -18,3 +18,4 @@ def test_seed_reproduces_its_run() -> None:
     updates = [count for name, count in outcome.counts.items() if name.startswith("updates: ")]
     assert len(updates) == 7
     assert all(updates)
+    assert outcome.counts["DNS answers during a drain"]

@@ -99,7 +99,7 @@ class Workload:
             self._alternate(KvPut("app/secret/key", b""), KvDelete("app/secret/key")),
         ]
 
-    async def _write(self, command: Command) -> None:
+    async def write(self, command: Command) -> None:
         with contextlib.suppress(CoorddError):
             await self._client.write(command, numbered=False, timeout=_TIMEOUT_S)
             self.counts["writes"] += 1
@@ -114,7 +114,7 @@ class Workload:
             remove = rng.happens(0.1)
             await asyncio.gather(
                 *(
-                    self._write(Deregister(node, service_id="web") if remove else self._deployment(node))
+                    self.write(Deregister(node, service_id="web") if remove else self._deployment(node))
                     for node in nodes
                 )
             )
@@ -124,14 +124,14 @@ class Workload:
         rng = self._rng.branch("keys")
         while True:
             key = ETCD_PREFIX + rng.choice(["a", "b", "c", "logs/d"])
-            await self._write(KvDelete(key) if rng.happens(0.2) else KvPut(key, b"%d" % next(self._versions)))
+            await self.write(KvDelete(key) if rng.happens(0.2) else KvPut(key, b"%d" % next(self._versions)))
             await asyncio.sleep(rng.expovariate(1.0))
 
     async def _alternate(self, change: Command, undo: Command) -> None:
         rng = self._rng.branch(change)
         for command in itertools.cycle([change, undo]):
             await asyncio.sleep(rng.choice([0.1, 1.0, 4.0, 10.0]) * rng.uniform(0.5, 1.5))
-            await self._write(command)
+            await self.write(command)
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
@@ -155,14 +155,14 @@ class Workload:
                 self.counts[name] += 1
 
     async def _delete_token(self) -> None:
-        await self._write(AclDeleteToken(accessor_of(TEAM)))
+        await self.write(AclDeleteToken(accessor_of(TEAM)))
         await asyncio.sleep(_OUTAGE_S)
         await self._cluster.put_token(TEAM, _TEAM_RULES)
 
     async def _disable_history(self) -> None:
-        await self._write(SetHistory(enabled=False))
+        await self.write(SetHistory(enabled=False))
         await asyncio.sleep(_OUTAGE_S)
-        await self._write(SetHistory())
+        await self.write(SetHistory())
 
     async def _move_keys(self) -> None:
         """Move some of the watched keys to a Raft group, and back.

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
-from coordd.messages.command import Register, ServiceDefinition
+from coordd.messages.command import Register, ServiceDefinition, SetDrain
 from coordd.messages.query import Checks, Health, ListChecks, Query, QueryResult, ServiceHealth, TokenRules
 from coordd_agent.catalog.anti_entropy import STALL_S
 from coordd_agent.catalog.overlay import LINGER_S, LocalOverlay
@@ -43,10 +43,16 @@ def rows(result: QueryResult) -> object:
 
 
 @pytest.mark.parametrize("change", ["fail", "maintenance", "host-maintenance", "deregister", "move", "rename", "add"])
-def test_overlay_equals_the_catalog_after_the_outage(host: DiscoveryHarness, change: str) -> None:
+@pytest.mark.parametrize("drained", [None, "", "shop"])
+def test_overlay_equals_the_catalog_after_the_outage(host: DiscoveryHarness, change: str, drained: str | None) -> None:
     overlay, state = overlay_of(host), host.cluster.state
     state.done(Register("h2", "10.0.0.2", services=(SHOP,)))
     put(host, msgspec.structs.replace(TTL, ttl_ms=600_000))
+    if drained is not None:
+        state.done(SetDrain(NODE.name, drained, "new disk"))
+        if change in ("move", "rename"):  # the instance enters a view that does not show the drain
+            host.anti_entropy.request_full_sync()
+            host.wait(1)
     cached = {query: state.value(query) for query in QUERIES}
     host.run(host.cluster.disconnect())
     {

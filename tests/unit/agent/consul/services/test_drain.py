@@ -1,4 +1,4 @@
-"""/v1/coordd/drain, and what the agent's own endpoints show of a drain."""
+"""/v1/coordd/drain: draining any host over HTTP."""
 
 import pytest
 
