@@ -8,46 +8,33 @@ from typing import Any
 
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client.aio import AsyncClient
 from coordd.client.procedures import archives
 from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Coordinates, ListCoordinates, NodeCatalog
 from coordd.server.requests import client_handler
-from coordd.services.check_kinds import NODE_CHECK, REFUSED_CHECK
+from coordd.services.check_kinds import NODE_CHECK
 from coordd.state import pages
 from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
 from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S
 from coordd_agent.catalog.written_ids import FILE
-from coordd_agent.settings import SyncSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.seeds import seeded_rng
-from tests.support.state.harness import result_of
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.whole_agent import (
+    AGENT_RULES,
+    NO_FULL_SYNCS,
+    OWNER,
+    in_catalog,
+    put,
+    register,
+    start_agent,
+)
 
 pytestmark = pytest.mark.slow
-
-NO_FULL_SYNCS = SyncSettings(interval_s=3600.0)
-OWNER = "owner"
-AGENT_RULES = {
-    "all services": {"node": {"h1": "write"}, "service_prefix": {"": "read"}},
-    "one service": {"node": {"h1": "write"}, "service": {"a": "write"}},
-    "no service": {"node": {"h1": "write"}},
-}
-
-
-async def start_agent(cluster: SimulatedCluster, reads: str) -> SimulatedHost:
-    await cluster.enable_acls()
-    await cluster.put_token("agent", AGENT_RULES[reads])
-    await cluster.put_token(OWNER, {"service_prefix": {"": "write"}})
-    return await cluster.start_agent("h1", "agent", sync=NO_FULL_SYNCS)
-
-
-async def put(host: SimulatedHost, path: str, body: object = b"") -> None:
-    assert (await host.http("PUT", f"/v1/agent/{path}", body, token=OWNER)).status == 200
 
 
 async def is_token_known(host: SimulatedHost) -> bool:
@@ -55,25 +42,11 @@ async def is_token_known(host: SimulatedHost) -> bool:
     return (await host.http("GET", "/v1/agent/services", token=OWNER)).status == 200
 
 
-async def register(host: SimulatedHost, name: str, *checks: str, **fields: Any) -> None:
-    definitions = [{"CheckID": key, "TTL": "1h", "Status": "passing"} for key in checks]
-    await put(host, "service/register?replace-existing-checks=true", {"Name": name, "Checks": definitions, **fields})
-
-
 async def save(cluster: SimulatedCluster) -> Callable[[], Awaitable[object]]:
     """Take a backup, and return the function that restores it."""
     client, writer = cluster.client(), ArchiveWriter(io.BytesIO())
     backup = writer.unpacked(await client.follow(archives.save(writer)))
     return lambda: client.follow(archives.restore(backup.meta.info, backup.chunks()))
-
-
-def in_catalog(cluster: SimulatedCluster) -> dict[str, object]:
-    """Return the tags of each service, and the status of each check."""
-    (entry,) = result_of(cluster.leader.machine, Catalog, NodeCatalog("h1"), ALLOW_ALL).entries
-    checks = {info.check.id: info.check.status for info in entry.checks}
-    del checks[NODE_CHECK]
-    checks.pop(REFUSED_CHECK, None)
-    return {info.service.id: info.service.tags for info in entry.services} | checks
 
 
 @pytest.mark.usefixtures("virtual_time")

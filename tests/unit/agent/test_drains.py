@@ -12,7 +12,7 @@ from coordd.messages.query import NodeCatalog
 from coordd_agent.settings import DnsSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
-from tests.unit.agent.test_catalog_repair import OWNER, in_catalog, put, register, start_agent
+from tests.unit.agent.support.whole_agent import OWNER, in_catalog, put, register, start_agent
 
 pytestmark = pytest.mark.slow
 
