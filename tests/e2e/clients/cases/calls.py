@@ -219,6 +219,18 @@ async def instances_omit_critical_ones(t: Trial) -> None:
     assert [(entry.service.service.id, entry.address, entry.port) for entry in instances] == [("up", "192.0.2.1", 80)]
 
 
+async def drain_hides_instances_until_it_ends(t: Trial) -> None:
+    await _register_instances(t)
+    await t.write(lambda: t.client.drain(t.name, reason="new disk"))
+    await t.client.drain(t.name, service="up")
+    for service in ("", "up"):
+        assert await t.admin.instances(t.name) == ()
+        assert [await t.client.end_drain(t.name, service=service) for _ in range(2)] == [True, False]
+    assert len(await t.admin.instances(t.name)) == 1
+    with pytest.raises(NotFoundError):
+        await t.client.drain(t.name, service="none")
+
+
 async def servers_are_listed(t: Trial) -> None:
     listed = await t.read(t.client.servers, needs_quorum=False)
     assert {server.client_address for server in listed.servers} == dict(t.round.deployment.cluster.seeds).keys()
