@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar, cast
 
 from coordd.errors import CoorddError
+from coordd.messages import drain
 from coordd.messages.client import Consistency, Info, ServerInfo
 from coordd.messages.definition import in_maintenance
 from coordd.messages.diagnosis import explain_no_leader
@@ -34,9 +35,9 @@ def explain(call: Call, notes: Iterable[str]) -> None:
             call.render.note(note)
 
 
-def optional_read(call: Call, query: Query, kind: type[T]) -> T | None:
+def optional_read(call: Call, query: Query, kind: type[T], *, even_for_json: bool = False) -> T | None:
     """Read data that only an explanation needs. Return None after an error or a short timeout."""
-    if call.render.json:
+    if call.render.json and not even_for_json:
         return None
     from coordd.client import request_types
     from coordd.client.procedures.pages import Pages
@@ -55,9 +56,32 @@ def optional_read(call: Call, query: Query, kind: type[T]) -> T | None:
 
 
 def check_notes(checks: Iterable[CheckInfo]) -> list[str]:
-    """Explain the checks that are not passing, critical ones first. A repeated check counts once."""
-    failing = {(info.node, info.check.id): info for info in checks if info.check.status != "passing"}
-    ordered = sorted(failing.values(), key=lambda info: info.check.status != "critical")
+    """Explain the checks that are not passing, critical ones first. A repeated check counts once.
+
+    A drain is explained if both its record and its check for maintenance are among `checks`.
+    """
+    by_id = {(info.node, info.check.id): info for info in checks}
+    failing = []
+    for info in by_id.values():
+        record = by_id.get((info.node, drain.RECORD + info.check.service_id))
+        if record and drain.is_record(record.check) and info.check.id == drain.maintenance_id(info.check.service_id):
+            failing += [record] if drain.is_effect(info.check) else [record, info]
+        elif info.check.status != "passing":
+            failing.append(info)
+    return _notes(sorted(failing, key=lambda info: info.check.status == "warning"))
+
+
+def drain_notes(checks: Iterable[CheckInfo]) -> list[str]:
+    """Explain each drain whose record is among these checks."""
+    return _notes([info for info in checks if drain.is_record(info.check)])
+
+
+def drained_id(record: CheckInfo) -> str:
+    """Return the id of the instance that a drain's record names, or "" for the host."""
+    return record.check.id.removeprefix(drain.RECORD)
+
+
+def _notes(ordered: Sequence[CheckInfo]) -> list[str]:
     notes = [f"{info.node}: {_check_note(info)}" for info in ordered[:MAX_EXPLAINED]]
     if omitted := ordered[MAX_EXPLAINED:]:
         notes.append(f"and {len(omitted)} more: `coordctl checks` lists all checks")
@@ -69,8 +93,15 @@ def host_notes(checks: Iterable[CheckInfo]) -> list[str]:
 
 
 def _check_note(info: CheckInfo) -> str:
-    check, instance = info.check, info.check.service_id
+    check = info.check
+    instance = drained_id(info) if drain.is_record(check) else check.service_id
+    reason = shortened(check.notes) or "no reason given"
     effect = f", so {instance} on this node is not in DNS" if instance else ", so its services are not in DNS"
+    if drain.is_record(check):
+        end = shell_command("coordctl maint --node {} --disable", info.node)
+        if instance:
+            end = shell_command("coordctl maint --node {} --service {} --disable", info.node, instance)
+        return f"{instance or 'the host'} is drained ({reason}){effect}; to end it, run `{end}`"
     if in_maintenance(check.id) is not None:
         if instance and check.notes == DRAINED_BY_RESTART:
             abandon = shell_command("coordctl services restart {} --abandon", instance)
@@ -80,7 +111,6 @@ def _check_note(info: CheckInfo) -> str:
         end = "coordctl maint --disable"
         if instance:
             end = shell_command("coordctl maint --service {} --disable", instance)
-        reason = shortened(check.notes) or "no reason given"
         return f"{instance or 'the host'} is in maintenance ({reason}){effect}; to end it, run `{end}` there"
     state = f"is critical{effect}" if check.status == "critical" else "has a warning"
     output = shortened(check.output.strip())

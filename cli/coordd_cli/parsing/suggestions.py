@@ -62,7 +62,7 @@ ABSENT: Mapping[str, str] = {
 }
 """Commands that coordctl does not have, and the reason, or what to use in their place."""
 
-_DRAIN = "maint --enable, on the host that you want to drain"
+_DRAIN = "maint --enable, on the host that you want to drain, or with --node NAME on any host"
 
 OTHERS: Mapping[str, str] = {
     # etcdctl
@@ -105,7 +105,7 @@ OTHERS: Mapping[str, str] = {
     "edit": "kv put KEY VALUE",
     "drain": _DRAIN,
     "cordon": _DRAIN,
-    "uncordon": "maint --disable, on the host that you have drained",
+    "uncordon": "maint --disable, on the host that you have drained, or with --node NAME if you drained it that way",
     "taint": _DRAIN,
     "get all": "services",
     "get endpoints": "services list NAME",

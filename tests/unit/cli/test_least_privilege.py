@@ -19,10 +19,12 @@ from coordd.messages.command import (
     AclBootstrap,
     CheckDefinition,
     CreateSession,
+    Deregister,
     KvPut,
     Register,
     ServiceDefinition,
 )
+from coordd.messages.drain import SetDrain, maintenance_id
 from coordd.messages.event import FireEvent
 from coordd.messages.local import ListLocalChecks, ListLocalServices
 from coordd.messages.lock import LockAcquire
@@ -67,6 +69,7 @@ CASES = {
     "nodes list": [Case("", "n1"), Case("n1", "n1")],
     "services list": [Case("", "critical"), Case("web", "critical")],
     "checks list": [Case("", "critical"), Case("--service web", "critical")],
+    "maint": [Case("--node n1", "new disk")],
     "timeline": [Case("--service web", "web")],
     "template": [Case("DIRECTORY/web.j2:- --once", "n1")],
     "event": [Case("", "deploy")],
@@ -103,7 +106,7 @@ WITHOUT_CASE = {
     "needs no cluster, or starts its own": """dev, demo, operator recover, backup check, backup show, backup copy,
         snapshot inspect, keygen generate, keygen cluster, tls ca create, tls cert create, validate, sql,
         install-units, completion, help, version""",
-    "asks an agent about its own host, and this test has no agent": "resolve, maint, monitor",
+    "asks an agent about its own host, and this test has no agent": "resolve, monitor",
     "streams the whole log until a signal, so no result can be filtered": "backup follow",
     "runs until a signal; it shares its subscriptions with `template`, and tests/unit/cli/watching covers them": "watch",
     "writes an archive, which has each denial in place of its part": "debug",
@@ -163,11 +166,14 @@ def add_token(cluster: SmallCluster, permissions: frozenset[str]) -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallCluster]:
     checks = (CheckDefinition("serfHealth", "Agent", "warning"), CheckDefinition("alive", "Alive", "critical", "web"))
+    maintenance = CheckDefinition(maintenance_id("old"), "Maintenance", "critical", "old", notes="deploying")
     with small_cluster() as cluster:
         Cli({"XDG_CONFIG_HOME": str(tmp_path_factory.mktemp("config"))}, cluster.option)("kv", "versions", "on", "app/")
         for command in (
             KvPut("app/a", b"blue"),
             Register("n1", "192.0.2.1", services=(ServiceDefinition("web", "web", port=80),), checks=checks),
+            Register("n1", "192.0.2.1", services=(ServiceDefinition("old", "web"),), checks=(maintenance,)),
+            SetDrain("n1", "old", "new disk"),
             *(CreateSession(name, "n1", name, node_checks=()) for name in ("holder", "waiter")),
             LockAcquire("app/job", "holder"),
             LockAcquire("app/job", "waiter", wait_ms=3_600_000),
@@ -235,6 +241,24 @@ def test_destroying_an_absent_session_prints_the_same_for_every_token(
     )
     assert (done.returncode, done.stdout) == (0, "nothing to destroy: there is no session none\n")
     assert "hidden from this token" in done.stderr
+
+
+@pytest.mark.parametrize("arguments", ["", "--service web"])
+def test_drain_needs_write_permission_on_its_node(
+    cluster: SmallCluster, environment: dict[str, str], tmp_path: Path, arguments: str
+) -> None:
+    cluster.seed(Register("n2", "192.0.2.2"))
+    cli = Cli(environment, [*cluster.option, "--token-file", str(tmp_path / "token")])
+    for permissions, node, status in (
+        ({"node:read", "service:write", "operator:write"}, "n1", DENIED),
+        ({"node:write", "service:write"}, "n2", DENIED),
+        ({"node:write"}, "n1", 0),
+    ):
+        add_token(cluster, frozenset(permissions))
+        (tmp_path / "token").write_text(secret_of(frozenset(permissions)))
+        for action in ("--enable", "--disable"):
+            cli("maint", "--node", node, *arguments.split(), action, status=status)
+    cluster.seed(Deregister("n2"))
 
 
 def test_failed_read_of_the_rules_does_not_replace_not_found() -> None:

@@ -11,7 +11,8 @@ from coordd.messages.client import Ok
 from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload
 from coordd.messages.query import Checks
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.services.services import Note, set_maintenance, warn_of_empty_id
+from coordd_cli.commands.services import drains
+from coordd_cli.commands.services.services import Note, is_given_empty, set_maintenance, warn_of_empty_id
 from coordd_cli.parsing import completion
 from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
@@ -33,20 +34,40 @@ def maint(
         ),
     ] = "",
     reason: Note = "",
+    node: Annotated[
+        str | None,
+        typer.Option(help="Drain this host through the servers, even if it is down.", autocompletion=completion.nodes),
+    ] = None,
 ) -> None:
+    """With --node, this begins, ends or lists drains, from any host. The servers keep a drain until you end it with
+    --node. It is independent of the host's own maintenance."""
     if enable and disable:
         raise UsageError("--enable and --disable are mutually exclusive")
+    if node is not None:
+        if not node or is_given_empty("service"):
+            raise UsageError(f"{'--service' if node else '--node'} is empty: is a variable not set?")
+        if reason and not enable:
+            raise UsageError("--reason requires --enable")
+        if enable or disable:
+            drains.set_drain(call, node, service, reason if enable else None)
+        else:
+            drains.list_node(call, node, service)
+        return
     if enable or disable:
         warn_of_empty_id(call, "service")
         set_maintenance(call, service, reason if enable else None)
         return
     if reason:
         raise UsageError("--reason requires --enable")
+    records = drains.of_this_host(call, service)
     checks = [
         entry
         for entry in call.link.local_read(ListLocalChecks(service), Checks).checks
         if entry.check.type == "maintenance"
     ]
+    if records:
+        drains.print_with_kinds(call, records, checks)
+        return
     call.render.rows(
         [{"node": entry.node, "service": entry.check.service_id, "reason": entry.check.notes} for entry in checks],
         ["node", "service", "reason"],

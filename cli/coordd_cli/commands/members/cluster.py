@@ -9,11 +9,12 @@ from coordd.errors import CoorddError, NotFoundError, RequestError
 from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Deregister, Done
 from coordd.messages.diagnosis import problems_of
+from coordd.messages.drain import RECORD
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.call import Call, command
-from coordd_cli.explanations import explain, host_notes, quorum_notes
+from coordd_cli.explanations import drain_notes, explain, host_notes, quorum_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
@@ -161,7 +162,8 @@ def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 
 def _agents(call: Call) -> list[dict[str, str]]:
     catalog_nodes = call.link.read(ListNodes(), Nodes, "stale").nodes
-    checks = call.link.read(ListChecks(ids=(NODE_CHECK, CONFLICT_CHECK, REFUSED_CHECK)), Checks, "stale")
+    checks = call.link.read(ListChecks(ids=(NODE_CHECK, CONFLICT_CHECK, REFUSED_CHECK, RECORD)), Checks, "stale")
+    explain(call, drain_notes(checks.checks))
     for entry in checks.checks:
         if entry.check.id == CONFLICT_CHECK:
             call.render.note(entry.check.output)

@@ -26,6 +26,7 @@ from coordd.messages.results import Registered, RestartProgress
 from coordd.processes.advice import shell_command
 from coordd_cli import rolling_restart
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.commands.services import drains
 from coordd_cli.exits import ExitCode
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.values import duration_in
@@ -98,12 +99,14 @@ def restart(
     if abandon:
         _complete(call, rolling_restart.abandon(host, options))
         call.render.done(f"the restart of {id} is abandoned", id=id, abandoned=True)
+        drains.warn(call, drains.of_this_host(call, id))
         return
     if observe:
         require_support(call, "`services restart --observe`", "omit --observe", OBSERVED_RESTARTS)
     exit_on_sigterm()
     _complete(call, rolling_restart.restart(host, _Command(arguments or [], is_json=call.render.json), options))
     call.render.done(f"{id} has restarted", id=id, restarted=True)
+    drains.warn(call, drains.of_this_host(call, id))
 
 
 def _validate(id_: str, arguments: list[str], *, abandon: bool) -> None:
