@@ -1,7 +1,8 @@
 import { follow } from "./api.js";
 import { badge, copyable, facts, fixed, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
+import { drainButton, drainList, isDrained, isRecord } from "./drains.js";
 import { List } from "./list.js";
-import { OF_SERVERS, checkRows, followWithTimes, instances, ordered, restartList, timelineLink, withoutTickets } from "./services.js";
+import { OF_SERVERS, checkRows, followWithTimes, healthChecks, instances, ordered, restartList, timelineLink } from "./services.js";
 
 export function nodes(main, _, report, signal) {
   let found = null;
@@ -30,19 +31,23 @@ export function nodes(main, _, report, signal) {
 export function node(main, [name], report, signal) {
   const about = h("p", { class: "facts" });
   const checks = checkRows();
-  const services = instances("Service", ({ Service }) => link(Service.Service, "services", Service.Service), "No service is registered on this node.");
+  const services = instances("Service", ({ Service }) => link(Service.Service, "services", Service.Service), "No service is registered on this node.", signal);
   const restarts = restartList();
-  const parts = h("section", { hidden: true }, checks.element, restarts.element, h("h2", {}, "Services"), services.element);
-  main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name)), parts);
+  const drains = drainList(signal);
+  const drain = drainButton(name, "", false, signal);
+  drain.hidden = true;
+  const parts = h("section", { hidden: true }, drains.element, checks.element, restarts.element, h("h2", {}, "Services"), services.element);
+  main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name), drain), parts);
   let found = null;
   let states = null;
   let servers = null; // null until the node is known to have one
   const draw = () => {
     parts.hidden = !found;
+    drain.hidden = !found || !states || isDrained(states, "");
     if (!found || !states) return;
-    const own = withoutTickets(states).filter((check) => !check.ServiceID);
+    const own = healthChecks(states).filter((check) => !check.ServiceID);
     const instance = (Service, among) => {
-      const Checks = [...ofInstance(own), ...among.filter((check) => check.ServiceID === Service.ID)];
+      const Checks = [...ofInstance(own), ...among.filter((check) => check.ServiceID === Service.ID || isRecord(check))];
       return { Node: found.Node, Service, Checks, status: statusOf(Checks) };
     };
     // The catalog lists only one of a node's servers, and the node's checks don't say which server they belong to.
@@ -50,6 +55,7 @@ export function node(main, [name], report, signal) {
     about.replaceChildren(badge(statusOf(own)), since(sinceOf(own, statusOf(own))), " ", copyable(found.Node.Address), ` ${[reasonOf(own), facts(found.Node.Meta), facts({ Locality: found.Node.Locality })].filter(Boolean).join(" · ")}`);
     checks.show(ordered(own));
     restarts.show(states);
+    drains.show(states);
     services.show(Object.values(found.Services ?? {}).flatMap(rows));
   };
   const takeServers = (all) => {

@@ -1,5 +1,6 @@
 import { follow, get, repeat } from "./api.js";
 import { badge, command, copyable, facts, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
+import { drainButton, isDrained, isRecord } from "./drains.js";
 import { List, Rows, worstFirst } from "./list.js";
 
 const SERVERS_EVERY_MS = 10_000;
@@ -16,7 +17,8 @@ const counted = (count, word) => `${count.toLocaleString()} ${word}${count === 1
 /** `coordctl services restart` publishes a ticket: a passing node check whose notes begin with the restart's phase. */
 const phaseOf = (check) => !check.ServiceID && check.CheckID.startsWith(TICKET) && [...PHASES.keys()].find((phase) => check.Notes?.startsWith(phase));
 
-export const withoutTickets = (checks) => checks.filter((check) => !phaseOf(check));
+/** Omit the tickets of restarts and the records of drains, which only have the form of checks. */
+export const healthChecks = (checks) => checks.filter((check) => !phaseOf(check) && !isRecord(check));
 
 /** Return a list of restarts. Its `show` takes any checks, and lists the tickets among them. */
 export function restartList() {
@@ -122,9 +124,9 @@ const HAVE_COLUMNS = ["ID", "Service", "Address", "Port", "Ports", "Tags", "Crea
 const isUsual = (name, value) => name === "Weights" && value.Passing === 1 && value.Warning === 1;
 
 /** Instances with their node and checks. `column`: what `of` says of each, beside what is the same in all lists of them. */
-export const instances = (column, of, empty) =>
+export const instances = (column, of, empty, signal) =>
   new List({
-    columns: ["Instance", "Status", column, "Address", "Tags"],
+    columns: ["Instance", "Status", column, "Address", "Tags", "Action"],
     sorts: { Instance: ({ Service }) => Service.ID, [column]: (one) => of(one).textContent, Address: ({ Node, Service }) => address(Service.Address || Node.Address, Service.Port) },
     // Servers that share a node also share their id, and differ only in the port.
     id: ({ Node, Service }) => `${Node.Node}/${Service.ID}${Service.ID === OF_SERVERS ? `:${Service.Port}` : ""}`,
@@ -134,12 +136,13 @@ export const instances = (column, of, empty) =>
       of({ Node, Service }),
       withReason(copyable(address(Service.Address || Node.Address, Service.Port)), namedPorts(Service)),
       (Service.Tags ?? []).join(", "),
+      Service.ID === OF_SERVERS ? "" : drainButton(Node.Node, Service.ID, isDrained(Checks, Service.ID), signal),
     ],
     more: ({ Service, Checks }) => {
       const checks = checkRows();
-      checks.show(ordered(withoutTickets(Checks)));
+      checks.show(ordered(healthChecks(Checks)));
       const others = Object.fromEntries(Object.entries(Service).filter(([name, value]) => !HAVE_COLUMNS.includes(name) && !isUsual(name, value)));
-      return [h("p", { class: "facts" }, facts(others)), withoutTickets(Checks).length ? checks.element : "No checks."];
+      return [h("p", { class: "facts" }, facts(others)), healthChecks(Checks).length ? checks.element : "No checks."];
     },
     words: ({ Node, Service }) => [Service.ID, Service.Service, Node.Node, Service.Address || Node.Address, ...(Service.Tags ?? [])].join(" "),
     empty,
@@ -196,7 +199,7 @@ async function dashboard(name) {
 }
 
 export function service(main, [name], report, signal) {
-  const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "This service has no instances, or none that this token may see.");
+  const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "This service has no instances, or none that this token may see.", signal);
   const beside = h("p", { class: "line" }, timelineLink("service", name));
   const restarts = restartList();
   main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, restarts.element, list.element);

@@ -82,7 +82,7 @@ export function timeline(main, _, report, signal) {
 }
 
 /** An unresponsive node ranks like a critical check. */
-const toneOf = (what) => ({ silent: "critical", alive: "passing", "maintenance on": "warning" })[what] ?? (STATUSES.includes(what) ? what : "none");
+const toneOf = (what) => ({ silent: "critical", alive: "passing", "maintenance on": "warning", drained: "warning" })[what] ?? (STATUSES.includes(what) ? what : "none");
 
 /** "web:http of web on n1", with links to what has a view. */
 function named({ Kind, Name, Node, Service }) {

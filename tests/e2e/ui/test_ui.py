@@ -362,6 +362,48 @@ def test_service_in_maintenance_is_not_down_and_shows_the_reason(page: Page, clu
     page.wait_for_text("1 service down")
 
 
+def test_host_and_instance_are_drained_and_records_are_no_checks(page: Page, cluster: DevCluster) -> None:
+    node, instance = "h 3&", "api?1&"
+    service = {"Node": node, "Address": "127.0.0.3", "Service": {"ID": instance, "Service": "api"}}
+
+    def confirm(button: str, keys: str) -> None:
+        page.open_dialog(button)
+        page.driver.switch_to.active_element.send_keys(keys + Keys.ENTER)
+        wait_for(lambda: not page.text("dialog"), "the dialog to close")
+
+    def drains() -> dict[str, str]:
+        rows = json.loads(cluster.coordctl("maint", "--node", node, "-o", "json"))
+        return {row["service"]: row["reason"] for row in rows}
+
+    cluster.put("/v1/catalog/register", service)
+    try:
+        page.open("services/api")
+        confirm("Drain…", HOSTILE)
+        assert drains() == {instance: HOSTILE}
+        page.wait_for_text("maintenance", HOSTILE, "End drain…")
+        assert "passing" not in page.text("table")
+        confirm("End drain…", "")
+        assert drains() == {}
+        confirm("Drain…", "")
+        page.open(f"nodes/{quote(node)}")
+        confirm("Drain host…", "new disk")
+        assert drains() == {"": "new disk", instance: ""}
+        page.wait_for_text("the whole host", "new disk", instance, where=".drains")
+        assert "passing" not in page.text("table")
+        assert "Drain host…" not in page.text()
+        cluster.put("/v1/catalog/deregister", {"Node": node, "ServiceID": instance})
+        page.wait_for_text("No service is registered")
+        confirm("End drain…", "")
+        page.wait_for_text("Drain host…")
+        confirm("End drain…", "")
+        assert drains() == {}
+        page.open(f"happened?node={quote(node)}")
+        page.wait_for_text("drain ended", "new disk")
+        page.wait_for_text("drained", where=".badge.warning")
+    finally:
+        cluster.put("/v1/catalog/deregister", {"Node": node})
+
+
 def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None:
     """The node has no agent, which would remove a ticket that it did not publish."""
     node = {"Node": "h2", "Address": "127.0.0.2"}
