@@ -1,11 +1,11 @@
-"""Restarts the service `web` on several hosts at once, behind an nginx that never retries."""
+"""Sends requests to the service `web` through an nginx that never retries, and restarts it on several hosts at once."""
 
 import http.client
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -34,8 +34,18 @@ def _status(url: str) -> int:
             return 0
 
 
-def statuses_during(directory: Path, proxy_host: Mapping[str, str], restarts: Sequence[Invocation]) -> Counter[int]:
-    """Run the commands at once, and count the statuses of the requests meanwhile. 0 is a failed connection."""
+def _start(stack: ExitStack, environment: Mapping[str, str], arguments: Sequence[str]) -> "subprocess.Popen[bytes]":
+    process = stack.enter_context(subprocess.Popen(python_command("coordctl", list(arguments)), env=environment))
+    stack.callback(process.terminate)
+    return process
+
+
+@contextmanager
+def under_load(
+    directory: Path, proxy_host: Mapping[str, str], instances: int
+) -> Iterator[tuple[Counter[int], Callable[[], int]]]:
+    """Send requests once the proxy has this many instances. Yield the live counts of their statuses, where 0 is a
+    failed connection, and a function that counts the proxy's instances."""
     template, rendered = directory / "upstreams.j2", directory / "upstreams.conf"
     template.write_text(_UPSTREAM)
     statuses: Counter[int] = Counter()
@@ -45,25 +55,27 @@ def statuses_during(directory: Path, proxy_host: Mapping[str, str], restarts: Se
         while not stop.wait(0.02):
             statuses[_status(url)] += 1
 
-    def start(environment: Mapping[str, str], arguments: Sequence[str]) -> "subprocess.Popen[bytes]":
-        process = stack.enter_context(subprocess.Popen(python_command("coordctl", list(arguments)), env=environment))
-        stack.callback(process.terminate)
-        return process
-
-    def is_complete() -> bool:
-        return rendered.exists() and rendered.read_text().count("max_fails") == len(restarts)
+    def count_instances() -> int:
+        return rendered.read_text().count("max_fails") if rendered.exists() else 0
 
     with ExitStack() as stack:
-        start(proxy_host, ["template", f"{template}:{rendered}", "--", *nginx.command(directory), "-s", "reload"])
-        wait_for(is_complete, "all instances", timeout_s=3 * TIMEOUT_S)
+        reload = [*nginx.command(directory), "-s", "reload"]
+        _start(stack, proxy_host, ["template", f"{template}:{rendered}", "--", *reload])
+        wait_for(lambda: count_instances() == instances, "all instances", timeout_s=3 * TIMEOUT_S)
         location = "location / { proxy_pass http://web; proxy_next_upstream off; }"
         url = stack.enter_context(nginx.serving(directory, location, "include upstreams.conf;"))
         (thread := threading.Thread(target=load)).start()
         stack.callback(thread.join)
         stack.callback(stop.set)
-        processes = [start(*restart) for restart in restarts]
+        yield statuses, count_instances
+
+
+def statuses_during(directory: Path, proxy_host: Mapping[str, str], restarts: Sequence[Invocation]) -> Counter[int]:
+    """Run the commands at once, and count the statuses of the requests meanwhile. 0 is a failed connection."""
+    with under_load(directory, proxy_host, len(restarts)) as (statuses, count_instances), ExitStack() as stack:
+        processes = [_start(stack, *restart) for restart in restarts]
         assert [process.wait(20 * TIMEOUT_S) for process in processes] == [0] * len(restarts)
-        wait_for(is_complete, "all instances again")
+        wait_for(lambda: count_instances() == len(restarts), "all instances again")
         sent = statuses.total()
         wait_for(lambda: statuses.total() > sent + 30, "requests to the last instance")
     return statuses
