@@ -163,7 +163,8 @@ def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 def _agents(call: Call) -> list[dict[str, str]]:
     catalog_nodes = call.link.read(ListNodes(), Nodes, "stale").nodes
     checks = call.link.read(ListChecks(ids=(NODE_CHECK, CONFLICT_CHECK, REFUSED_CHECK, RECORD)), Checks, "stale")
-    explain(call, drain_notes(checks.checks))
+    if drains := drain_notes(checks.checks):
+        explain(call, drains)
     for entry in checks.checks:
         if entry.check.id == CONFLICT_CHECK:
             call.render.note(entry.check.output)
