@@ -136,6 +136,8 @@ def test_drained_host_gets_no_request(tmp_path: Path, source: str, option: str) 
 
         manual.shell(f"coordctl maint --node h2 --enable{option}", target, status=4)
         manual.shell(enable.replace("--node h2", f"--node h2{option}"))
+        if not source:  # root has no token on this host
+            wait_for(lambda: "new disk" in manual.shell("coordctl maint", target), "the drain in the local list")
         wait_for(gets_no_request, "the proxy to reload")
         served = statuses[DRAINED]
         for event in disturb(manual, target, register, partition):

@@ -1,12 +1,13 @@
 """`coordctl maint --node`, and the drains that commands for this host mention."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from coordd.errors import CoorddError, NotFoundError
 from coordd.messages import drain
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Done
-from coordd.messages.local import ListLocalServices
+from coordd.messages.local import ListLocalChecks, ListLocalServices
 from coordd.messages.query import Catalog, CheckInfo, Checks, ListChecks, NodeCatalog
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call
@@ -100,6 +101,10 @@ def of_this_host(call: Call, service: str) -> list[CheckInfo]:
         return []
     node, names = own.entries[0].node.node, {info.service.id: info.service.name for info in own.entries[0].services}
     listed = optional_read(call, ListChecks(node, status="passing"), Checks, even_for_json=True)
+    if listed is not None and not listed.checks:  # as for root without a token, who may ask the agent
+        with suppress(CoorddError):
+            local = call.link.local(ListLocalChecks(with_drains=True), ReadResult, READ_TIMEOUT_S).value
+            listed = local if isinstance(local, Checks) else None
     return [
         info
         for info in (listed.checks if listed else ())

@@ -219,6 +219,13 @@ async def instances_omit_critical_ones(t: Trial) -> None:
     assert [(entry.service.service.id, entry.address, entry.port) for entry in instances] == [("up", "192.0.2.1", 80)]
 
 
+async def put_sets_and_removes_a_ttl(t: Trial) -> None:
+    await t.write(lambda: t.client.kv_put(t.name, "1", ttl=3600), t.stored)
+    assert 0 < await t.client.kv_ttl(t.name) < 3700
+    await t.client.kv_put(t.name, "2")
+    assert await t.client.kv_ttl(t.name) is None
+
+
 async def drain_hides_instances_until_it_ends(t: Trial) -> None:
     await _register_instances(t)
     await t.write(lambda: t.client.drain(t.name, reason="new disk"))
