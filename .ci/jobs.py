@@ -447,10 +447,11 @@ JOBS = (
     ),
     extended(
         "large-state",
-        "with 2 GB of values, a new server, a backup and a large deletion cost no write and no lock",
+        "with 2 GB of values, a new server, a backup and a large deletion cost no write and no lock; nor does a mass expiry",
         "pytest -q -s -m extended tests/e2e/large",
         minutes=20,
-        paths=core("state/file server/maintenance server/snapshots") + tests("e2e/large"),
+        paths=core("state/file server/maintenance server/snapshots server/leader/key_expiry.py state/keys/expiry.py")
+        + tests("e2e/large"),
     ),
     extended(
         "fuzz",
@@ -511,7 +512,7 @@ JOBS = (
     ),
     extended(
         "rolling-upgrade",
-        "a rolling upgrade under load and the way back, from the last release and from the last of a lower level",
+        "a rolling upgrade under load and the way back, from the last release and from 0.3.0",
         "python -m tests.e2e.upgrades.rolling",
         "python -m tests.e2e.upgrades.rolling --old 0.3.0",
         minutes=5,

@@ -19,10 +19,16 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 class EtcdAgent:
     def __init__(
-        self, cluster: ServerCluster | Cluster, name: str = "a", extra: str = "", *, registers: bool = True
+        self,
+        cluster: ServerCluster | Cluster,
+        name: str = "a",
+        extra: str = "",
+        *,
+        registers: bool = True,
+        source: str = "",
     ) -> None:
         """Start the agent. `extra` is appended to the `[etcd]` table of its configuration."""
-        self.agent = AgentProcess(cluster, name)
+        self.agent = AgentProcess(cluster, name, source=source)
         (port,) = own_ports(1)
         self.address = f"127.0.0.1:{port}"
         config = self.agent.directory / "agent.toml"

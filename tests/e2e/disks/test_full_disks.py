@@ -5,6 +5,7 @@ Each server runs as an ordinary user on its own small ext4 disk, which root fill
 
 import os
 import threading
+import time
 import urllib.error
 import urllib.request
 from base64 import b64encode
@@ -25,6 +26,7 @@ from coordd.messages.keyspace import SetHistory, lease_session
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.e2e.etcd_agent import EtcdAgent
+from tests.e2e.expiring_keys import put_expiring
 from tests.support.agents import coordctl_output, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import BALLAST, free, small_disk
@@ -301,14 +303,18 @@ def abandon_leases_on_full_disks(cluster: ServerCluster, key_counts: list[int], 
             for key in range(count):
                 assert retry(partial(client.write, KvPut(f"held/{number}/{key}", bytes(value_bytes), acquire=lease))).ok
         cluster.make_leader(cluster.followers()[0])
-        size = sum(key_counts) * value_bytes
-        wait_for(lambda: all(metrics["state_bytes"] > size for metrics in cluster.converged()), "checkpoints")
+        fill_all_to_reserve(cluster, client, sum(key_counts) * value_bytes)
 
-        def are_full() -> bool:
-            retry(lambda: client.kv_delete("missing"))  # makes full servers checkpoint, and free what they can
-            return sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3
 
-        wait_for(are_full, "full disks with compacted logs")
+def fill_all_to_reserve(cluster: ServerCluster, client: Client, state_bytes: int) -> None:
+    """Fill the disks, once each state file has more than `state_bytes`."""
+    wait_for(lambda: all(metrics["state_bytes"] > state_bytes for metrics in cluster.converged()), "checkpoints")
+
+    def are_full() -> bool:
+        retry(lambda: client.kv_delete("missing"))  # makes full servers checkpoint, and free what they can
+        return sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3
+
+    wait_for(are_full, "full disks with compacted logs")
 
 
 def fill_to_reserve(cluster: ServerCluster, server: ServerProcess) -> bool:
@@ -356,6 +362,27 @@ def test_leases_that_fit_the_reserve_expire_on_full_disks(
     with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
         abandon_leases_on_full_disks(cluster, key_counts, value_bytes)
         wait_for(lambda: not held_keys(client), "the leases to expire", timeout_s=2 * TIMEOUT_S)
+        for server in cluster.servers:
+            (server.data / BALLAST).unlink()
+        cluster.assert_equal_states()
+
+
+@pytest.mark.parametrize("versions", [False, True])
+def test_keys_with_a_ttl_expire_on_full_disks(tmp_path: Path, versions: bool) -> None:
+    """The watch history copies the deleted values, which take more than the space that is left."""
+    sizes = [500_000] * 20 + [16_000] * 300 + [10] * 300
+    with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
+        retry(lambda: client.write(SetHistory()))
+        if versions:
+            retry(lambda: client.write(EnableVersions("held/")))
+        deadline = time.monotonic() + TIMEOUT_S / 3
+        for number, size in enumerate(sizes):
+            put_expiring(client, f"held/{number}", round((deadline - time.monotonic()) * 1000), bytes(size))
+        fill_all_to_reserve(cluster, client, sum(sizes))
+        term = cluster.metrics(cluster.leader())["term"]
+        assert len(held_keys(client)) == len(sizes), "the disks were filled too late; raise COORDD_TIMEOUT_FACTOR"
+        wait_for(lambda: not held_keys(client), "the keys to expire", timeout_s=2 * TIMEOUT_S)
+        assert {cluster.metrics(server)["term"] for server in cluster.servers} == {term}
         for server in cluster.servers:
             (server.data / BALLAST).unlink()
         cluster.assert_equal_states()

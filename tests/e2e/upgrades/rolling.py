@@ -8,7 +8,8 @@ also holds a lock, a Consul session and an etcd lease. The cluster denies by def
 restricted tokens. At each stage, a write without a token is refused, and so is another key through every API.
 
 The upgrade is held, rolled back on all servers, repeated and finalized. So the new agent also finds
-an old server at the address of a new one. At the end each agent restarts with the other's version, and keeps its service.
+an old server at the address of a new one. A key with a TTL is refused until the upgrade is final, and then expires.
+At the end each agent restarts with the other's version, and keeps its service.
 The new agent has the settings that `setup` writes, so it returns by the steps of the upgrade notes.
 """
 
@@ -30,13 +31,14 @@ from urllib.error import HTTPError
 import pytest
 
 from coordd.client import Client
-from coordd.errors import DeniedError, RequestError
+from coordd.errors import ConflictError, DeniedError, InvalidError, RequestError
 from coordd.messages.command import ServiceDefinition
-from coordd.messages.levels import SUPPORTED
+from coordd.messages.levels import KEY_EXPIRY, SUPPORTED
 from coordd.messages.local import RegisterService
+from tests.e2e.expiring_keys import HOUR_MS, put_expiring, wait_for_expiry
 from tests.e2e.manual.pages import snippet
 from tests.support.agents import AgentProcess, run_coordctl
-from tests.support.cluster import ServerCluster, ServerProcess
+from tests.support.cluster import ServerCluster, ServerProcess, retry
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -124,6 +126,17 @@ class VersionedAgent:
             with pytest.raises((DeniedError, HTTPError)) as refusal:
                 put()
             assert isinstance(refusal.value, DeniedError) or refusal.value.code == 403, refusal.value
+
+    def assert_ttl_is_refused(self) -> None:
+        """Check that no mix of versions stores the key without its TTL."""
+        key = f"app/{self.name}/ttl"
+        with pytest.raises((ConflictError, InvalidError)):
+            put_expiring(self._client, key, HOUR_MS)
+        assert retry(lambda: self._client.kv_get(key, consistency="consistent")) is None
+
+    def assert_key_expires(self) -> None:
+        key = f"app/{self.name}/ttl"
+        wait_for_expiry(self._client, {key: put_expiring(self._client, key, 1_000)})
 
     def get(self, key: str) -> tuple[str, int]:
         """Return a key's value and version, by a linearizable read."""
@@ -244,10 +257,14 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
                     if stage == "upgraded" and server is cluster.servers[0]:
                         run_coordctl(cluster, "operator", "upgrade", "hold")
                     progress(f"leader {server.name}, {stage}")
+                    for agent in agents if old_level < KEY_EXPIRY else ():
+                        agent.assert_ttl_is_refused()
                 assert levels() == {old_level}
             run_coordctl(cluster, "operator", "upgrade", "finalize")
             wait_for(lambda: levels() == {SUPPORTED}, "the new feature level")
             progress(f"feature level {SUPPORTED}")
+            for agent in agents:
+                agent.assert_key_expires()
         agents[0].restart("")
         agents[1].prepare_rollback()
         agents[1].restart(old_source)

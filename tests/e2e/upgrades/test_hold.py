@@ -4,16 +4,20 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from coordd.backups.log_file import log_of
+from coordd.errors import ConflictError
 from coordd.messages import levels
 from coordd.messages.client import InfoRequest
+from coordd.messages.command import KvPut, Step, Transaction
 from package_version import HISTORY
+from tests.e2e.expiring_keys import HOUR_MS, expiry_date, put_expiring, wait_for_expiry
 from tests.support.agents import coordctl, run_coordctl
-from tests.support.cluster import ServerProcess
+from tests.support.cluster import ServerProcess, retry
 from tests.support.group_cluster import GroupCluster
 from tests.support.moments import time_between_writes
 from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, unpack
@@ -81,6 +85,25 @@ class Upgrade:
             client.kv_delete("metrics/v")  # the writers expect only their own keys
         return at
 
+    def assert_ttl_is_refused(self) -> None:
+        """Check puts and transactions, in one Raft group and across both. Without the TTL, each must work."""
+        keys = ["ttl", "metrics/ttl"]
+
+        def writes(ttl_ms: int) -> list[KvPut | Transaction]:
+            puts = [KvPut(key, b"x", ttl_ms=ttl_ms) for key in keys]
+            steps = tuple(Step(change=put) for put in puts)
+            return [*puts, *(Transaction(part) for part in (steps[:1], steps[1:], steps))]
+
+        with self.cluster.client() as client:
+            for write in writes(HOUR_MS):
+                with pytest.raises(ConflictError, match="coordctl operator upgrade finalize"):
+                    retry(partial(client.write, write))
+            assert [client.kv_get(key) for key in keys] == [None, None]
+            for write in writes(0):
+                retry(partial(client.write, write))
+            assert [expiry_date(client, key) for key in keys] == [0, 0]
+            client.kv_delete("metrics/ttl")  # the writers expect only their own keys
+
     def levels(self) -> set[object]:
         return {(self.cluster.info(server) or {}).get("feature_level") for server in self.cluster.servers}
 
@@ -129,6 +152,8 @@ def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrad
     upgrade.wait_for_writes(200)
     assert (upgrade.levels(), upgrade.group_level()) == ({upgrade.old_level}, upgrade.old_level)
     assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
+    if upgrade.old_level < levels.KEY_EXPIRY:
+        upgrade.assert_ttl_is_refused()
     (backups := tmp_path / "backups").mkdir()
     at = upgrade.archive(backups)
     for server in upgrade.cluster.servers:
@@ -160,5 +185,7 @@ def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade
     assert holds() == [(levels.SUPPORTED, False)] * 3
     assert "is final, and can't be rolled back" in upgrade.run("operator", "upgrade", "hold")
     wait_for(lambda: upgrade.group_level() == levels.SUPPORTED, "the group's level")
+    with upgrade.cluster.client() as client:
+        wait_for_expiry(client, {key: put_expiring(client, key, 1_000) for key in ("ttl", "metrics/ttl")})
     upgrade.wait_for_writes()
     upgrade.assert_nothing_lost()
