@@ -20,13 +20,21 @@ import pytest
 from coordd.client import Client
 from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Consistency, RenewSession
-from coordd.messages.command import CreateSession, Deregister, KvDeleteTree, KvPut, Register, ServiceDefinition
+from coordd.messages.command import (
+    CreateSession,
+    Deregister,
+    KvDeleteTree,
+    KvPut,
+    Register,
+    ServiceDefinition,
+    Step,
+    Transaction,
+)
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory, lease_session
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.e2e.etcd_agent import EtcdAgent
-from tests.e2e.expiring_keys import put_expiring
 from tests.support.agents import coordctl_output, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import BALLAST, free, small_disk
@@ -306,22 +314,22 @@ def abandon_leases_on_full_disks(cluster: ServerCluster, key_counts: list[int], 
         fill_all_to_reserve(cluster, client, sum(key_counts) * value_bytes)
 
 
-def fill_all_to_reserve(cluster: ServerCluster, client: Client, state_bytes: int) -> None:
+def fill_all_to_reserve(cluster: ServerCluster, client: Client, state_bytes: int, left_mib: int = 10) -> None:
     """Fill the disks, once each state file has more than `state_bytes`."""
     wait_for(lambda: all(metrics["state_bytes"] > state_bytes for metrics in cluster.converged()), "checkpoints")
 
     def are_full() -> bool:
         retry(lambda: client.kv_delete("missing"))  # makes full servers checkpoint, and free what they can
-        return sum(fill_to_reserve(cluster, server) for server in cluster.servers) == 3
+        return sum(fill_to_reserve(cluster, server, left_mib) for server in cluster.servers) == 3
 
     wait_for(are_full, "full disks with compacted logs")
 
 
-def fill_to_reserve(cluster: ServerCluster, server: ServerProcess) -> bool:
-    """Leave 10 MiB, including the reserve of 8 MiB. Return whether the server is full and can free little more."""
+def fill_to_reserve(cluster: ServerCluster, server: ServerProcess, left_mib: int) -> bool:
+    """Leave `left_mib`, including the reserve (8 MiB by default). Return whether the server is full and can free little more."""
     server.pause()
     sizes = {path.name: path.stat().st_blocks * 512 for path in server.data.iterdir()}
-    if (excess := free(server.data) + sizes.get("reserve", 0) - (10 << 20)) > 0:
+    if (excess := free(server.data) + sizes.get("reserve", 0) - (left_mib << 20)) > 0:
         with (server.data / BALLAST).open("ab") as file:
             os.posix_fallocate(file.fileno(), file.tell(), excess)
     server.resume()
@@ -367,22 +375,57 @@ def test_leases_that_fit_the_reserve_expire_on_full_disks(
         cluster.assert_equal_states()
 
 
-@pytest.mark.parametrize("versions", [False, True])
-def test_keys_with_a_ttl_expire_on_full_disks(tmp_path: Path, versions: bool) -> None:
+def fill_disks_before_keys_expire(cluster: ServerCluster, client: Client, small_keys: int, left_mib: int) -> None:
+    """Enable the watch history, write keys with one deadline, and fill the disks. The large keys are held/large/N."""
+    retry(lambda: client.write(SetHistory()))
+    deadline, size = time.monotonic() + TIMEOUT_S / 2, 0
+    for name, count, value_bytes, batch in (
+        ("large", 20, 500_000, 1),
+        ("mid", 300, 16_000, 20),
+        ("small", small_keys, 50, 250),
+    ):
+        size += count * value_bytes
+        for first in range(0, count, batch):
+            ttl_ms = round((deadline - time.monotonic()) * 1000)
+            puts = (KvPut(f"held/{name}/{first + n}", bytes(value_bytes), ttl_ms=ttl_ms) for n in range(batch))
+            retry(partial(client.write, Transaction(tuple(Step(change=put) for put in puts))))
+    fill_all_to_reserve(cluster, client, size, left_mib)
+    assert held_keys(client, "large/"), "the disks were filled too late; raise COORDD_TIMEOUT_FACTOR"
+
+
+def count_elections(cluster: ServerCluster) -> int:
+    """Count the terms, except those in which a full leader has handed over to a server with space."""
+    term = max(int(cluster.metrics(server)["term"]) for server in cluster.servers)
+    return term - sum(server.log.count("event=transfer ") for server in cluster.servers)
+
+
+@pytest.mark.parametrize(("small_keys", "versions"), [(20_000, False), (250, True)])
+def test_keys_with_a_ttl_expire_on_full_disks(tmp_path: Path, small_keys: int, versions: bool) -> None:
     """The watch history copies the deleted values, which take more than the space that is left."""
-    sizes = [500_000] * 20 + [16_000] * 300 + [10] * 300
     with small_disks(tmp_path, 3) as cluster, cluster.client() as client:
-        retry(lambda: client.write(SetHistory()))
         if versions:
             retry(lambda: client.write(EnableVersions("held/")))
-        deadline = time.monotonic() + TIMEOUT_S / 3
-        for number, size in enumerate(sizes):
-            put_expiring(client, f"held/{number}", round((deadline - time.monotonic()) * 1000), bytes(size))
-        fill_all_to_reserve(cluster, client, sum(sizes))
-        term = cluster.metrics(cluster.leader())["term"]
-        assert len(held_keys(client)) == len(sizes), "the disks were filled too late; raise COORDD_TIMEOUT_FACTOR"
-        wait_for(lambda: not held_keys(client), "the keys to expire", timeout_s=2 * TIMEOUT_S)
-        assert {cluster.metrics(server)["term"] for server in cluster.servers} == {term}
+        fill_disks_before_keys_expire(cluster, client, small_keys, left_mib=10)
+        elections = count_elections(cluster)
+        wait_for(lambda: not cluster.metrics(cluster.leader())["keys"], "the keys to expire", timeout_s=2 * TIMEOUT_S)
+        wait_for(lambda: count_elections(cluster) <= elections, "a logged transfer for each new term")
+        for server in cluster.servers:
+            (server.data / BALLAST).unlink()
+        cluster.assert_equal_states()
+
+
+def test_keys_whose_expiry_does_not_fit_delay_no_others(tmp_path: Path) -> None:
+    """With a reserve of 2 MiB, the leader must split its chunks, and some large keys don't fit even alone."""
+    with small_disks(tmp_path, 3, reserve_mib=2) as cluster, cluster.client() as client:
+        fill_disks_before_keys_expire(cluster, client, 250, left_mib=2)
+        wait_for(
+            lambda: held_keys(client) == held_keys(client, "large/"),
+            "the other keys to expire",
+            timeout_s=2 * TIMEOUT_S,
+        )
+        wait_for(lambda: cluster.metrics(cluster.leader())["overdue_keys"] == len(held_keys(client)), "the metric")
+        run_coordctl(cluster, "operator", "history", "off")
+        wait_for(lambda: not held_keys(client), "the large keys to expire")
         for server in cluster.servers:
             (server.data / BALLAST).unlink()
         cluster.assert_equal_states()

@@ -27,6 +27,7 @@ from tests.support.waiting import wait_for
 KEYS = int(os.environ.get("COORDD_EXPIRING_KEYS", "100000"))
 PREFIX, VALUE = "data/expiring/", bytes(100)
 LOCK_TTL_S = 5.0
+EXPIRY_TIMEOUT_S = PHASE_TIMEOUT_S * max(1, KEYS / 250_000)
 SAMPLE = 20
 """One key in this many is written twice, first to estimate the time that all keys take."""
 MARGIN = 2.0
@@ -56,7 +57,7 @@ def count_expiring(cluster: LargeCluster) -> int:
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(2400)
+@pytest.mark.timeout(2 * EXPIRY_TIMEOUT_S)
 def test_mass_expiry_fails_no_write_and_keeps_the_lock(tmp_path: Path) -> None:
     prepare_state(state := tmp_path / "state.db", keys=0)
     with LargeCluster(tmp_path / "cluster", state) as cluster, cluster.client() as loader:
@@ -70,7 +71,7 @@ def test_mass_expiry_fails_no_write_and_keeps_the_lock(tmp_path: Path) -> None:
             with cluster.phase("await the deadline"):
                 time.sleep(max(0.0, deadline - time.time()))
             with cluster.phase("expire the keys"):
-                wait_for(lambda: count_expiring(cluster) <= 0, "the expiry", timeout_s=PHASE_TIMEOUT_S)
+                wait_for(lambda: count_expiring(cluster) <= 0, "the expiry", timeout_s=EXPIRY_TIMEOUT_S)
                 wait_for(lambda: not loader.kv_keys(PREFIX), "the last keys to expire")
             lock.check()
             assert client.kv_put("data/fenced", b"", fence=lock.fence).ok
