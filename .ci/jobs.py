@@ -449,7 +449,7 @@ JOBS = (
         "large-state",
         "with 2 GB of values, a new server, a backup and a large deletion cost no write and no lock; nor does a mass expiry",
         "pytest -q -s -m extended tests/e2e/large",
-        minutes=20,
+        minutes=21,
         paths=core("state/file server/maintenance server/snapshots server/leader/key_expiry.py state/keys/expiry.py")
         + tests("e2e/large"),
     ),

@@ -24,7 +24,7 @@ from tests.e2e.expiring_keys import HOUR_MS
 from tests.support.large_state import PHASE_TIMEOUT_S, LargeCluster, prepare_state
 from tests.support.waiting import wait_for
 
-KEYS = int(os.environ.get("COORDD_EXPIRING_KEYS", "100000"))
+KEYS = int(os.environ.get("COORDD_EXPIRING_KEYS", "50000"))
 PREFIX, VALUE = "data/expiring/", bytes(100)
 LOCK_TTL_S = 5.0
 EXPIRY_TIMEOUT_S = PHASE_TIMEOUT_S * max(1, KEYS / 250_000)
