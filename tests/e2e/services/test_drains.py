@@ -178,7 +178,7 @@ def test_every_order_of_drain_and_local_maintenance(agent: AgentProcess, service
                 if kind == "local":
                     agent.ask(SetMaintenance(service, "deploying" if begins else None))
                 else:
-                    (client.drain if begins else client.end_drain)("h1", service=service)
+                    (client.drain if begins else client.end_drain)("h1", **({"service": service} if service else {}))
                 active[kind] = begins
                 assert bool(client.instances("web")) != any(active.values()), (order, number)
                 wait_for_state(agent, service, is_out=any(active.values()), after=(order, number))

@@ -230,9 +230,9 @@ async def drain_hides_instances_until_it_ends(t: Trial) -> None:
     await _register_instances(t)
     await t.write(lambda: t.client.drain(t.name, reason="new disk"))
     await t.client.drain(t.name, service="up")
-    for service in ("", "up"):
+    for selection in ({}, {"service": "up"}):
         assert await t.admin.instances(t.name) == ()
-        assert [await t.client.end_drain(t.name, service=service) for _ in range(2)] == [True, False]
+        assert [await t.client.end_drain(t.name, **selection) for _ in range(2)] == [True, False]
     assert len(await t.admin.instances(t.name)) == 1
     with pytest.raises(NotFoundError):
         await t.client.drain(t.name, service="none")

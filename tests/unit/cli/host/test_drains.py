@@ -5,7 +5,7 @@ import json
 import pytest
 
 from coordd.client import Client
-from coordd.errors import ConflictError
+from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Error, Ok, Read, ReadResult
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.drain import SetDrain, maintenance_id
@@ -56,6 +56,19 @@ def test_drain_needs_level_17(cli: Cli, server: SmallCluster, knows_command: boo
     assert advice in cli("maint", "--node", "h2", "--enable", status=1)
     with Client([server.option[1]]) as client, pytest.raises(ConflictError, match=advice):
         client.drain("h2")
+
+
+@pytest.mark.parametrize("unset", ["", None])
+def test_unset_service_is_not_the_whole_host(server: SmallCluster, unset: str) -> None:
+    register(server)
+    with Client([server.option[1]]) as client:
+        with pytest.raises(InvalidError, match="service"):
+            client.drain("h2", service=unset)
+        assert client.instances("mail")
+        client.drain("h2")
+        with pytest.raises(InvalidError, match="service"):
+            client.end_drain("h2", service=unset)
+        assert client.end_drain("h2")
 
 
 def test_list_has_drains_and_local_maintenance(cli: Cli, server: SmallCluster) -> None:
