@@ -25,6 +25,8 @@ async def _write(request: Request, reason: str | None) -> Answer[bool]:
     # An unset variable in a script must not drain the whole host.
     if request.has("service") and (not service_id or len(request.parameters["service"]) > 1):
         raise HttpError(400, "Invalid service: expected the id of one instance; omit the parameter for the whole host")
+    if request.body.strip():
+        raise HttpError(400, "Unexpected body: pass service and reason as parameters of the URL")
     try:
         done = await request.cluster.write(SetDrain(node, service_id, reason))
     except RequestError as error:

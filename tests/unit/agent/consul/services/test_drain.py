@@ -36,6 +36,7 @@ async def test_invalid_request_drains_nothing(consul: ConsulApi) -> None:
         for target, status in (("", 400), ("h2?service=", 400), ("h2?service=web1&service=web2", 400), ("h3", 404)):
             assert (await consul.ask(method, f"{PATH}/{target}")).status == status, (method, target)
     assert (await consul.put(f"{PATH}/h2?service=web")).status == 404
+    assert (await consul.put(f"{PATH}/h2", {"service": "web1"})).status == 400
     assert await passing(consul) == ["web1", "web2"]
 
 
