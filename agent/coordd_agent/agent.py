@@ -35,7 +35,6 @@ from coordd_agent.access.tokens import OwnToken
 from coordd_agent.access.unwritable import UnwritableServices
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
-from coordd_agent.catalog.drains import OwnDrains
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
@@ -64,6 +63,7 @@ from coordd_agent.requests.datacenters import Datacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
+from coordd_agent.requests.own_drains import OwnDrains
 from coordd_agent.services.check_log import CheckLog
 from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values

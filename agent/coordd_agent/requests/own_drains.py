@@ -1,0 +1,48 @@
+"""What an agent knows of the drains of its own node. `coordd/messages/drain.py` describes drains.
+
+Anti-entropy sees the drains only at each full sync. So from the first time that a client asks for the
+health of a local instance, the DNS cache keeps the node's view, which also survives a restart.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from coordd.access.authorizer import Authorizer
+from coordd.messages import drain
+from coordd.messages.query import Catalog, NodeCatalog
+from coordd_agent.catalog.anti_entropy import AntiEntropy
+from coordd_agent.cluster.cache import Cache
+
+_POLL_S, _MAX_POLLS = 0.005, 40
+"""These bound the wait for the view's first result."""
+
+
+class OwnDrains:
+    def __init__(
+        self, cache: Cache, anti_entropy: AntiEntropy, dns_authorizer: Callable[[], Authorizer | None]
+    ) -> None:
+        self._cache = cache
+        self._anti_entropy = anti_entropy
+        self._dns_authorizer = dns_authorizer
+
+    async def drained_ids(self) -> set[str]:
+        """Return the ids of the instances that are last known to be drained, and "" if the node is. This
+        never fails, and waits only briefly for the first result of a connected server."""
+        node, authorizer = self._anti_entropy.node.name, self._dns_authorizer()
+        query = NodeCatalog(node.lower())
+        # The agent would report a denied view as a problem, even if nobody uses its DNS.
+        if authorizer is not None and authorizer.sees(node):
+            await self._load(query)
+        view = self._cache.view_of(query)
+        if view is None or view.is_denied or not isinstance(view.value, Catalog) or not view.value.entries:
+            return set(self._anti_entropy.drains)
+        return set(drain.reasons(info.check for info in view.value.entries[0].checks))
+
+    async def _load(self, query: NodeCatalog) -> None:
+        self._cache.prefetch([query])
+        for _ in range(_MAX_POLLS):
+            is_due = self._cache.is_loading(query) and self._cache.is_imminent(query)
+            if not is_due or self._anti_entropy.is_stalled or self._cache.view_of(query) is not None:
+                break
+            await asyncio.sleep(_POLL_S)  # cancelling `Cache.wait_for` would end the wait of DNS queries too
+        self._cache.peek(query)  # counts as a use
