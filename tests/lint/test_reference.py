@@ -36,6 +36,7 @@ def test_python_page_has_an_entry_for_every_type_that_it_names() -> None:
     entries = re.findall(r"^(?:### |\| `)(\w+)", page, re.MULTILINE)
     twins = re.findall(r"\w+", "".join(re.findall(r"For asyncio: .*", page)))
     standard = {"None", "True", "False", "Path", "PathLike", "Popen", "SSLContext", "Event", "MappingProxyType"}
+    standard.add("UnsetType")  # msgspec's mark of an omitted argument
     assert named - {*entries, *twins, *standard, *typing.__all__} == set()
 
 

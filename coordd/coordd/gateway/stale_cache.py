@@ -30,7 +30,7 @@ from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import Health, KvList, ListChecks, NodeCatalog, Query
+from coordd.messages.query import Health, KvGet, KvList, ListChecks, NodeCatalog, Query
 from coordd.messages.value_count import FREE_BYTES, decoded_size
 from coordd.processes.files import write_atomically
 from coordd.quotas import Caller, OverShareError, Quota, Share
@@ -46,7 +46,8 @@ _UNUSED_S = 600.0
 _FILE_TTL_S = 7 * 24 * 3600.0
 """How long a result stays in the file without an update."""
 _NEW_FIELDS: dict[type, dict[str, object]] = {
-    KvList: {"since": 0, "with_scope": False},
+    KvGet: {"with_expiry": False},
+    KvList: {"since": 0, "with_scope": False, "with_expiring": False},
     ListChecks: {"servers": False},
     NodeCatalog: {"after": None, "brief_checks": False, "without_services": False},
 }
