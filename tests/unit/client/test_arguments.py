@@ -45,7 +45,7 @@ INTERNAL = {"ask", "follow", "request", "session_for"}
 RECIPES = ("Barrier", "EphemeralKey", "KvCache", "RateLimit", "Service", "ServiceCache", "Shards", "WorkQueue")
 WRONG: dict[str, tuple[object, ...]] = {
     "str": (b"key", 5, None, ["a"]),
-    "str | msgspec.UnsetType": (b"key", 5, None, ""),
+    "str | msgspec.UnsetType": (b"key", 5, None),
     "bytes | str": (5, None, ["a"]),
     "int": ("80", 1.5, None, b"1"),
     "float": ("15", None, [1]),
