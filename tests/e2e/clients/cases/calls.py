@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordd.client import KvGet
-from coordd.errors import CoorddError, DeniedError, NotFoundError
+from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.query import ListSessions, Transacted
@@ -221,6 +221,10 @@ async def instances_omit_critical_ones(t: Trial) -> None:
 
 async def put_sets_and_removes_a_ttl(t: Trial) -> None:
     await t.write(lambda: t.client.kv_put(t.name, "1", ttl=3600), t.stored)
+    if t.variant.route == "released_agent":  # it hides the date
+        with pytest.raises(ConflictError):
+            await t.client.kv_ttl(t.name)
+        return
     assert 0 < await t.client.kv_ttl(t.name) < 3700
     await t.client.kv_put(t.name, "2")
     assert await t.client.kv_ttl(t.name) is None

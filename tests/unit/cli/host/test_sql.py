@@ -26,7 +26,7 @@ SENSITIVE = re.compile("secret|sealed|password|token$|key$|config$|replies|^clie
 """Names of columns that may hold a secret."""
 TABLES_OF_KEYS = ("kv", "kv_delays", "restored_kv", "key_events", "copy_doubts", "kept_aside")
 TABLES_OF_KEYS += ("key_versions", "restored_key_versions")
-HARMLESS = {(table, "key") for table in TABLES_OF_KEYS} | {
+HARMLESS = {(table, "key") for table in (*TABLES_OF_KEYS, "key_expiries", "restored_key_expiries")} | {
     (table, "token") for table in ("locks", "lock_grants", "lost_locks")
 }
 """These columns hold keys of the key/value store and fencing tokens, not secrets."""
