@@ -143,7 +143,7 @@ def test_failing_checks_come_first(page: Page, cluster: DevCluster) -> None:
         check(cluster, name, status)
     page.open("nodes/elsewhere")
     page.wait_for_text("critical")
-    assert page.text("main > section > table:first-child td:first-child").split() == ["c", "b", "a"]
+    assert page.text("main > section > table:first-of-type td:first-child").split() == ["c", "b", "a"]
 
 
 def test_servers_view_shows_the_cluster_name_and_addresses(page: Page) -> None:
