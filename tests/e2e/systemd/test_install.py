@@ -113,7 +113,7 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
             # The program may start watching after the first write, and to write the same value again is no change.
             write = "COORD_TOKEN_FILE=~/app.token coordctl kv put orders/1 $RANDOM > /dev/null"
             output = wait_for(lambda: app(f"{write}; cat output").strip(), "the program's output")  # noqa: B023
-            app("kill $(cat pid)")
+            app("kill $(cat pid) || { cat app.py output; false; }")
             assert re.match(r"leading \d|begin \d|(\d+ |\{).*orders/1", output), output
         else:
             app(run)

@@ -37,7 +37,7 @@ from coordd.state.keys import etcd_operations
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks.claims import BY_KEY, LOCK_KEY
 from coordd.state.rows import Rows
-from coordd.state.services import ownership, prepared_queries
+from coordd.state.services import prepared_queries
 from coordd.state.services.catalog import as_registered, changes_node, renamed_by, spelled
 from coordd.state.topics import KV_PREFIX, topic_of_range
 
@@ -281,8 +281,9 @@ def register(rows: Rows, item: command.Register) -> Permissions:
     # If the node is removed before this command is applied, the command takes the id although it
     # skips the update.
     renaming = msgspec.structs.replace(item, skip_node_update=False)
-    replaced = renamed_by(rows, renaming) if item.run is None else ownership.names_at_stake(rows, item, item.run)
-    needed.update(_indirect(Permission("node", old, "write"), "node", item.node_id) for old in replaced)
+    needed.update(
+        _indirect(Permission("node", old, "write"), "node", item.node_id) for old in renamed_by(rows, renaming)
+    )
     names = {}
     for service in item.services:
         names[service.id] = service.name

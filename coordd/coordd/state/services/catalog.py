@@ -114,9 +114,9 @@ def changes_node(rows: Rows, command: Register) -> bool:
 
 
 def renamed_by(rows: Rows, command: Register) -> list[str]:
-    """Return the nodes that the command replaces, such as those with its node id under another name."""
+    """Return the nodes that the command may replace, such as those with its node id under another name."""
     if command.run is not None:
-        return ownership.earlier_names(rows, command, command.run)
+        return ownership.names_at_stake(rows, command, command.run)
     if not command.external or not command.node_id:
         return []
     if command.skip_node_update and rows.nodes.get(command.node) is not None:
