@@ -39,11 +39,12 @@ HELD = "keys that a session or lease holds"
 REFUSALS = (WATCH, DELETE, ETCD, HELD)
 DIFFERENCES = (
     *REFUSALS,
+    "keys with a TTL",
     "indexes and revisions",
     "the watch history of a key",
     "large or busy lists that span clusters",
 )
-"""The table in docs/reference/groups.md. Indexes are not compared, and no request has the last two kinds."""
+"""The table in docs/reference/groups.md. Indexes are not compared, and no request has a TTL or the last two kinds."""
 
 GROUPS = ("a", "b")
 KEYS = ("a", "a/1", "a/d/2", "a0", "b/1", "b/secret", "r/1", "r/secret")
