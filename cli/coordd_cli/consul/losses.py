@@ -3,27 +3,27 @@
 `state_changes.py` reports the objects that are refused, and `dropped_fields.py` the dropped fields.
 """
 
+import json
 from collections.abc import Collection, Iterable, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coordd.access.builtin import ANONYMOUS, builtin
 from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.messages.durations import format_duration
-from coordd.processes.advice import command_line, shell_command
+from coordd.processes.advice import shell_command
 from coordd_cli.consul.settings import KEY_LIST_POLICY
 from coordd_cli.consul.source_state import Document, OldState
 from coordd_cli.consul.state_changes import Present
 from coordd_cli.external_checks import ADVICE, MONITOR, needs_monitor
 
-_AUTOPILOT: dict[str, tuple[str, object]] = {
-    "CleanupDeadServers": ("--cleanup-dead-servers", True),
-    "LastContactThreshold": ("--last-contact-threshold", "200ms"),
-    "MaxTrailingLogs": ("--max-trailing-logs", 250),
-    "MinQuorum": ("--min-quorum", 0),
-    "ServerStabilizationTime": ("--server-stabilization-time", "10s"),
-    "DisableUpgradeMigration": ("--disable-upgrade-migration", False),
+_AUTOPILOT_DEFAULTS: Document = {
+    "CleanupDeadServers": True,
+    "LastContactThreshold": "200ms",
+    "MaxTrailingLogs": 250,
+    "MinQuorum": 0,
+    "ServerStabilizationTime": "10s",
+    "DisableUpgradeMigration": False,
 }
-"""The option of `coordctl operator autopilot set-config` for each setting, and the setting's default."""
 _AUTOPILOT_TAGS = ("RedundancyZoneTag", "UpgradeVersionTag")
 
 
@@ -99,16 +99,16 @@ def _maintenance(check: Document) -> Loss:
 
 
 def _autopilot(settings: Document) -> Iterator[Loss]:
-    changed: dict[str, str] = {}
-    for name, (option, default) in _AUTOPILOT.items():
+    changed: dict[str, Any] = {}
+    for name, default in _AUTOPILOT_DEFAULTS.items():
         value = settings.get(name, default)
         if isinstance(default, str) and isinstance(value, int):  # a snapshot has nanoseconds
             value = format_duration(value)
         if value != default:
-            changed[name] = f"{option}={str(value).lower()}"
+            changed[name] = value
     if changed:
-        command = command_line(["coordctl", "operator", "autopilot", "set-config", *changed.values()])
-        yield Loss("autopilot", " ".join(changed), f"to keep these settings, run: {command}")
+        reason = f"to keep these settings, PUT {json.dumps(changed)} to /v1/operator/autopilot/configuration"
+        yield Loss("autopilot", " ".join(changed), reason)
     for name in filter(settings.get, _AUTOPILOT_TAGS):
         yield Loss("autopilot", name, "there are no such tags: each server reports its own version and `zone`")
 

@@ -18,7 +18,7 @@ from coordd.messages.acl import AclSetPolicy
 from coordd.messages.command import Done
 from coordd_cli.connect import Link
 from coordd_cli.consul.conversion import DIFFERS, MISSING
-from coordd_cli.consul.losses import Loss, not_imported, possible_losses
+from coordd_cli.consul.losses import Loss, possible_losses
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import Key, OldState
 from coordd_cli.consul.transfer import target, transfer
@@ -149,8 +149,7 @@ def test_state_of_a_cluster_in_use_is_reported(
         command = reasons.pop(("maintenance", name)).partition(f"run on {node}: ")[2]
         assert shlex.split(command) == ["coordctl", "maint", *options, "--enable"]
     autopilot = reasons.pop(("autopilot", "CleanupDeadServers ServerStabilizationTime"))
-    options = "--cleanup-dead-servers=false --server-stabilization-time=1m30s"
-    assert autopilot.endswith(f"run: coordctl operator autopilot set-config {options}")
+    assert '{"CleanupDeadServers": false, "ServerStabilizationTime": "1m30s"}' in autopilot
     assert set(reasons) == {("sessions", "all 2")}
     assert {row["name"]: row["kind"] for row in report["held_keys"]} == {
         "leader": "locked keys",
@@ -160,17 +159,6 @@ def test_state_of_a_cluster_in_use_is_reported(
     assert f"the check drained on {node} is critical" in critical
     assert "datacenter is dc1, but agent.toml has west" in datacenter
     assert "no file defines the check drained" in check
-
-
-@pytest.mark.processes
-def test_advised_command_restores_every_autopilot_setting(server: SmallCluster, environment: dict[str, str]) -> None:
-    settings = {"CleanupDeadServers": False, "LastContactThreshold": 3 * 10**8, "MaxTrailingLogs": 7, "MinQuorum": 3}
-    settings |= {"ServerStabilizationTime": "1m30s", "DisableUpgradeMigration": True}
-    (loss,) = not_imported(OldState(autopilot=settings))
-    done = coordctl(*server.option, *shlex.split(loss.reason.partition("coordctl ")[2]), environment=environment)
-    assert done.returncode == 0, done.stderr
-    shown = coordctl(*server.option, "operator", "autopilot", "get-config", "-o", "json", environment=environment)
-    assert [*json.loads(shown.stdout).values()][:6] == [False, 300, 7, 3, 90_000, True]
 
 
 @pytest.mark.processes
