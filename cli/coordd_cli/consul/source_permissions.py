@@ -13,7 +13,7 @@ from coordd.access.consul_rules import rules_of
 from coordd.access.rules import parse_rules
 from coordd.errors import InvalidError
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
-from coordd_cli.consul.source_state import HIDDEN, Document, OldState
+from coordd_cli.consul.source_state import HIDDEN, UNKNOWN_TOKEN, Document, OldState
 
 
 class OldPermissions:
@@ -104,7 +104,7 @@ def with_acl_of_servers(state: OldState, probe: Callable[[str], str]) -> OldStat
     if not state.is_from_client:
         return state
     if not state.has_acl:
-        return replace(state, has_hidden_acl="ACL not found" in probe(str(uuid.uuid4())))
+        return replace(state, has_hidden_acl=UNKNOWN_TOKEN in probe(str(uuid.uuid4())))
     if state.acl_default != "allow":
         return state
     allowing, denying = OldPermissions(state), OldPermissions(replace(state, acl_default="deny"))

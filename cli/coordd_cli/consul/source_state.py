@@ -171,7 +171,7 @@ class ConsulApi:
             return None
         text = content[:200].decode(errors="replace").strip()
         if status == _FORBIDDEN:
-            if is_listed and text.endswith("ACL not found"):  # if the caller's token is gone, a later request fails
+            if is_listed and text.endswith(UNKNOWN_TOKEN):  # if the caller's token is gone, a later request fails
                 return None
             raise ConsulDeniedError(f"Consul at {self._address} refuses /v1/{path}: {text}; use a management token")
         try:

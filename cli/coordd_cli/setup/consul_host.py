@@ -93,7 +93,8 @@ def remember(record: Record, consul: Consul) -> Record:
 
 
 def remembered(record: Record) -> Remembered:
-    """The API's address follows Consul's settings while they can be read. A record of 0.8 needs those that remain."""
+    """Return Consul's data directory and API, even if its settings are gone. The API's address follows the settings
+    while they can be read. A record of 0.8 has neither value, so both come from the settings that remain."""
     current = record
     with suppress(ConfigError):
         current = remember(record, read_consul(record.process, skips_missing=not record.data_dir))
@@ -232,7 +233,7 @@ def unhealthy_checks(run: Run, consul: Consul) -> list[str]:
 
 
 def _own_token(run: Run, consul: Consul, secret: str) -> dict[str, Any]:
-    """Return the token with this secret, or {} if Consul does not. Without a secret, Consul uses its default token."""
+    """Return the token with this secret, or {} after any error. Without a secret, Consul uses its default token."""
     with suppress(CoorddError), _probing(run, consul, secret) as api:
         return dict(api.get("acl/token/self") or {})
     return {}

@@ -55,7 +55,8 @@ class State(NamedTuple):
 
 
 def state_of(facts: Facts) -> State:
-    """The server's state needs the facts of the server, and the other needs `migration.read_host`."""
+    """Return a host's two states. The server's state is valid only for the server's facts, and the migration's state
+    only for facts from `migration.read_host`."""
     return State(_server_state(facts), _migration_state(facts))
 
 

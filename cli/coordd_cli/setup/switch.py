@@ -189,7 +189,7 @@ def _await_agents(run: Run, record: Record) -> None:
 
 
 def switch_back(run: Run, *, waits: bool = True) -> None:
-    """Without `waits`, a switched client goes back even while coordd has a quorum."""
+    """Return this host to Consul. Without `waits`, a switched client does so even while coordd has a quorum."""
     action, record = _decide("back")
     unit, consul = record.process.unit, consul_host.remembered(record)
     # If the stage is unknown, a server must assume the worst: the others may have gone back already.

@@ -54,7 +54,7 @@ def _encoder(kind: type[msgspec.Struct]) -> Callable[[Any], bytes]:
     count, astuple = len(kind.__struct_fields__) - len(unused), msgspec.structs.astuple
 
     def encode_flat(value: Any) -> bytes:
-        """A shortcut for the usual put, which is twice as fast."""
+        """Encode a struct that holds no other versioned struct. Without later fields, this takes half the time."""
         fields = astuple(value)
         return _encode((tag, *fields[:count]) if fields[count:] == unused else _shortened(value))
 

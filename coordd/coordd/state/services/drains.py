@@ -135,7 +135,6 @@ def _required_effect(rows: Rows, node: str, check_id: str, new: Container[str]) 
 def delays_reaping(rows: Rows, node: str, time: int) -> bool:
     """Return whether the whole node is drained, and has been silent for less than `MAX_SPARED_S` at this replicated
     time. Hosts are often drained and then terminated. Only the leader decides by this."""
-    since = rows.check_times.get(node, health.SERF_HEALTH) or rows.check_times.get(
-        node, RECORD
-    )  # old rows have no time
+    # A failure from an old feature level has no time, so the drain's own time counts.
+    since = rows.check_times.get(node, health.SERF_HEALTH) or rows.check_times.get(node, RECORD)
     return drain_reason(rows, node, "") is not None and since is not None and time - since.since < MAX_SPARED_S * 10**9

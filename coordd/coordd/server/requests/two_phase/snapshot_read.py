@@ -78,6 +78,7 @@ class SnapshotRead:
         self._owner = owner
         self._after_read_index = after_read_index
         self._filtered = filtered
+        self._is_lasting = isinstance(self._query, KvList) and self._query.lasting
         self._rounds: list[_Round] = []
         self._roots: list[_RootRead] = []
         """The reads between the rounds."""
@@ -90,8 +91,9 @@ class SnapshotRead:
     def read_groups(self) -> None:
         plan = self._run.plan
         self._last_commit = self._run.node.machine.two_phase.last_commit_index
-        lasting = isinstance(self._query, KvList) and self._query.lasting
-        reads = {group: Read(ReadPart(part.steps, plan.readable, lasting)) for group, part in plan.groups.items()}
+        reads = {
+            group: Read(ReadPart(part.steps, plan.readable, self._is_lasting)) for group, part in plan.groups.items()
+        }
         self._run.participants.ask(reads, self._compare)
 
     def _compare(self, replies: Replies) -> None:
@@ -132,7 +134,7 @@ class SnapshotRead:
         if state.shard_map_index != self._run.shard_map:
             raise BusyError("the shard map changed during the read: try again")
         result = state.read(Transaction(plan.root.steps, plan.readable), self._authorizer)
-        if isinstance(self._query, KvList) and self._query.lasting:
+        if self._is_lasting:
             result = replace(result, keys=tuple(row for row in result.keys if state.is_persistent(row[1])))
         changed = machine.topic_index(transactions.topics(plan.root.steps))
         return _RootRead(replace(result, index=machine.applied), changed)
