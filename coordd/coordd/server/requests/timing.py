@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from coordd.access.claims import Person
 from coordd.messages.client import Body, Read, ReplyBody, Write
 from coordd.server.rpc.replies import PARTLY_APPLIED, Waiter
 from coordd.storage.latency import Latency
@@ -38,8 +39,8 @@ class RequestTimer:
     def _with_timer(self, waiter: Waiter, received_at: float) -> Waiter:
         audit = waiter.audit
 
-        def replied(reply: ReplyBody) -> None:
-            if reply is not PARTLY_APPLIED:
+        def replied(reply: ReplyBody | Person) -> None:
+            if reply is not PARTLY_APPLIED and not isinstance(reply, Person):
                 self.durations.add(self._clock() - received_at)
             if audit is not None:
                 audit(reply)

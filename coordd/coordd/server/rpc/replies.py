@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Generic, NamedTuple, Protocol, Self, TypeVar
 
 from coordd.access.authorizer import Authorizer
+from coordd.access.claims import Person
 from coordd.errors import OutcomeUnknownError, RequestError
 from coordd.messages.client import Error, ReplyBody
 from coordd.messages.reasons import reply_of
@@ -41,8 +42,8 @@ class Waiter(NamedTuple):
     """Monotonic seconds after which the client no longer waits."""
     authorizer: Authorizer | None = None
     """Filters the result of a transaction for this client."""
-    audit: Callable[[ReplyBody], None] | None = None
-    """Called with each answer, to log it."""
+    audit: Callable[[ReplyBody | Person], None] | None = None
+    """Called with each answer, to log it. A browser login first passes the person."""
     then: Callable[[ReplyBody], None] | None = None
     """Called with the answer, instead of sending it to the client."""
     token: str = ""
