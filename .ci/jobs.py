@@ -204,7 +204,7 @@ SUBJECTS = (
             "systemd",
             "configs/containers/coordd-address",
             *below("docs", "install.md production.md backup.md monitoring.md packages.md containers.md"),
-            *below("docs", "upgrade.md python.md agents.md dns.md cron.md"),
+            *below("docs", "upgrade.md python.md agents.md dns.md cron.md login.md"),
             *below("docs/reference", "manual-installation.md setup.md"),
             *cli("commands/host setup"),
             *STARTUP,
@@ -564,6 +564,17 @@ JOBS = (
         CLIENTS,
         paths=CONSUL + ETCD + tests("compat/clients"),
         minutes=10,
+        conda_forge="micromamba",
+    ),
+    third_party(
+        "logins",
+        "single sign-on with real providers and a browser",
+        "python -m tests.compat.logins",
+        minutes=2,
+        paths=core("access/id_tokens.py access/sso.py server/requests/logins")
+        + agent("consul/access/logins.py ui/login.html ui/login.js")
+        + cli("browser_login.py commands/access/login.py commands/access/sso.py")
+        + tests("compat/logins"),
         conda_forge="micromamba",
     ),
     third_party(

@@ -27,27 +27,36 @@ T = TypeVar("T")
 
 
 class Deployment:
-    def __init__(self, work_dir: Path, stack: ExitStack, *, access_control: bool = False) -> None:
+    def __init__(
+        self,
+        work_dir: Path,
+        stack: ExitStack,
+        *,
+        access_control: bool = False,
+        server_toml: str = "",
+        agent_toml: str = "",
+    ) -> None:
         self.work_dir = work_dir
         self.etcd_address = f"127.0.0.1:{own_ports(1)[0]}"
         self._stack = stack
         self._programs: list[subprocess.Popen[bytes]] = []
-        self._cluster = stack.enter_context(ServerCluster(work_dir / "coordd"))
-        self._cluster.bootstrap()
-        self.agent = AgentProcess(self._cluster, "a")
+        self.cluster = stack.enter_context(ServerCluster(work_dir / "coordd", extra=server_toml))
+        self.cluster.bootstrap()
+        self.agent = AgentProcess(self.cluster, "a")
         self.root_token = ""
         """The management token, if access control is on."""
         enrolment = self._enable_access_control() if access_control else ""
-        self.agent.configure(f'{enrolment}\n[etcd]\naddress = "{self.etcd_address}"')
         self.consul_address = self.agent.http.removeprefix("http://")
+        listeners = f'http.address = "{self.consul_address}"\netcd.address = "{self.etcd_address}"'
+        self.agent.configure(f"{enrolment}\n{listeners}\n{agent_toml}")
         stack.callback(lambda: self.agent.kill() if self.agent.running else None)
         self._start_agent()
 
     def _enable_access_control(self) -> str:
         """Deny everything by default, and return the agent's setting for its join token."""
         root, join = self.work_dir / "root.token", self.work_dir / "join.token"
-        run_coordctl(self._cluster, "acl", "bootstrap", "--out", root)
-        run_coordctl(self._cluster, "--token-file", root, "acl", "join-token", "--out", join)
+        run_coordctl(self.cluster, "acl", "bootstrap", "--out", root)
+        run_coordctl(self.cluster, "--token-file", root, "acl", "join-token", "--out", join)
         self.root_token = root.read_text().strip()
         return f'join_token_file = "{join}"'
 
@@ -80,9 +89,9 @@ class Deployment:
 
     def inject_faults(self) -> None:
         """Kill and restart the leader, and then the agent."""
-        leader = self._cluster.leader(self.root_token)
+        leader = self.cluster.leader(self.root_token)
         leader.kill()
-        self._cluster.leader(self.root_token)
+        self.cluster.leader(self.root_token)
         leader.start()
         self.agent.kill()
         self._start_agent(registers=False)  # the catalog may refuse a service of the program under test
@@ -102,13 +111,15 @@ class Deployment:
 
 
 @contextmanager
-def deployment(*, access_control: bool = False) -> Iterator[Deployment]:
-    """Run a deployment. After an error, print the end of each program's log."""
+def deployment(*, access_control: bool = False, server_toml: str = "", agent_toml: str = "") -> Iterator[Deployment]:
+    """Run a deployment with these additional settings. After an error, print the end of each program's log."""
     # The programs have process groups of their own, so only the exit stack stops them.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         try:
-            yield Deployment(Path(name), stack, access_control=access_control)
+            yield Deployment(
+                Path(name), stack, access_control=access_control, server_toml=server_toml, agent_toml=agent_toml
+            )
         except BaseException:
             for log in [*sorted(Path(name).glob("*.log")), *Path(name).glob("coordd/agent-*/*log")]:
                 print(f"--- end of {log.relative_to(name)} ---\n{log.read_text(errors='replace')[-4000:]}")

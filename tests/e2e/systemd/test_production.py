@@ -1,4 +1,7 @@
-"""Runs docs/production.md, its linked sections and docs/cron.md, after both ways of docs/install.md, with a real Prometheus."""
+"""Runs docs/production.md, its linked sections and docs/cron.md, after both ways of docs/install.md, with a real Prometheus.
+
+The cluster of `coordctl setup` also runs docs/login.md.
+"""
 
 import json
 import re
@@ -8,14 +11,14 @@ import pytest
 
 from tests.e2e.manual.pages import BY_HAND, snippet
 from tests.e2e.state_files import corrupt
-from tests.e2e.systemd import cron_guide, setup_guide
+from tests.e2e.systemd import cron_guide, login_guide, setup_guide
 from tests.e2e.systemd.guide import NUMBERS, SERVERS, blocks, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import installed_hosts
 from tests.support.waiting import wait_for
 
 pytestmark = [
-    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "prometheus", "promtool", "nft", "cron"),
+    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "prometheus", "promtool", "nft", "cron", "curl"),
     pytest.mark.timeout(900),
     pytest.mark.xdist_group("hosts"),
 ]
@@ -103,6 +106,7 @@ def test_checklist_leads_to_a_closed_cluster_with_backups_and_alerts(
         wait_for(lambda: series(h1, "coordd_has_backup == 1"), "the backup in the metrics")
         wait_for(lambda: series(h1, 'coordd_service_instances{service="web"} == 1'), "the service in the metrics")
         if not by_hand:
+            login_guide.follow(hosts, tmp_path)
             assert_damaged_row_is_repaired(hosts)
 
         hosts["gamma"].shell("systemctl stop coordd")
