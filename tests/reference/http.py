@@ -37,6 +37,8 @@ on the sorted ones, even if the query has its own token."""
 _WITHOUT_EXPERIMENT = {
     "PUT /v1/acl/bootstrap": "none; works once",
     "POST /v1/acl/login": "a credential that the auth method accepts",
+    "GET /v1/coordd/login": "none",
+    "POST /v1/coordd/login": "an ID token that the [browser login](auth-methods.md#browser-login) accepts",
     "POST /v1/acl/logout": "a token from a login",
     "GET /v1/acl/token/self": "any token",
     "GET /v1/health/ingress/{service}": "none; always empty",

@@ -27,6 +27,7 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol.routing import cluster_of
 from coordd.errors import BusyError, ConflictError, CoorddError, NoLeaderError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
+from coordd.messages.acl_query import OwnToken
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
@@ -50,6 +51,7 @@ _NEW_FIELDS: dict[type, dict[str, object]] = {
     KvList: {"since": 0, "with_scope": False, "with_expiring": False},
     ListChecks: {"servers": False},
     NodeCatalog: {"after": None, "brief_checks": False, "without_services": False},
+    OwnToken: {"sso": False},
 }
 """The query fields that 0.7.0 lacks, with their defaults. Keys omit these defaults, so that the file
 still serves after an upgrade or a rollback."""

@@ -179,6 +179,8 @@ NOT_TRIED = {
     ("GET", "/v1/agent/monitor"): "an endless stream",
     ("PUT", "/v1/acl/bootstrap"): "it works once, for any client",
     ("POST", "/v1/acl/login"): "the auth method decides",
+    ("GET", "/v1/coordd/login"): "it is public",
+    ("POST", "/v1/coordd/login"): "the auth method decides",
     ("POST", "/v1/acl/logout"): "it needs a token from a login",
     ("GET", "/v1/health/ingress/{service}"): "there are no gateways",
     ("GET", "/v1/catalog/gateway-services/{gateway}"): "there are no gateways",

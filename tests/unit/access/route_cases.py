@@ -29,6 +29,8 @@ class Case(NamedTuple):
 WITHOUT_CASE = {
     "PUT /v1/acl/bootstrap": "it takes no token",
     "POST /v1/acl/login": "it takes no token",
+    "GET /v1/coordd/login": "it takes no token",
+    "POST /v1/coordd/login": "it takes no token",
     "POST /v1/acl/logout": "it needs a token from a login, and no permission",
     "POST /v1/coordd/request": "it forwards native requests, which have their own permissions",
 }

@@ -887,6 +887,10 @@ STORY += [  # from level 17 on, nodes and instances can be drained
     *(c.Deregister("d17", "w"), c.SetDrain("d17", "w"), c.SetDrain("d17")),
     *(c.SetDrain("d17", reason=""), c.Deregister("d17")),
 ]
+STORY += [  # from level 17 on, a leader accepts the settings of a browser login
+    a.AclSetMethod("sso", "jwt", max_ttl_ms=60_000, config='{"OIDCDiscoveryURL": "https://id", "OIDCClientID": "c"}'),
+    a.AclSetToken("t17", b"\x17" * 32, "alice@example.com", local=True, method="sso"),
+]
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

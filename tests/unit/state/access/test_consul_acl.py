@@ -2,13 +2,13 @@
 
 import pytest
 
-from coordd.access.authorizer import Access
+from coordd.access.authorizer import DENY_ALL, Access
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import DeniedError
 from coordd.messages import acl, levels
 from coordd.messages import command as c
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
-from coordd.messages.acl_query import ListBindingRules, ListRoles, Roles
+from coordd.messages.acl_query import ListBindingRules, ListRoles, OwnToken, Roles, Sso
 from coordd.messages.coordinate import ORIGIN
 from coordd.messages.keyspace import KvChange, Put
 from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
@@ -409,3 +409,12 @@ def test_enabling_acls_does_not_bootstrap_them(state: StateHarness) -> None:
     assert not state.machine.is_acl_bootstrapped()
     state.done(acl.AclStart("root", hashed("root")))
     assert state.machine.is_acl_bootstrapped()
+
+
+def test_anybody_may_read_where_people_log_in(started: StateHarness) -> None:
+    config = '{"OIDCDiscoveryURL": "https://id", "OIDCDiscoveryCACert": "pem", "OIDCClientID": "c"}'
+    assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso()
+    started.done(acl.AclSetMethod("sso", "jwt", config=config))  # invalid without a TTL
+    assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso()
+    started.done(acl.AclSetMethod("sso", "jwt", max_ttl_ms=60_000, config=config))
+    assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso("https://id", "c", (), "pem")

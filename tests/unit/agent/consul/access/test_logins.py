@@ -12,11 +12,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
+from coordd.access.sealing import hash_of
+from coordd.access.sso import nonce_of
 from coordd.errors import ConflictError, InvalidError
-from coordd.messages.acl_query import Login
+from coordd.messages.acl_query import Login, OwnToken
 from coordd.messages.command import CreateSession, KvPut
 from coordd_agent.consul.caller import Caller
 from tests.support.identity_provider import sign
+from tests.support.oidc_provider import id_claims
 from tests.unit.agent.consul.served import AclApi, Response
 from tests.unit.agent.support.cases import for_each
 
@@ -78,6 +81,33 @@ async def test_login_grants_the_bound_policies_until_logout(sso: AclApi) -> None
     assert (await sso.ask("POST", "/v1/acl/logout", headers=own)).json is True
     sso.application._authorizer.__self__.forget()
     assert (await sso.get("/v1/kv/app/a", **own)).text == "ACL not found"
+
+
+async def test_browser_login_creates_the_secret_that_its_nonce_names(
+    sso: AclApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, issuer, secret = "/v1/coordd/login", "https://id.invalid", "3f1c9a52-7b0e-4d61-9c58-0a2b6e4d8f17"
+    assert (await sso.get(path)).status == 404
+    assert (await sso.ask("POST", path, {"IDToken": bearer(), "SecretID": secret})).status == 404
+
+    config = {"JWTValidationPubKeys": [pem(KEY)], "BoundIssuer": issuer, "OIDCClientID": "coordd"}
+    await sso.create("/v1/acl/auth-method/sso", MaxTokenTTL="1h", Config=config)
+    await sso.create("/v1/acl/binding-rule", AuthMethod="sso", BindType="policy", BindName="team-web")
+    assert (await sso.get(path)).json == {"Issuer": issuer, "ClientID": "coordd", "Scopes": []}
+    claims = id_claims(issuer, nonce_of(hash_of(secret))) | {"iat": real_time(), "exp": real_time() + 3600}
+    body = {"IDToken": sign(claims, KEY, "RS256"), "SecretID": secret}
+    assert (await login(sso, body["IDToken"])).status == 403
+    assert (await sso.ask("POST", path, body | {"SecretID": secret[::-1]})).status == 400
+    assert (await sso.ask("POST", path, body | {"SecretID": secret.replace("3", "4")})).status == 403
+    token = (await sso.ask("POST", path, body)).json
+    assert (token["SecretID"], token["Description"], token["AuthMethod"]) == (secret, claims["email"], "sso")
+    assert (await sso.get("/v1/kv/app/a", **{"X-Consul-Token": secret})).status == 200
+    assert (await sso.ask("POST", path, body)).status == 403
+
+    read = Caller.read
+    monkeypatch.setattr(Caller, "read", lambda caller, query: read(caller, OwnToken()))  # as 0.8.0 reads the query
+    response = await sso.get(path)
+    assert (response.status, "upgrade" in response.text) == (501, True)
 
 
 @for_each(

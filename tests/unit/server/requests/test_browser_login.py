@@ -1,0 +1,213 @@
+"""The leader's rules for a browser login. Expectations come from docs/reference/auth-methods.md."""
+
+import hashlib
+import json
+import time
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from jwt.utils import base64url_encode
+
+from coordd.access.logins import check_config, identity_of
+from coordd.errors import DeniedError
+from coordd.messages import command as c
+from coordd.messages import key_versions, levels
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod
+from coordd.messages.acl_query import Login, OwnToken, Sso
+from coordd.messages.client import Read, ReplyBody, Written
+from coordd.server.requests.audit import Audit
+from tests.support.identity_provider import Signer
+from tests.support.oidc_provider import CLIENT_ID, NAME, OMIT, SUBJECT, id_claims, merged
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, request_and_wait, text, upgrade
+from tests.unit.server.acl_setup import ROOT, hashed, secured
+
+pytestmark = pytest.mark.slow
+
+ISSUER, SECRET = "https://id.invalid", "3f1c9a52-7b0e-4d61-9c58-0a2b6e4d8f17"
+SIGNER = Signer("key")
+PEM = SIGNER.key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+CONFIG = {
+    "JWTValidationPubKeys": [PEM],
+    "BoundIssuer": ISSUER,
+    "OIDCClientID": CLIENT_ID,
+    "ListClaimMappings": {"groups": "groups"},
+}
+
+
+def method(name: str = "sso", ttl_ms: int = 3_600_000, **changes: Any) -> AclSetMethod:
+    return AclSetMethod(name, "jwt", max_ttl_ms=ttl_ms, config=json.dumps(merged(CONFIG, changes)))
+
+
+def claims(secret: str = SECRET, **changes: Any) -> dict[str, Any]:
+    return merged(id_claims(ISSUER, hashlib.sha256(b"coordd login nonce" + hashed(secret)).hexdigest()), changes)
+
+
+def signed(payload: str) -> str:
+    """Sign any JSON text, which may repeat a claim."""
+    data = b".".join(base64url_encode(part.encode()) for part in ('{"alg":"ES256"}', payload))
+    return (data + b"." + base64url_encode(jwt.get_algorithm_by_name("ES256").sign(data, SIGNER.key))).decode()
+
+
+def log_in(server: RequestHarness, payload: dict[str, Any] | str, secret: str = SECRET) -> ReplyBody:
+    bearer = signed(payload if isinstance(payload, str) else json.dumps(payload)).encode()
+    return server.request(Login("sso", bearer, str(uuid.uuid4()), hashed(secret), "the client's choice"))
+
+
+def is_done(reply: ReplyBody) -> bool:
+    return isinstance(reply, Written) and isinstance(reply.result, c.Done)
+
+
+def options(server: RequestHarness) -> object:
+    return request_and_wait(server, Read(OwnToken(sso=True))).value
+
+
+@pytest.fixture
+def sso(make_server: MakeServer) -> RequestHarness:
+    server = secured(make_server)
+    rule = AclSetBindingRule("rule", "sso", "policy", "some", '"guests" not in list.groups')
+    server.write_all(method(), rule, token=ROOT)
+    return server
+
+
+def test_person_is_named_in_key_versions_and_in_the_audit_log(sso: RequestHarness) -> None:
+    lines: list[bytes] = []
+    sso.write_all(key_versions.EnableVersions("mine/"), token=ROOT)
+    sso.clients.api._audit = Audit(lines.append, reads=False)
+    assert not is_done(log_in(sso, claims(groups=["guests"])))
+    assert is_done(log_in(sso, claims()))
+    sso.write_all(c.KvPut("mine/b", b"1"), token=SECRET)
+
+    denied, login, put = map(json.loads, lines)
+    assert (denied["name"], denied["outcome"]) == (NAME, "denied")
+    assert (login["name"], login["subject"], login["outcome"]) == (NAME, SUBJECT, "done")
+    assert put["accessor"] in login["about"]
+    assert b"eyJ" not in b"".join(lines)  # the start of any JWT
+    request = sso.send(Read(key_versions.ListVersions("mine/b")), token=ROOT)
+    sso.advance(0.1)
+    assert f"login (sso): {NAME}" in repr(sso.replies.to(request))
+
+
+def test_id_token_gives_at_most_one_live_token(sso: RequestHarness) -> None:
+    assert "nonce" in text(log_in(sso, claims(), secret="another secret"))
+    assert is_done(log_in(sso, claims()))
+    assert not is_done(log_in(sso, claims()))
+    assert not is_done(log_in(sso, claims(ROOT, email="mallory@example.com"), secret=ROOT))
+    sso.write_all(c.KvPut("other/b", b"1"), token=ROOT)  # the management token is unchanged
+
+
+_ODD = (OMIT, None, True, False, 0, 1, -(10**400), 10**400, 1.5, float("nan"), float("inf"), float("-inf"))
+_ODD += ("", " ", "false", "a\nb", "\ud800", "x" * 257, [], [None], [[]], {}, {"a": 1})
+
+
+def variations() -> Iterator[tuple[str, object, str]]:
+    """Yield a claim, its new value and the payload, with each claim missing, null, of another type or repeated."""
+    valid = claims(azp=CLIENT_ID)
+    for name, right in valid.items():
+        for value in (*_ODD, [right], [right, right], {name: right}, json.dumps(right)):
+            yield name, value, json.dumps(merged(valid, {name: value}))
+        for value in (right, None, "other"):
+            member, others = json.dumps({name: value})[1:-1], json.dumps(valid)[1:-1]
+            yield "repeated", name, f"{{{member}, {others}}}"
+            yield "repeated", name, f"{{{others}, {member}}}"
+
+
+def is_allowed(name: str, value: Any) -> bool:
+    """Return whether the manual lets a person log in if only this claim differs from a valid ID token."""
+    is_text = isinstance(value, str) and bool(value.strip()) and value.isprintable() and len(value) <= 256
+    items = value if isinstance(value, list) else [value]
+    return {
+        "aud": isinstance(value, list) and CLIENT_ID in value,
+        "azp": value is OMIT,
+        "exp": type(value) is int and value > time.time(),
+        "sub": is_text,
+        "email": is_text,
+        "email_verified": value is OMIT or value is True or value == "true",
+        "groups": all(isinstance(item, str | int) or item == 1.5 for item in items),
+    }.get(name, False)
+
+
+def test_varied_claims_never_log_in_against_the_rules_and_never_raise(sso: RequestHarness) -> None:
+    outcomes = set()
+    for name, value, payload in variations():
+        reply = log_in(sso, payload)
+        assert is_done(reply) == is_allowed(name, value), (name, value, reply)
+        if is_done(reply):
+            sso.write_all(c.AclDeleteToken(sso.node.machine.authorizer(SECRET)[0]), token=ROOT)
+        else:
+            assert reply.code == "denied", (name, value, reply)
+        outcomes.add(is_done(reply))
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize(
+    ("settings", "changes", "outcome"),
+    [
+        ({}, {"iat": -590}, NAME),
+        ({}, {"iat": -610}, "ten minutes"),
+        ({}, {"aud": [CLIENT_ID, CLIENT_ID]}, "azp"),
+        ({}, {"aud": "other", "azp": CLIENT_ID}, "Audience"),
+        ({"NameClaim": "sub"}, {"email_verified": False}, SUBJECT),
+        ({"nameclaim": "/user/name"}, {"user": {"name": "Zoë"}, "email": OMIT}, "Zoë"),
+        ({"NameClaim": "/email"}, {"email_verified": False}, "not verified"),
+        ({"NameClaim": "sub", "ClaimMappings": {"email": "mail"}}, {"email_verified": False}, "not verified"),
+        ({"NameClaim": "sub", "ListClaimMappings": {"/email": "mails"}}, {"email_verified": False}, "not verified"),
+        ({"ClaimMappings": {"team": "team"}}, {}, "lacks the claim 'team'"),
+    ],
+)
+def test_settings_choose_the_claims(settings: dict[str, Any], changes: dict[str, Any], outcome: str) -> None:
+    changes = changes | {"iat": time.time() + changes.get("iat", 0)}
+    try:
+        person = identity_of(check_config(method(**settings).config), signed(json.dumps(claims(**changes)))).person
+        result = person.name
+    except DeniedError as error:
+        result = error.text
+    assert outcome in result
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        (method("people"), "the name sso"),
+        (method(ttl_ms=0), "MaxTokenTTL"),
+        (method(BoundAudiences=[CLIENT_ID]), "BoundAudiences"),
+        (method(OIDCClientID=""), "needs OIDCClientID"),
+        (method(OIDCClientID=OMIT, nameclaim="sub"), "needs OIDCClientID"),
+        (method(OIDCScopes=[1]), "wrong type"),
+        (method(BoundIssuer=OMIT), "https"),
+        (method(BoundIssuer="http://id.invalid"), "https"),
+        (method(BoundIssuer="http://localhost@id.invalid"), "https"),
+        (method(JWTValidationPubKeys=OMIT, JWKSURL="http://id.invalid/keys"), "https"),
+        (method(JWTValidationPubKeys=OMIT, OIDCDiscoveryURL="https://other.invalid"), "BoundIssuer"),
+    ],
+)
+def test_invalid_method_is_refused_and_if_stored_offers_no_login(
+    sso: RequestHarness, command: AclSetMethod, problem: str
+) -> None:
+    assert problem in text(sso.request(write(command), token=ROOT))
+    assert not sso.key_fetches
+    assert options(sso) == Sso(ISSUER, CLIENT_ID)
+    if command.name == "sso":
+        sso.clients.writes.propose(command, sso.now)  # as a leader of an earlier version would
+        sso.advance(0.1)
+        assert options(sso) == Sso()
+        assert "must be fixed" in text(log_in(sso, claims()))
+
+
+def test_method_without_the_settings_stays_an_ordinary_one(sso: RequestHarness) -> None:
+    sso.write_all(method(OIDCClientID=OMIT, BoundAudiences=[CLIENT_ID]), token=ROOT)
+    assert options(sso) == Sso()
+    assert is_done(log_in(sso, claims(nonce=OMIT, iat=1, email=OMIT)))
+
+
+def test_settings_are_refused_while_an_older_server_may_lead(server: RequestHarness) -> None:
+    upgrade(server, levels.BROWSER_LOGIN - 1)
+    assert "needs feature level 17" in text(server.request(write(method())))
+    assert options(server) == Sso()
+    upgrade(server)
+    assert is_done(server.request(write(method(OIDCScopes="email"))))
+    assert options(server) == Sso(ISSUER, CLIENT_ID, ("email",))
