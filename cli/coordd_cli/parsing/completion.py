@@ -40,7 +40,7 @@ def _complete(find: Callable[[Call, str], Iterable[str]]) -> Complete:
     def complete(context: typer.Context, incomplete: str) -> list[str]:
         with suppress(CoorddError):
             options = _given(context) | {"timeout_s": SECONDS}
-            call = Call(resolve(options, os.environ, user_file(os.environ), system_file()))
+            call = Call(resolve(options, os.environ, user_file(os.environ), system_file()).with_saved_login(os.environ))
             try:
                 matches = [
                     name for name in find(call, incomplete) if name.startswith(incomplete) and name.isprintable()

@@ -32,8 +32,6 @@ CONSUL: Mapping[str, str] = {
     "keygen": "keygen generate",
     "kv get -keys": "kv list PREFIX --keys",
     "kv get -recurse": "kv list PREFIX",
-    "login": "acl; over HTTP: /v1/acl/login",
-    "logout": "acl; over HTTP: /v1/acl/logout",
     "operator area": "datacenter",
     "operator autopilot state": "operator autopilot",
     "operator usage": "sql",
@@ -166,12 +164,16 @@ OTHERS: Mapping[str, str] = {
 }
 
 _EXPIRING_KEY = "coordctl kv put --ttl DURATION KEY VALUE"
+_PROGRAM_LOGIN = "coordctl login alone for a person; a program sends its JWT over HTTP: /v1/acl/login"
 
 OPTIONS: Mapping[str, str] = {
     # options of one command, which take precedence over the general ones below
     "acl token create ttl": "--expires-ttl DURATION",
     "kv delete prefix": "--recurse",
     "lock n": "--limit NUMBER",
+    "login bearer-token-file": _PROGRAM_LOGIN,
+    "login method": _PROGRAM_LOGIN,
+    "login token-sink-file": _PROGRAM_LOGIN,
     "operator raft remove-peer address": "the name alone, without an option",
     "template template": "the files alone, as in: coordctl template --consul IN:OUT",
     "tls cert create server": "the name of the host, as in: coordctl tls cert create HOST",

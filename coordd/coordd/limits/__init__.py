@@ -122,6 +122,14 @@ AUTH_METHOD_KEYS = Limit("an auth method", 16, "static keys")
 LOGIN_JWT = Limit("the JWT of a login", 16 * KIB, CHARACTERS)
 JWKS_RESPONSE = Limit("the response of an identity provider", 256 * KIB, note="With its headers.")
 JWKS_KEYS = Limit("the JWKS of an identity provider", 64, "keys")
+OIDC_RESPONSE = Limit("a provider's response to `coordctl login`", 256 * KIB, depth=64, is_stream=True)
+OIDC_CALLBACK = Limit(
+    "the browser's answer to `coordctl login`",
+    64 * KIB,
+    note="The head of one request, or all pasted lines together.",
+    is_stream=True,
+)
+SSO_GROUP = Limit("the name of a group in `acl sso allow`", 256, CHARACTERS)
 ETCD_CREDENTIAL = Limit("the name or password of an etcd user", 4096, CHARACTERS)
 POLICY_SYMBOLS = Limit(
     "a policy in HCL", 240_000, "symbols", note="Words, strings and punctuation count. A rule has about 7."
