@@ -6,23 +6,51 @@ const MIN_BACKOFF_MS = 500;
 const MAX_DELAY_MS = 10_000;
 const MIN_INTERVAL_MS = 250;
 const BYTES_PER_MS = 50;
+const TIMEOUT_MS = 30_000;
+
+/** The key in `sessionStorage` of the URL fragment to which a login returns. */
+export const VIEW_BEFORE_LOGIN = "coordd-view";
 
 export const token = () => sessionStorage.getItem(TOKEN) ?? "";
 /** "" if the user chose no token; this tab then accepts none from other tabs. */
 export const setToken = (secret) => sessionStorage.setItem(TOKEN, secret);
 
-/** Get the token from another open tab, unless one was chosen here, then call `onToken`. Share ours on request. */
+const openChannel = () => new BroadcastChannel(`${TOKEN} ${new URL(".", location).pathname}`);
+
+/** Offer the token of a new login to the other tabs. */
+export const announceLogin = () => openChannel().postMessage({ secret: token(), isLogin: true });
+
+/**
+ * Get the token from another open tab, unless one was chosen here, then call `onToken`. Share ours on request. A token that has
+ * expired is replaced in the same way when another tab logs in.
+ */
 export function shareToken(onToken) {
-  const tabs = new BroadcastChannel(`${TOKEN} ${location.pathname}`);
+  const tabs = openChannel();
   const isUndecided = () => sessionStorage.getItem(TOKEN) === null;
-  tabs.addEventListener("message", ({ data }) => {
+  tabs.addEventListener("message", async ({ data }) => {
     if (data.wanted && token()) tabs.postMessage({ secret: token() });
-    else if (data.secret && isUndecided()) {
+    else if (data.secret && (isUndecided() || (data.isLogin && (await hasExpired())))) {
       setToken(data.secret);
       onToken();
     }
   });
   if (isUndecided()) tabs.postMessage({ wanted: true });
+}
+
+/** Return whether the cluster says that this tab's token no longer exists. Without an answer, it may still be valid. */
+async function hasExpired() {
+  const secret = token();
+  return Boolean(secret) && (await ownToken(secret).catch(() => undefined)) === null && secret === token();
+}
+
+/** Return the token with this secret, or null if the cluster has none. */
+export async function ownToken(secret) {
+  try {
+    return await (await request("/v1/acl/token/self", { secret, signal: timeout(), redirect: "error" })).json();
+  } catch (error) {
+    if (isUnknownToken(error)) return null;
+    throw error;
+  }
 }
 
 /** Whether ACLs are enabled and anonymous requests can read nothing. */
@@ -35,12 +63,17 @@ export class ApiError extends Error {
   }
 }
 
+export const isUnknownToken = (error) => error instanceof ApiError && error.status === 403 && error.message.startsWith("ACL not found");
+
+/** A signal for a request that is no blocking query. */
+export const timeout = () => AbortSignal.timeout(TIMEOUT_MS);
+
 /**
  * `path` is relative to the agent's root, which a proxy may serve under a prefix; the web UI is in `ui/` below it.
- * `allowed` lists statuses that are not errors.
+ * `secret` replaces this tab's token, and `allowed` lists statuses that are not errors.
  */
-export async function request(path, options = {}, allowed = []) {
-  const headers = token() ? { "X-Consul-Token": token() } : {};
+export async function request(path, { secret = token(), ...options } = {}, allowed = []) {
+  const headers = secret ? { "X-Consul-Token": secret } : {};
   const response = await fetch(`..${path}`, { ...options, headers, cache: "no-store" });
   if (!response.ok && !allowed.includes(response.status)) throw new ApiError(response.status, (await response.text()).slice(0, 500));
   return response;

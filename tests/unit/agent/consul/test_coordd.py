@@ -178,9 +178,25 @@ async def test_web_ui_gets_the_dashboard_url(consul: ConsulApi) -> None:
 
 
 async def test_web_ui_preloads_all_its_modules() -> None:
-    start = (resources.files("coordd_agent.ui") / "index.html").read_text()
+    def loaded_by(page: str) -> set[str]:
+        return set(re.findall(r'(?:src|href)="(\w+\.js)"', (resources.files("coordd_agent.ui") / page).read_text()))
+
     modules = {file.name for file in resources.files("coordd_agent.ui").iterdir() if file.name.endswith(".js")}
-    assert set(re.findall(r'(?:src|href)="(\w+\.js)"', start)) == modules
+    assert loaded_by("index.html") == modules - {"login.js", "oidc.js"}
+    assert loaded_by("login.html") == {"api.js", "login.js", "oidc.js"}
+
+
+async def test_only_the_login_page_may_connect_to_other_hosts(consul: ConsulApi) -> None:
+    policy = (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    )
+    for file in ("", "index.html", "icon.svg", "login.js", "settings.json"):
+        assert (await consul.get(f"/ui/{file}")).headers["content-security-policy"] == policy
+    headers = (await consul.get("/ui/login.html?code=a&state=b")).headers
+    wider = policy.replace("connect-src 'self'", "connect-src 'self' https: http://127.0.0.1:* http://localhost:*")
+    assert headers["content-security-policy"] == wider
+    assert (headers["referrer-policy"], headers["cache-control"]) == ("no-referrer", "no-store")
 
 
 # --- checks ------------------------------------------------------------------------------------------------------------
