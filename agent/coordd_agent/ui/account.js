@@ -7,7 +7,9 @@ const METHOD = "sso";
 
 // The last answers are kept, so that nothing waits for the agent, and an outage removes no button.
 let hasLogin = false;
-let own = null;
+let own = { secret: "", details: null };
+
+const ownDetails = () => (own.secret === token() ? own.details : null);
 
 /** Return whether the cluster has a browser login. The request has no token, which may have expired. */
 export async function checkForLogin() {
@@ -19,14 +21,14 @@ export async function checkForLogin() {
 /** Return this tab's token as the cluster describes it, or null if there is none. This never fails. */
 export async function readOwnToken() {
   const secret = token();
-  const latest = secret ? await ownToken(secret).catch(() => own) : null;
-  if (latest?.AuthMethod === METHOD) await checkForLogin(); // any auth method may have that name
-  if (secret === token()) own = latest;
-  return own?.SecretID === token() ? own : null;
+  const details = secret ? await ownToken(secret).catch(() => undefined) : null;
+  if (details?.AuthMethod === METHOD) await checkForLogin(); // any auth method may have that name
+  if (details !== undefined && secret === token()) own = { secret, details };
+  return ownDetails();
 }
 
 /** The name of the person who is logged in, or "". */
-export const person = () => (hasLogin && own?.AuthMethod === METHOD && own.SecretID === token() ? own.Description : "");
+export const person = () => (hasLogin && ownDetails()?.AuthMethod === METHOD ? ownDetails().Description : "");
 
 export function logIn() {
   sessionStorage.setItem(VIEW_BEFORE_LOGIN, location.hash);
@@ -64,7 +66,8 @@ export function loginSection(onLoggedOut) {
     section.hidden = !hasLogin;
     logInButton.classList.toggle("main", !person());
     logOutButton.hidden = !person();
-    if (person()) status.replaceChildren("You are logged in as ", h("strong", {}, person()), " until ", clock(own.ExpirationTime), ".");
+    const expires = ownDetails()?.ExpirationTime;
+    if (person()) status.replaceChildren("You are logged in as ", h("strong", {}, person()), ...(expires ? [" until ", clock(expires)] : []), ".");
     else status.replaceChildren("Log in with your organization's account, or enter a token below.");
   };
   const refresh = async () => {
