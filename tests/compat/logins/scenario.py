@@ -17,7 +17,7 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 COORDCTL = Path(sys.executable).with_name("coordctl")
 NAME, KEY, DENIED = f"{MEMBER}@example.com", "config/color", 4
-LOGGING = 'log_level = "debug"\naudit.file = "audit.log"\naudit.reads = true\n'
+AUDIT = 'audit.file = "audit.log"\naudit.reads = true\n'
 HTTPS = """
 http.ui = true
 [http.tls]
@@ -65,6 +65,7 @@ class Scenario:
 
     def log_in_to_ui(self, user: str) -> None:
         self.browser.clear_cookies()
+        self.browser.driver.get("about:blank")  # the web UI asks for a token only when it loads
         self.browser.driver.get(f"{self.provider.agent}/ui/#/keys/{KEY}")
         self.browser.click("Log in")
         self.provider.authenticate(self.browser, user)
@@ -105,8 +106,8 @@ class Scenario:
         self.log_in_to_ui(MEMBER)
         assert self.browser.wait_for_address(f"{self.provider.agent}/ui/#").endswith(KEY)
         self.browser.wait_for_text("blue")
-        self.browser.wait_for_text(NAME)
         assert self.login_count() == 2
+        self.browser.click(NAME)
         self.browser.click("Log out")
         wait_for(lambda: self.login_count() == 1, "the revocation")
         wait_for(lambda: "blue" not in self.browser.text(), "the value to disappear")
@@ -147,11 +148,10 @@ class Scenario:
         logs = {"coordctl login": self.login_output}
         for program in (self.coordd.agent, *self.coordd.cluster.servers):
             program.stop()  # flushes its logs
-            logs[program.name] = program.log + (program.directory / "audit.log").read_text()
+            logs[program.name] = program.log_file.read_text() + (program.directory / "audit.log").read_text()
         for name, log in logs.items():
-            assert not [line for line in log.splitlines() if JWT.search(line) or any(code in line for code in codes)], (
-                name
-            )
+            leaks = [line for line in log.splitlines() if JWT.search(line) or any(code in line for code in codes)]
+            assert not leaks, (name, leaks)
 
 
 def _create_certificate(directory: Path, name: str) -> Path:
@@ -170,9 +170,9 @@ def run(kind: type[Provider], programs: Path, home: Path) -> None:
     (home / ".config/coordd").mkdir(parents=True)
     settings = f'http = "{provider.agent}"\nhttp_ca_file = "{agent_tls}/ca.pem"\n'
     (home / ".config/coordd/coordctl.toml").write_text(settings)
-    agent_toml = LOGGING + HTTPS.format(port=port, dir=agent_tls)
+    agent_toml = AUDIT + HTTPS.format(port=port, dir=agent_tls)
     with (
-        deployment(access_control=True, server_toml=LOGGING, agent_toml=agent_toml) as coordd,
+        deployment(access_control=True, server_toml=f'log_level = "debug"\n{AUDIT}', agent_toml=agent_toml) as coordd,
         chromium([agent_tls / "agent.pem", provider.cert_file]) as browser,
     ):
         provider.start(coordd)

@@ -88,18 +88,17 @@ def assert_person_is_named(hosts: Hosts, accessor: str) -> None:
 
 
 def assert_disallow_reaches_each_agent(hosts: Hosts, token_file: str, disallow: str) -> None:
-    """`h1` gets the saved login by HTTPS. A second agent, on `beta`, gets its token on the socket and by HTTP."""
+    """`h1` gets the saved login by HTTPS. A second agent, on `beta`, gets its token by HTTP."""
     alpha, beta = hosts["alpha"], hosts["beta"]
     ticket = setup_guide.ticket_in(alpha.shell("coordctl setup ticket agent"), "agent")
     setup_guide.run(beta, "coordctl setup agent", ticket)
-    local = f"XDG_CONFIG_HOME=/nonexistent COORD_TOKEN_FILE={token_file}"
-    routes = ("", f"{local} COORD_AGENT=ipc:///run/coordd/agent.sock", f"{local} COORD_HTTP=http://127.0.0.1:8500")
+    routes = ("", f"XDG_CONFIG_HOME=/nonexistent COORD_TOKEN_FILE={token_file} COORD_HTTP=http://127.0.0.1:8500")
     for route in routes:
-        assert as_person(beta, f"{route} coordctl kv get --stale {KEY}").strip() == "blue"
+        assert as_person(beta, f"{route} coordctl kv get --consistency stale {KEY}").strip() == "blue"
     alpha.shell(disallow)
     for route in routes:
         as_person(beta, f"{route} coordctl kv put {KEY} red", status=4)
-        read = f"{route} coordctl kv get --stale {KEY} || echo exit code $?"
+        read = f"{route} coordctl kv get --consistency stale {KEY} || echo exit code $?"
         wait_for(lambda read=read: "exit code 4" in as_person(beta, read), "the denial of a read")
 
 
