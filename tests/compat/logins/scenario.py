@@ -63,11 +63,11 @@ class Scenario:
         self.login_output += printed
         return printed
 
-    def log_in_to_ui(self, user: str) -> None:
+    def log_in_to_ui(self, user: str, *buttons: str) -> None:
         self.browser.clear_cookies()
-        self.browser.driver.get("about:blank")  # the web UI asks for a token only when it loads
         self.browser.driver.get(f"{self.provider.agent}/ui/#/keys/{KEY}")
-        self.browser.click("Log in")
+        for button in buttons:
+            self.browser.click(button)
         self.provider.authenticate(self.browser, user)
 
     def login_count(self) -> int:
@@ -103,7 +103,7 @@ class Scenario:
         self.assert_write_is_attributed(self.log_in(MEMBER), "blue")
 
     def check_web_ui(self) -> None:
-        self.log_in_to_ui(MEMBER)
+        self.log_in_to_ui(MEMBER, "Log in")
         assert self.browser.wait_for_address(f"{self.provider.agent}/ui/#").endswith(KEY)
         self.browser.wait_for_text("blue")
         assert self.login_count() == 2
@@ -125,7 +125,7 @@ class Scenario:
     def check_person_without_groups(self) -> None:
         assert "lacks the claim 'groups'" in self.log_in(OUTSIDER, DENIED)
         assert NAME in self.as_person("login", "--status")
-        self.log_in_to_ui(OUTSIDER)
+        self.log_in_to_ui(OUTSIDER, "Token", "Log in")  # after a logout, no dialog opens by itself
         self.browser.wait_for_text("lacks the claim 'groups'")
         assert OUTSIDER not in self.as_admin("acl", "token", "list")
 

@@ -107,8 +107,10 @@ def follow(hosts: Hosts, directory: Path) -> None:
     (_, set_up), (_, disallow) = blocks(PAGE)
     with provider(hosts, directory):
         enable_audit_log(hosts)
-        assert "coordd[jwt]" in alpha.shell(f"{set_up.splitlines()[0]} || true"), "pip installs no PyJWT by default"
+        try_setup = f"{set_up.splitlines()[0]} || true"
+        assert "coordd[jwt]" in alpha.shell(try_setup), "pip installs no PyJWT by default"
         install_extra(hosts)
+        wait_for(lambda: "coordd[jwt]" not in alpha.shell(try_setup), "the leader to fetch the keys again")
         alpha.shell(set_up)
         add_person(hosts)
         log_in, write = re.findall(r"^\$ (.*)", snippet(PAGE, "3. Log in", "$ coordctl login"), re.MULTILINE)
