@@ -45,15 +45,16 @@ def is_named_by_user(resolved: Resolved, environ: Mapping[str, str]) -> bool:
     if key == "agent" and _destination(resolved, environ) in defaults:
         return False
     if resolved.is_from_user_file(key):
-        return not _is_written_by_setup(Path(resolved.source(key)))
+        return not is_written_by_setup(Path(resolved.source(key)))
     return not resolved.is_from_system_file(key)
 
 
-def _is_written_by_setup(file: Path) -> bool:
+def is_written_by_setup(file: Path) -> bool:
     from coordd_cli.setup.layout import HEADER
 
-    with file.open("rb") as settings:
+    with suppress(FileNotFoundError), file.open("rb") as settings:
         return settings.read(len(HEADER)) == HEADER.encode()
+    return False
 
 
 def _destination(resolved: Resolved, environ: Mapping[str, str]) -> str:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from tests.support import fork_server
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.identity_provider import Signer
@@ -173,3 +174,19 @@ def test_login_gains_nothing_by_an_upgrade(tmp_path: Path, default: str) -> None
     print(counts)
     assert counts["gained in 0.4.0"] > 0, "the cases don't reach the rules that 0.4.0 dropped"
     assert counts["refused now"] < counts["refused by 0.4.0"] / 2
+
+
+@pytest.mark.parametrize("old", ["server", "agent"])
+def test_browser_login_says_to_upgrade(tmp_path: Path, old: str) -> None:
+    source = unpack(tmp_path, "0.8.0")
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
+        cluster.servers[0].environment = {"PYTHONPATH": source if old == "server" else ""}
+        cluster.bootstrap()
+        with AgentProcess(cluster, "h1", source=source if old == "agent" else "") as agent:
+            agent.start()
+            run_coordctl(cluster, "acl", "bootstrap")
+            destinations = [{"COORD_AGENT": str(agent.socket)}, {"COORD_HTTP": agent.http}]
+            for destination in destinations + ([cluster.environment] if old == "server" else []):
+                for line in ("login --port 0", "acl sso setup https://id.invalid --client-id a"):
+                    done = fork_server.run("coordctl", line.split(), destination | {"HOME": str(tmp_path)})
+                    assert (done.returncode, "upgrade" in done.stderr) == (1, True), done

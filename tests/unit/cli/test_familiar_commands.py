@@ -36,7 +36,7 @@ kv get -detailed a: -o json | kv ls: kv list | kv rm a: kv delete | kv del a: kv
 members -format=json: -o json | members -http-addr=x: CONSUL_HTTP_ADDR | members -token=x: COORD_TOKEN
 force-leave n: nodes deregister | join h: add-peer | intention list: no service mesh
 connect ca: no service mesh | config list: no service mesh | keyring -list: keygen generate | acl role list: /v1/acl/role
-acl token read: acl token list
+acl token read: acl token list | login -method=k8s -bearer-token-file=f: /v1/acl/login | acl sso list: acl sso show
 snapshot agent: backup follow | rtt a b: resolve | agent -dev: dev | exec ls: watch | operator usage: sql | get a: kv get KEY
 put a b: kv put KEY VALUE | del a: kv delete KEY | get a --prefix: kv get KEY | member list: operator raft list-peers
 endpoint health: members | endpoint status: members | lease list: session | lease revoke x: session destroy

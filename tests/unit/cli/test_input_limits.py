@@ -329,6 +329,7 @@ READERS = {
     "kv sync path": "kv sync ZERO a/",
     "acl policy put rules": "acl policy put a @ZERO",
     "acl policy write rules": "acl policy write a @ZERO",
+    "acl sso setup ca_file": "acl sso setup --ca-file ZERO",
     "watch state": "watch kv k --state ZERO",
     "template files": "template --once ZERO:-",
     "template more": "template --once --consul DIR/empty:DIR/out --also ZERO:-",

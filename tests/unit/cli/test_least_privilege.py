@@ -13,7 +13,7 @@ import pytest
 
 from coordd.access.sealing import hash_of
 from coordd.errors import NoLeaderError
-from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
+from coordd.messages.acl import AclSetMethod, AclSetPolicy, AclSetToken, Grants
 from coordd.messages.client import ReadResult
 from coordd.messages.command import (
     AclBootstrap,
@@ -88,6 +88,7 @@ CASES = {
     "acl token list": [Case("", "root")],
     "acl policy list": [Case("sample", "sample")],
     "acl policy read": [Case("sample", "sample")],
+    "acl sso show": [Case("", "id.example.com")],
     "backup save": [Case("DIRECTORY/saved", "saved")],
     "snapshot save": [Case("DIRECTORY/saved", "saved")],
 }
@@ -102,10 +103,12 @@ WITHOUT_CASE = {
         backup restore, snapshot restore, group add, group move, group merge, group remove, datacenter invite,
         datacenter join, datacenter leave, acl bootstrap, acl join-token, acl token create, acl token update,
         acl token delete, acl policy put, acl policy write, acl policy delete, reload, leave, import consul,
-        setup cluster, setup server, setup agent, setup backups, setup ticket, setup import, setup switch""",
+        setup cluster, setup server, setup agent, setup backups, setup ticket, setup import, setup switch,
+        acl sso setup, acl sso allow, acl sso disallow, acl sso remove""",
     "needs no cluster, or starts its own": """dev, demo, operator recover, backup check, backup show, backup copy,
         snapshot inspect, keygen generate, keygen cluster, tls ca create, tls cert create, validate, sql,
         install-units, completion, help, version""",
+    "uses only the token of a login": "login, logout",
     "asks an agent about its own host, and this test has no agent": "resolve, monitor",
     "streams the whole log until a signal, so no result can be filtered": "backup follow",
     "runs until a signal; it shares its subscriptions with `template`, and tests/unit/cli/watching covers them": "watch",
@@ -179,6 +182,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallCluster]:
             LockAcquire("app/job", "waiter", wait_ms=3_600_000),
             FireEvent("00000000-0000-0000-0000-000000000001", "deploy"),
             AclSetPolicy("sample", "sample", '{"key": {"sample": "read"}}'),
+            AclSetMethod("sso", "jwt", config='{"OIDCDiscoveryURL": "https://id.example.com", "OIDCClientID": "a"}'),
             AclBootstrap("root", hash_of(ROOT)),
         ):
             cluster.seed(command)

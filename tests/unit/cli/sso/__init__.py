@@ -1,0 +1,1 @@
+"""Tests of `coordctl login`, `logout` and `acl sso`."""
