@@ -570,10 +570,10 @@ JOBS = (
         "logins",
         "single sign-on with real providers and a browser",
         "python -m tests.compat.logins",
-        minutes=2,
+        minutes=1,
         paths=core("access/id_tokens.py access/sso.py server/requests/logins")
-        + agent("consul/access/logins.py ui/login.html ui/login.js")
-        + cli("browser_login.py commands/access/login.py commands/access/sso.py")
+        + agent("consul/access/logins.py ui/account.js ui/login.html ui/login.js")
+        + cli("sso commands/access/login.py commands/access/sso.py")
         + tests("compat/logins"),
         conda_forge="micromamba",
     ),
