@@ -25,7 +25,7 @@ ALLOWED = {
     "tls.require_usable": "removes an errno from ssl's message",
     # These edit a message for display. The class, reason and exit status don't depend on it.
     "agent.reload": "prints each line by itself",
-    "call._report": "replaces the last sentence, which follows any quoted name",
+    "call.explain_denial": "replaces the last sentence, which follows any quoted name",
     "check_kinds.find_error": "removes the place of a setting",
     "http._without_echo": "masks a password",
     "labels._service": "removes the place of a setting",

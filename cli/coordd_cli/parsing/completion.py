@@ -20,7 +20,7 @@ from coordd.messages.client import Servers, ServersRequest
 from coordd.messages.command import CheckStatus
 from coordd.messages.groups import ListGroups
 from coordd.types import server_name
-from coordd_cli.call import Call
+from coordd_cli.call import Call, with_saved_login
 from coordd_cli.parsing.typer_compat import COMPLETE
 from coordd_cli.settings import resolve, system_file, user_file
 
@@ -40,7 +40,8 @@ def _complete(find: Callable[[Call, str], Iterable[str]]) -> Complete:
     def complete(context: typer.Context, incomplete: str) -> list[str]:
         with suppress(CoorddError):
             options = _given(context) | {"timeout_s": SECONDS}
-            call = Call(resolve(options, os.environ, user_file(os.environ), system_file()).with_saved_login(os.environ))
+            resolved = resolve(options, os.environ, user_file(os.environ), system_file())
+            call = Call(with_saved_login(resolved, os.environ))
             try:
                 matches = [
                     name for name in find(call, incomplete) if name.startswith(incomplete) and name.isprintable()

@@ -19,6 +19,7 @@ from coordd.messages.client import Error, ReadResult, ReplyBody, Written
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.query import ListTokens, Tokens
 from coordd_cli.sso import tokens
+from tests.support import fork_server
 from tests.support.oidc_provider import CASES, CLIENT_ID, NAME, OMIT, oidc_provider
 from tests.unit.cli.sso.support import LOGIN, Site, browser, new_site, visit
 
@@ -240,7 +241,12 @@ def test_only_https_to_the_provider_uses_a_proxy(site: Site, tmp_path: Path) -> 
         with browser(partial(visit, ca_cert=secure.ca_cert)):
             site.cli(*site.cluster.option, http_proxy=proxy.url)(*LOGIN)
         assert proxy.requests == []
-        assert "Tunnel connection failed" in site.cli(*site.cluster.option, HTTPS_PROXY=proxy.url)(*LOGIN, status=1)
+        # This needs its own process, because Python 3.11 leaks the socket of a refused tunnel.
+        environment = site.cli(HTTPS_PROXY=proxy.url).environment
+        assert (
+            "Tunnel connection failed"
+            in fork_server.run("coordctl", [*site.cluster.option, *LOGIN], environment).stderr
+        )
 
 
 def test_provider_with_an_unknown_ca_is_refused(logged_in: Site, tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from coordd.messages.client import Error, Ok
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.local import Reload
 from coordd_cli import settings
+from coordd_cli.call import with_saved_login
 from coordd_cli.commands.access import login
 from coordd_cli.settings import Resolved, resolve
 from coordd_cli.setup.layout import HEADER
@@ -59,9 +60,9 @@ def test_login_applies_to_a_named_destination_without_a_token(
     resolved, environ = resolved_with(tmp_path, **sources), {"HOME": str(tmp_path)}
     saved.prepare_directory(file := saved.login_file(resolved, environ))
     saved.write(file, "secret")
-    assert (resolved.with_saved_login(environ).token_path == file) == applies
+    assert (with_saved_login(resolved, environ).token_path == file) == applies
     monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
-    assert resolved.with_saved_login(environ) == resolved
+    assert with_saved_login(resolved, environ) == resolved
 
 
 def test_each_destination_has_its_own_file(tmp_path: Path) -> None:
