@@ -1,11 +1,11 @@
 """The files in which `coordctl login` saves tokens, and the rules for when a command uses one.
 
-Each destination has its own file, which holds only the secret. A command uses that file only if the
-user has named the destination. Jobs on a host rely on its defaults, and must neither gain a person's
+Each destination has its own file, which holds only the secret. A command uses that file only if
+someone has configured the destination. Jobs on a host rely on its defaults, and must neither gain a person's
 permissions nor fail when that login expires. These count as defaults:
 
 - the default socket, even if a setting names it, and the HTTP address that replaces it
-- a destination from the system's file, or from a file that `coordctl setup` has written
+- a destination from a file that `coordctl setup` has written
 """
 
 import hashlib
@@ -39,14 +39,12 @@ def applicable_login(resolved: Resolved, environ: Mapping[str, str]) -> Path | N
 
 
 def is_named_by_user(resolved: Resolved, environ: Mapping[str, str]) -> bool:
-    """Return whether the destination is the user's choice, and not a default of this host."""
+    """Return whether someone has configured the destination, so that it is not a default of this host."""
     key = "http" if resolved.over_http else "servers" if resolved.direct else "agent"
     defaults = map(os.path.realpath, (SYSTEM_SOCKET, default_agent_socket(environ)))
     if key == "agent" and _destination(resolved, environ) in defaults:
         return False
-    if resolved.is_from_user_file(key):
-        return not is_written_by_setup(Path(resolved.source(key)))
-    return not resolved.is_from_system_file(key)
+    return not (resolved.is_from_file(key) and is_written_by_setup(Path(resolved.source(key))))
 
 
 def is_written_by_setup(file: Path) -> bool:

@@ -45,7 +45,8 @@ def resolved_with(home: Path, options: Any = None, user: str = "", system: str =
         ({"options": {"agent": Path("/srv/agent.sock")}}, True),
         ({}, False),
         ({"COORD_AGENT": "/run/coordd/../coordd/agent.sock"}, False),
-        ({"system": LINE}, False),
+        ({"system": LINE}, True),
+        ({"system": f"{HEADER}\n{LINE}"}, False),
         ({"user": f"{HEADER}\n{LINE}"}, False),
         ({"COORD_HTTP": ADDRESS, "COORD_DATACENTER": "b"}, False),
         ({"COORD_HTTP": ADDRESS, "CONSUL_HTTP_TOKEN": "a"}, False),
@@ -82,7 +83,7 @@ def test_each_destination_has_its_own_file(tmp_path: Path) -> None:
         ({"user": 'agent = "/a"'}, "It must replace the setting agent there."),
         ({"COORD_AGENT": "/a"}, "That line has no effect while COORD_AGENT is set."),
         ({"user": HEADER}, f"  export COORD_HTTP={ADDRESS}"),
-        ({"system": LINE}, "  export COORD_TOKEN_FILE="),
+        ({"system": f"{HEADER}\n{LINE}"}, "  export COORD_TOKEN_FILE="),
     ],
     ids=str,
 )
