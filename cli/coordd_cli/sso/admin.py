@@ -1,6 +1,5 @@
 """The steps of the commands under `coordctl acl sso`. Each can be repeated after it was interrupted."""
 
-import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -19,19 +18,17 @@ from coordd_cli.explanations import optional_read
 from coordd_cli.settings import LOGIN_PORT
 from coordd_cli.sso import groups, method, oidc, provider, saved, tokens
 
-_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----")
 _FOR_PROGRAMS = f"the auth method {sso.METHOD} has no {sso.CLIENT_ID}, so it is no browser login, and stays as it is"
 
 
 def read_ca(file: Path) -> str:
     """Return only the certificates in a file, because anybody may read them from the cluster. Raises: UsageError."""
     try:
-        certificates = _CERTIFICATE.findall(read_file(file, limits.CERTIFICATE_FILE))
+        text = sso.certificates_in(read_file(file, limits.CERTIFICATE_FILE).decode(errors="replace"))
     except OSError as error:
         raise UsageError(f"--ca-file {file} can't be read: {error.strerror}") from error
-    if not certificates:
+    if not text:
         raise UsageError(f"--ca-file {file} has no certificate in PEM format")
-    text = b"\n".join([*certificates, b""]).decode()
     if len(text) > limits.AUTH_METHOD_CONFIG.size:
         raise UsageError(f"--ca-file {file} must have only the provider's CA: {limits.AUTH_METHOD_CONFIG.too_large}")
     try:
@@ -118,13 +115,15 @@ def show(call: Call) -> None:
 
 
 def remove(call: Call) -> None:
-    _browser_login(call)
+    """Delete the method before the roles: a login that outlived a denying role would gain permissions."""
+    roles = [group.role for group in groups.groups_in(_roles(call), _rules(call)) if group.role]
+    if not roles or _stored_method(call) is not None:  # otherwise an interrupted run has left these roles
+        _browser_login(call)
     if any(token.details.method == sso.METHOD for token in call.link.read(acl_query.OwnToken(), Tokens).tokens):
         raise ConflictError("this would revoke your own login halfway: use a management token, with --token-file")
-    roles = [group.role for group in groups.groups_in(_roles(call), _rules(call)) if group.role]
+    call.link.write(acl.AclRemoveMethod(sso.METHOD), Done)
     for role in roles:
         call.link.write(acl.AclRemoveRole(role.id), Done)
-    call.link.write(acl.AclRemoveMethod(sso.METHOD), Done)  # last, because a repetition needs the method
     call.render.done("the browser login is removed, with its roles and logins", roles=[role.name for role in roles])
 
 

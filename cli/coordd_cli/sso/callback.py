@@ -19,6 +19,8 @@ from coordd_cli.sso.oidc import CALLBACK_PATH, response_in
 _MAX_CONNECTIONS = 32
 """A further connection replaces the oldest. Browsers open connections that they never use."""
 _READ_BYTES = 16 * 1024
+_POLL_S = 0.5
+"""How soon the wait notices that its job has moved to the foreground."""
 _HEADERS = "Content-Type: text/plain\r\nCache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nConnection: close"
 _ANSWERED = "200 OK", "You can close this page. The terminal shows the result of the login."
 _UNKNOWN = "404 Not Found", "This address does not answer the login that coordctl is waiting for."
@@ -39,7 +41,7 @@ class Callback:
         self._state, self._say = state, say
         self._requests: dict[socket.socket, bytes] = {}
         """What each open connection has sent so far, the oldest first."""
-        self._input = _readable_input()
+        self._input = None if sys.stdin is None else sys.stdin.fileno()
         self._line, self._input_bytes = b"", 0
 
     def close(self) -> None:
@@ -51,7 +53,9 @@ class Callback:
         deadline = time.monotonic() + timeout_s
         while (remaining := deadline - time.monotonic()) > 0:
             sources: list[socket.socket | int] = [self._listener, *self._requests]
-            ready = select.select(sources if self._input is None else [*sources, self._input], [], [], remaining)[0]
+            if self._input is not None and not _is_background_job(self._input):
+                sources.append(self._input)
+            ready = select.select(sources, [], [], min(remaining, _POLL_S))[0]
             for connection in [connection for connection in self._requests if connection in ready]:
                 if response := self._read_request(connection):
                     return response
@@ -93,6 +97,8 @@ class Callback:
         connection.close()
 
     def _read_input(self, descriptor: int) -> dict[str, str] | None:
+        if _is_background_job(descriptor):  # it was moved there during the wait
+            return None
         try:
             received = os.read(descriptor, _READ_BYTES)
         except OSError:  # `nohup` leaves a descriptor that can't be read
@@ -117,12 +123,9 @@ def _reply(connection: socket.socket, status: str, text: str) -> None:
         connection.send(f"HTTP/1.1 {status}\r\n{_HEADERS}\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode())
 
 
-def _readable_input() -> int | None:
-    """Return the descriptor of standard input, or None if it is closed, or a read would stop this background job."""
-    if sys.stdin is None:
-        return None
-    descriptor = sys.stdin.fileno()
-    with suppress(OSError):  # it is not this process's terminal
-        if os.tcgetpgrp(descriptor) != os.getpgrp():
-            return None
-    return descriptor
+def _is_background_job(descriptor: int) -> bool:
+    """Return whether the descriptor is a terminal on which a read would stop this process."""
+    try:
+        return os.tcgetpgrp(descriptor) != os.getpgrp()
+    except OSError:  # it is not this process's terminal
+        return False

@@ -50,7 +50,7 @@ def is_named_by_user(resolved: Resolved, environ: Mapping[str, str]) -> bool:
 def is_written_by_setup(file: Path) -> bool:
     from coordd_cli.setup.layout import HEADER
 
-    with suppress(FileNotFoundError), file.open("rb") as settings:
+    with suppress(FileNotFoundError, NotADirectoryError), file.open("rb") as settings:
         return settings.read(len(HEADER)) == HEADER.encode()
     return False
 

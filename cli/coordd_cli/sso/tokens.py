@@ -1,7 +1,6 @@
 """The requests of a login to the cluster. Each names its own token, and ignores that of the connection."""
 
 import time
-import uuid
 from dataclasses import replace
 
 from coordd.access import sso
@@ -32,7 +31,8 @@ def create(link: Link, id_token: str, secret: str, datacenter: str) -> TokenInfo
     """Exchange an ID token for an ACL token with this secret. Transient errors are retried, since the
     user would otherwise have to return to the browser. All attempts create at most one token."""
     check_length(id_token)
-    login = Login(sso.METHOD, id_token.encode(), str(uuid.uuid4()), hash_of(secret), datacenter=datacenter)
+    digest = hash_of(secret)
+    login = Login(sso.METHOD, id_token.encode(), sso.accessor_of(digest), digest, datacenter=datacenter)
     for _ in range(_ATTEMPTS - 1):
         try:
             return _attempt(link, login, secret)

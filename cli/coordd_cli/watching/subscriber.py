@@ -23,7 +23,7 @@ from coordd_cli.watching.latest import (
     Unsubscribe,
 )
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
-from coordd_cli.watching.topology import TopologyQuery, poll
+from coordd_cli.watching.topology import TopologyQuery, poll, routed
 
 _CONNECTION_CHECK_S = 2.0
 
@@ -39,6 +39,8 @@ class Subscriber:
         self._link = call.provisional_link if lasting else call.link
         self._client = self._link.client
         self._token = call.resolved.read_token()
+        self._remote_token = "" if call.resolved.uses_saved_login else None
+        """A saved login is never sent to another datacenter."""
         self.latest = Latest(
             lasting=lasting,
             about_token=call.about_token,
@@ -137,17 +139,16 @@ class Subscriber:
 
     def _subscribe(self, query: AnyQuery, callback: Callable[[Reply | CoorddError], None]) -> AnySubscribed:
         if isinstance(query, TopologyQuery):
-            return poll(self._client, query, callback)
+            return poll(self._client, query, callback, self._remote_token)
         if isinstance(query, RemoteQuery):
-            return subscribe_remote(self._client, query, callback)
+            return subscribe_remote(self._client, query, callback, self._remote_token)
         return self._client.subscribe(query, callback)
 
     def _read(self, read: Read) -> None:
         datacenter, query = read.query if isinstance(read.query, RemoteQuery) else ("", read.query)
         try:
             request = request_types.read(query, consistency=read.consistency, timeout=read.timeout_s)
-            request = request_types.forward_to_datacenter(datacenter, request) if datacenter else request
-            self._queue(read.number, self._client.ask(request))
+            self._queue(read.number, self._client.ask(routed(request, datacenter, self._remote_token)))
         except CoorddError as error:
             self._queue(read.number, error)
 

@@ -2,13 +2,14 @@
 so they are polled."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
 from coordd.client import AnyClient, request_types
 from coordd.client.connections.long_poll import LongPoll
+from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, Servers, ServersRequest, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
@@ -36,16 +37,31 @@ class JoinedDatacenters:
 TopologyQuery: TypeAlias = ServerInstances | JoinedDatacenters
 
 
-def poll(client: AnyClient, query: TopologyQuery, callback: Callable[[View | CoorddError], None]) -> LongPoll:
+def routed(request: ClientRequest[T], datacenter: str, remote_token: str | None) -> ClientRequest[T]:
+    """Return the request for a joined datacenter, or for the local one if the name is "". In a joined one,
+    `remote_token` replaces the client's token."""
+    if not datacenter:
+        return request
+    return replace(request_types.forward_to_datacenter(datacenter, request), token=remote_token)
+
+
+def poll(
+    client: AnyClient,
+    query: TopologyQuery,
+    callback: Callable[[View | CoorddError], None],
+    remote_token: str | None = None,
+) -> LongPoll:
     """Call `callback` with the first result and after each change, and with each NoPathError."""
-    return LongPoll(lambda _: _read(client, query), callback, survives_cuts=True, wait_s=0.0, interval_s=POLL_S)
+    return LongPoll(
+        lambda _: _read(client, query, remote_token), callback, survives_cuts=True, wait_s=0.0, interval_s=POLL_S
+    )
 
 
-def _read(client: AnyClient, query: TopologyQuery) -> ReadResult:
+def _read(client: AnyClient, query: TopologyQuery, remote_token: str | None) -> ReadResult:
     """Return the result with the age of the state that it stems from. It has no index of its own."""
     value: Any
     if isinstance(query, ServerInstances):
-        value, state = _servers(client, query.datacenter)
+        value, state = _servers(client, query.datacenter, remote_token)
         return ReadResult(1, value, state.age_ms, state.known_leader)
     value = _datacenters(client)
     return ReadResult(1, value)
@@ -58,9 +74,9 @@ def _datacenters(client: AnyClient) -> Datacenters:
     return msgspec.structs.replace(reply, joined=tuple(DatacenterInfo(i.name, i.cluster_id, i.up) for i in joined))
 
 
-def _servers(client: AnyClient, datacenter: str) -> tuple[Health, ReadResult]:
-    def send(request: request_types.ClientRequest[T]) -> T:
-        return client.ask(request_types.forward_to_datacenter(datacenter, request) if datacenter else request)
+def _servers(client: AnyClient, datacenter: str, remote_token: str | None) -> tuple[Health, ReadResult]:
+    def send(request: ClientRequest[T]) -> T:
+        return client.ask(routed(request, datacenter, remote_token))
 
     def read(query: Query) -> ReadResult:
         return send(request_types.read(query, consistency="stale"))

@@ -186,6 +186,13 @@ def test_operators_roles_and_changes_are_kept(site: Site) -> None:
     assert "expired" in site.user("kv", "get", "color", status=4)
 
 
+def test_interrupted_removal_leaves_no_login_without_its_denying_role(site: Site) -> None:
+    site.user(*LOGIN)
+    site.cluster.errors[acl.AclRemoveRole] = Error("internal", "interrupted")
+    site.admin(*SSO, "remove", status=1)
+    assert "expired" in site.user("kv", "get", "color", status=4)
+
+
 @pytest.mark.parametrize(
     ("line", "step"),
     [

@@ -12,6 +12,7 @@ import pytest
 
 from coordd.messages.client import Error, Ok
 from coordd.messages.command import AclDeleteToken
+from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import Reload
 from coordd_cli import settings
 from coordd_cli.call import with_saved_login
@@ -169,6 +170,24 @@ def test_default_socket_needs_an_export(socket_site: Site, monkeypatch: pytest.M
     exported(*LOGIN)
 
 
+def test_login_stays_out_of_other_datacenters(site: Site) -> None:
+    site.user(*LOGIN)
+    (template := site.home / "in").write_text('{{ key "a@far" }}{{ service "consul@far" }}')
+    exported = site.cli(*site.cluster.option, COORD_TOKEN_FILE=str(*site.logins))
+    for cli in (site.user, exported):
+        del site.cluster.seen[:], site.cluster.tokens[:]
+        cli.run("template", "--consul", "--once", f"{template}:{site.home / 'out'}")
+        cli.run("kv", "get", "a", "--datacenter", "far")
+        sent = zip(site.cluster.seen, site.cluster.tokens, strict=True)
+        assert {token for request, token in sent if isinstance(request, Elsewhere)} == {""}
+
+
+def test_logout_warns_of_what_it_has_not_revoked(site: Site) -> None:
+    site.user(*LOGIN)
+    output = site.cli(COORD_TOKEN=ROOT)("logout", ADDRESS)
+    assert ("coordctl logout ADDRESS" in output, "COORD_TOKEN names was not revoked" in output) == (True, True)
+
+
 def test_requests_about_the_agent_omit_the_login(socket_site: Site) -> None:
     site, cluster = socket_site, socket_site.cluster
     site.user(*LOGIN)
@@ -176,10 +195,11 @@ def test_requests_about_the_agent_omit_the_login(socket_site: Site) -> None:
     cluster.tokens.clear()
     for line in ("reload", "info", "services register web"):
         site.user.run(*line.split())
+        site.cli(*cluster.option, COORD_TOKEN_FILE=str(*site.logins)).run(*line.split())
     assert set(cluster.tokens) == {""}
     cluster.errors[Reload] = Error("denied", "permission denied")
     output = site.user("reload", status=4)
-    assert ("token: none given" in output, "login" in output) == (True, False)
+    assert ("token: none given" in output, "does not use your login" in output) == (True, True)
     site.admin("reload", status=4)
     assert cluster.tokens[-1] == ROOT
 

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import time
-import uuid
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from jwt.utils import base64url_encode
 
 from coordd.access.logins import check_config, identity_of
+from coordd.access.sso import accessor_of
 from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages import key_versions, levels
@@ -53,9 +53,13 @@ def signed(payload: str) -> str:
     return (data + b"." + base64url_encode(jwt.get_algorithm_by_name("ES256").sign(data, SIGNER.key))).decode()
 
 
-def log_in(server: RequestHarness, payload: dict[str, Any] | str, secret: str = SECRET) -> ReplyBody:
+def log_in(
+    server: RequestHarness, payload: dict[str, Any] | str, secret: str = SECRET, accessor: str = ""
+) -> ReplyBody:
     bearer = signed(payload if isinstance(payload, str) else json.dumps(payload)).encode()
-    return server.request(Login("sso", bearer, str(uuid.uuid4()), hashed(secret), "the client's choice"))
+    return server.request(
+        Login("sso", bearer, accessor or accessor_of(hashed(secret)), hashed(secret), "the client's choice")
+    )
 
 
 def is_done(reply: ReplyBody) -> bool:
@@ -94,6 +98,7 @@ def test_person_is_named_in_key_versions_and_in_the_audit_log(sso: RequestHarnes
 
 def test_id_token_gives_at_most_one_live_token(sso: RequestHarness) -> None:
     assert "nonce" in text(log_in(sso, claims(), secret="another secret"))
+    assert "accessor" in text(log_in(sso, claims(), accessor=accessor_of(hashed("a colleague's former secret"))))
     assert is_done(log_in(sso, claims()))
     assert not is_done(log_in(sso, claims()))
     assert not is_done(log_in(sso, claims(ROOT, email="mallory@example.com"), secret=ROOT))
@@ -178,6 +183,7 @@ def test_settings_choose_the_claims(settings: dict[str, Any], changes: dict[str,
         (method(OIDCClientID=""), "needs OIDCClientID"),
         (method(OIDCClientID=OMIT, nameclaim="sub"), "needs OIDCClientID"),
         (method(OIDCScopes=[1]), "wrong type"),
+        (method(ClockSkewLeeway=10**400), "wrong type"),
         (method(BoundIssuer=OMIT), "https"),
         (method(BoundIssuer="http://id.invalid"), "https"),
         (method(BoundIssuer="http://localhost@id.invalid"), "https"),

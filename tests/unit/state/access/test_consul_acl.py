@@ -1,5 +1,7 @@
 """Consul's ACL model from feature level 2: roles, identities, expiry, the default policy and bootstrap reset."""
 
+import json
+
 import pytest
 
 from coordd.access.authorizer import DENY_ALL, Access
@@ -412,9 +414,14 @@ def test_enabling_acls_does_not_bootstrap_them(state: StateHarness) -> None:
 
 
 def test_anybody_may_read_where_people_log_in(started: StateHarness) -> None:
-    config = '{"OIDCDiscoveryURL": "https://id", "OIDCDiscoveryCACert": "pem", "OIDCClientID": "c"}'
+    certificate, key = (
+        f"-----BEGIN {kind}-----\nAA==\n-----END {kind}-----\n" for kind in ("CERTIFICATE", "PRIVATE KEY")
+    )
+    config = json.dumps(
+        {"OIDCDiscoveryURL": "https://id", "OIDCDiscoveryCACert": key + certificate, "OIDCClientID": "c"}
+    )
     assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso()
     started.done(acl.AclSetMethod("sso", "jwt", config=config))  # invalid without a TTL
     assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso()
     started.done(acl.AclSetMethod("sso", "jwt", max_ttl_ms=60_000, config=config))
-    assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso("https://id", "c", (), "pem")
+    assert started.ask(OwnToken(sso=True), DENY_ALL).value == Sso("https://id", "c", (), certificate)
