@@ -162,7 +162,8 @@ def test_login_over_https_behind_a_prefix(site: Site, tmp_path: Path) -> None:
         alice("kv put app/color blue")
         assert f"login (sso): {NAME}" in alice("kv history app/color")
         denial = alice("services register web", status=4)  # the service would keep the login's token
-        assert ("token: none given" in denial, "login" in denial) == (True, False)
+        assert "token: none given" in denial
+        assert ("does not use your login" in denial, "coordctl login" in denial) == (True, False)
         (secret,) = (file.read_text().strip() for file in alice.home.glob(".local/state/coordd/logins/*"))
         alice("logout")
         alice("kv get app/color", status=4)
