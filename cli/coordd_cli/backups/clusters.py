@@ -70,29 +70,54 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link] | N
     the cluster that `link` connects to is chosen, if there is a link. Raises: UsageError if the choice
     is ambiguous, NotFoundError if the named cluster has no backup.
     """
-    owners = {backup: cluster_of(backup) or _cluster_of_copy(backup) for backup in backups}
-    origins = {owner for owner in owners.values() if owner is not None and owner.name}
-    for backup, owner in owners.items():  # an unknown id is that of the only cluster with this name
-        same = [origin for origin in origins if origin.id and owner is not None and origin.may_be(owner)]
-        owners[backup] = same[0] if len(same) == 1 else owner
+    owners = _owners(backups)
     clusters = sorted({owner for owner in owners.values() if owner is not None})
     chosen = [cluster for cluster in clusters if not named or named in cluster]
     if len(chosen) > 1:
-        newest = {owner: backup.name for backup, owner in owners.items()}
-        choices = ", ".join(f"{cluster} up to {newest[cluster]}" for cluster in clusters)
-        listed = f"these backups belong to several clusters: {choices}"
+        ambiguity = _ambiguity(clusters, owners)
         if named or link is None:
-            raise UsageError(f"{listed}; name one by its id, with --cluster")
-        try:
-            own = fetch_origin(link())
-        except CoorddError as error:
-            raise UsageError(f"{listed}; name one with --cluster ({error})") from error
-        chosen = [cluster for cluster in chosen if cluster.may_be(own)]
-        if not chosen:
-            raise UsageError(f"{listed}, and none belongs to {own}; name one with --cluster")
+            raise UsageError(f"{ambiguity}; name one by its id, with --cluster")
+        chosen = _connected_among(chosen, link, ambiguity)
     if clusters and not chosen:
         raise NotFoundError(f"there is no backup of cluster {named}, only of {', '.join(map(str, clusters))}")
-    others = {cluster.id for cluster in clusters if cluster.id and cluster not in chosen}  # a copy's subdirectories
+    return _backups_of(chosen, owners)
+
+
+def _owners(backups: list[Path]) -> dict[Path, Origin | None]:
+    """Return the cluster of each backup, or None if it is unknown. A backup that lacks the id gets that of the only
+    cluster with its name."""
+    owners = {backup: cluster_of(backup) or _cluster_of_copy(backup) for backup in backups}
+    identified = {owner for owner in owners.values() if owner is not None and owner.id and owner.name}
+    for backup, owner in owners.items():
+        candidates = [origin for origin in identified if owner is not None and origin.may_be(owner)]
+        if len(candidates) == 1:
+            owners[backup] = candidates[0]
+    return owners
+
+
+def _ambiguity(clusters: list[Origin], owners: dict[Path, Origin | None]) -> str:
+    newest = {owner: backup.name for backup, owner in owners.items()}
+    choices = ", ".join(f"{cluster} up to {newest[cluster]}" for cluster in clusters)
+    return f"these backups belong to several clusters: {choices}"
+
+
+def _connected_among(clusters: list[Origin], link: Callable[[], Link], ambiguity: str) -> list[Origin]:
+    """Return the clusters that may be the one that `link` connects to. Raises: UsageError if there is none."""
+    try:
+        own = fetch_origin(link())
+    except CoorddError as error:
+        raise UsageError(f"{ambiguity}; name one with --cluster ({error})") from error
+    if matching := [cluster for cluster in clusters if cluster.may_be(own)]:
+        return matching
+    raise UsageError(f"{ambiguity}, and none belongs to {own}; name one with --cluster")
+
+
+def _backups_of(chosen: list[Origin], owners: dict[Path, Origin | None]) -> list[Path]:
+    """Return the backups of these clusters, and those without an owner, unless a fetched copy has them in the
+    directory of another cluster."""
+    other_ids = {owner.id for owner in owners.values() if owner is not None and owner.id and owner not in chosen}
     return [
-        backup for backup, owner in owners.items() if (owner in chosen if owner else backup.parent.name not in others)
+        backup
+        for backup, owner in owners.items()
+        if (owner in chosen if owner else backup.parent.name not in other_ids)
     ]

@@ -19,7 +19,7 @@ from coordd.errors import ConflictError, RequestError
 from coordd.messages.acl import AclRemovePolicy, AclRemoveRole
 from coordd.messages.command import AclDeleteToken, Command, Deregister, KvDelete
 from coordd.messages.prepared_query import DeletePreparedQuery
-from coordd.messages.query import ListNodes, Nodes
+from coordd.messages.query import ListNodes, Nodes, PolicyInfo, TokenInfo
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli import progress
 from coordd_cli.backups.policy import is_backup_token
@@ -93,34 +93,48 @@ def planned_copy(old: OldState) -> Iterator[Change]:
 def removals(old: OldState, present: Present, nodes: Collection[str], kept_token: str) -> Iterator[Change]:
     """Yield a deletion for each object that Consul lacks, apart from those of the setup. `nodes` has this cluster's
     nodes, and `kept_token` is the accessor of another token to keep."""
-
-    def removal(kind: str, name: str, command: Command) -> Change:
-        return Change(kind, name, DELETED, command, exists=True)
-
     own_policy = setups_policy(old, present)
-    for id_ in sorted(present.queries.keys() - {query["ID"] for query in old.queries}):
-        yield removal("prepared queries", present.queries[id_].name or id_, DeletePreparedQuery(id_))
-    kept = {ANONYMOUS, present.own_token, kept_token, *(token["AccessorID"] for token in old.tokens)}
-    for token in (present.tokens[accessor] for accessor in sorted(present.tokens.keys() - kept)):
-        is_setups = token.details.method == JOIN or (own_policy is not None and is_backup_token(token, own_policy))
-        if not is_setups and not 0 < token.details.expires <= time.time_ns():  # the leader deletes an expired one
-            yield removal("tokens", f"{token.accessor} {token.description}".strip(), AclDeleteToken(token.accessor))
-    for id_ in sorted(present.roles.keys() - {role["ID"] for role in old.roles}):
-        yield removal("roles", present.roles[id_].name, AclRemoveRole(id_))
-    for id_ in sorted(present.policies.keys() - {policy["ID"] for policy in old.policies}):
+    for id_ in _absent_from(old.queries, "ID", present.queries):
+        yield _removal("prepared queries", present.queries[id_].name or id_, DeletePreparedQuery(id_))
+    for accessor in _absent_from(old.tokens, "AccessorID", present.tokens):
+        token = present.tokens[accessor]
+        if accessor not in (ANONYMOUS, present.own_token, kept_token) and not _is_left_alone(token, own_policy):
+            yield _removal("tokens", f"{token.accessor} {token.description}".strip(), AclDeleteToken(token.accessor))
+    for id_ in _absent_from(old.roles, "ID", present.roles):
+        yield _removal("roles", present.roles[id_].name, AclRemoveRole(id_))
+    for id_ in _absent_from(old.policies, "ID", present.policies):
         if not builtin(id_) and present.policies[id_] != own_policy:
-            yield removal("policies", present.policies[id_].name, AclRemovePolicy(id_))
+            yield _removal("policies", present.policies[id_].name, AclRemovePolicy(id_))
     for name in sorted(present.keys.keys() - {key.name for key in old.keys}):
-        yield removal("keys", name, KvDelete(name))
-    for name in sorted(set(nodes) - {node["Node"] for node in old.nodes}):
-        yield removal(NODES, name, Deregister(name))
+        yield _removal("keys", name, KvDelete(name))
+    for name in _absent_from(old.nodes, "Node", nodes):
+        yield _removal(NODES, name, Deregister(name))
+    yield from _check_and_service_removals(old, present)
+
+
+def _absent_from(documents: Iterable[Document], field: str, ids: Iterable[str]) -> list[str]:
+    """Return, in order, the ids that none of Consul's documents has in this field."""
+    return sorted(set(ids) - {document[field] for document in documents})
+
+
+def _removal(kind: str, name: str, command: Command) -> Change:
+    return Change(kind, name, DELETED, command, exists=True)
+
+
+def _is_left_alone(token: TokenInfo, own_policy: PolicyInfo | None) -> bool:
+    """Return whether a token belongs to the setup, or has expired, so that the leader deletes it."""
+    is_setups = token.details.method == JOIN or (own_policy is not None and is_backup_token(token, own_policy))
+    return is_setups or 0 < token.details.expires <= time.time_ns()
+
+
+def _check_and_service_removals(old: OldState, present: Present) -> Iterator[Change]:
     services = {(node["Node"], each["ID"]) for node in old.nodes for each in node["Services"]}
     checks = {(node["Node"], each["CheckID"]) for node in old.nodes for each in node["Checks"]}
     for name, entry in sorted(present.nodes.items()):
         for id_ in (row.check.id for row in entry.checks if (name, row.check.id) not in checks):
-            yield removal(NODES, f"{id_} on {name}", Deregister(name, check_id=id_))
+            yield _removal(NODES, f"{id_} on {name}", Deregister(name, check_id=id_))
         for id_ in (row.service.id for row in entry.services if (name, row.service.id) not in services):
-            yield removal(NODES, f"{id_} on {name}", Deregister(name, service_id=id_))
+            yield _removal(NODES, f"{id_} on {name}", Deregister(name, service_id=id_))
 
 
 def read_removals(link: Link, old: OldState, secret: str, kept_token: str) -> list[Change]:
