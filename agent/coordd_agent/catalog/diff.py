@@ -152,42 +152,56 @@ def difference(
         for key, item in registry.services.items()
     }
     wanted_checks = _writable_checks(registry, catalog.drains)
-    present = {*catalog.services, *(service_id for service_id, _ in catalog.hidden)}
-    gone = [key for key in sorted(present) if key not in wanted_services and ("removal", key) not in refused]
-    remaining = {
-        key: check
-        for key, check in catalog.checks.items()
-        if not check.service_id or check.service_id in wanted_services
-    }
-    fields = registry.later_fields()
-    services = {
-        key: service
-        for key, service in sorted(wanted_services.items())
-        if (catalog.services.get(key) != service or fields[key] != catalog.later_fields.get(key, {}))
-        and ("service", key) not in refused
-    }
+    remaining = _remaining_checks(catalog, wanted_services)
+    fields, details = registry.later_fields(), registry.catalog_details()
+    services = _changed_services(wanted_services, fields, catalog, refused)
     absent = {key for key in wanted_services if ("service", key) in refused and key not in catalog.services}
-    details = registry.catalog_details()
 
     def is_due(key: str, check: CheckDefinition) -> bool:
         if check.service_id in services:  # the catalog may have lost the service since it was read
             return True
-        differs = _differs(check, remaining.get(key), key in throttled) or details.get(
-            key
-        ) != catalog.check_details.get(key)
-        return differs and ("check", key) not in refused and check.service_id not in absent
+        if ("check", key) in refused or check.service_id in absent:
+            return False
+        has_other_details = details.get(key) != catalog.check_details.get(key)
+        return has_other_details or _differs(check, remaining.get(key), key in throttled)
 
     changes = Batch(
         list(services.values()),
         [check for key, check in sorted(wanted_checks.items()) if is_due(key, check)],
-        [key for key in sorted(remaining) if key not in wanted_checks and ("removal", key) not in refused],
+        _to_remove(remaining, wanted_checks, refused),
     )
     groups = atomic_groups(changes, remaining)
     if refused:
         groups = [group for group in groups if not group.overstates_health(remaining, wanted_checks)]
     template = _with_details(_register(node, skip_node_update=catalog.node == node), details, fields, changes)
     batches = list(pack(groups, remaining)) or ([] if template.skip_node_update else [Batch()])
-    return [*(Deregister(node.name, service_id=key) for key in gone), *(_command(template, batch) for batch in batches)]
+    present = {*catalog.services, *(service_id for service_id, _ in catalog.hidden)}
+    removals = [Deregister(node.name, service_id=key) for key in _to_remove(present, wanted_services, refused)]
+    return [*removals, *(_command(template, batch) for batch in batches)]
+
+
+def _remaining_checks(catalog: CatalogCopy, wanted_services: Collection[str]) -> dict[str, CheckDefinition]:
+    """Return the catalog's checks that outlast the removal of the unwanted services."""
+    checks = catalog.checks.items()
+    return {key: check for key, check in checks if not check.service_id or check.service_id in wanted_services}
+
+
+def _changed_services(
+    wanted: Mapping[str, ServiceDefinition],
+    fields: Mapping[str, dict[str, FieldValue]],
+    catalog: CatalogCopy,
+    refused: Collection[Item],
+) -> dict[str, ServiceDefinition]:
+    return {
+        key: service
+        for key, service in sorted(wanted.items())
+        if (catalog.services.get(key) != service or fields[key] != catalog.later_fields.get(key, {}))
+        and ("service", key) not in refused
+    }
+
+
+def _to_remove(present: Iterable[str], wanted: Collection[str], refused: Collection[Item]) -> list[str]:
+    return [key for key in sorted(present) if key not in wanted and ("removal", key) not in refused]
 
 
 def claim(node: LocalNode, known: LocalNode | None) -> Register:

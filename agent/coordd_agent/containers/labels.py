@@ -151,33 +151,14 @@ def _service(
 ) -> ServiceWithChecks:
     """Return the service for one port. `protocol` is only set if the port is published for both TCP
     and UDP."""
-    port, labels, own_labels = labelled
+    port, labels, _ = labelled
     address, reached = endpoint
-    host, checked_port = address or "localhost", reached or _port_to_check(container, labels)
-    target = f"[{host}]:{checked_port}" if ":" in host else f"{host}:{checked_port}"
-    values: dict[str, Any] = {"address": address}
-    check: dict[str, Any] = {}
-    own_check: dict[str, Any] = {}
-    meta: dict[str, str] = {}
-    for name, text in registrator_labels.with_check(labels, container.name, host, checked_port).items():
-        part, _, key = name.partition(".")
-        if part == "check" and key:
-            setting, value = _check_setting(key, text, target)
-            check[setting] = value
-            if name in own_labels:
-                own_check[setting] = value
-        elif part == "meta" and key:
-            meta[key] = text
-        elif name == PORTS.name:  # they would be registered without the mapping of published ports
-            raise ConfigError("labels can't define named ports: give each port a service, as in coordd.9090.name=admin")
-        else:
-            values[name] = from_string(_FIELDS[name].kind, text) if name in _FIELDS else text
-    if "tags" in labels:
-        values["tags"] = [tag.strip().replace("\\,", ",") for tag in _COMMA.split(labels["tags"]) if tag.strip()]
+    checked_port = reached or _port_to_check(container, labels)
+    fields, check, meta = _read_labels(container, labelled, address or "localhost", checked_port)
+    values = {"address": address} | fields
     values |= {"id": _service_id(container, port, protocol), "port": reached}
     if is_udp and _UDP not in values.get("tags", ()):
         values["tags"] = [*values.get("tags", ()), _UDP]
-    check = _without_general_kind(check, own_check)
     checked_protocol = _UDP if check.get(_UDP) else "tcp"
     if check and protocol not in ("", checked_protocol):
         check = _alias_check(values["id"], _service_id(container, port, checked_protocol), check)
@@ -194,6 +175,34 @@ def _service(
         checks = (*service.checks, _healthcheck(values["id"], container.health))
         service = msgspec.structs.replace(service, checks=checks)
     return with_named_checks(msgspec.structs.replace(service, container=container.name))
+
+
+def _read_labels(
+    container: Container, labelled: _LabelledPort, host: str, port: int
+) -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
+    """Return a service's fields, the settings of its check at `host` and `port`, and its metadata."""
+    _, labels, own_labels = labelled
+    target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    fields: dict[str, Any] = {}
+    check: dict[str, Any] = {}
+    own_check: dict[str, Any] = {}
+    meta: dict[str, str] = {}
+    for name, text in registrator_labels.with_check(labels, container.name, host, port).items():
+        part, _, key = name.partition(".")
+        if part == "check" and key:
+            setting, value = _check_setting(key, text, target)
+            check[setting] = value
+            if name in own_labels:
+                own_check[setting] = value
+        elif part == "meta" and key:
+            meta[key] = text
+        elif name == PORTS.name:  # they would be registered without the mapping of published ports
+            raise ConfigError("labels can't define named ports: give each port a service, as in coordd.9090.name=admin")
+        else:
+            fields[name] = from_string(_FIELDS[name].kind, text) if name in _FIELDS else text
+    if "tags" in labels:
+        fields["tags"] = [tag.strip().replace("\\,", ",") for tag in _COMMA.split(labels["tags"]) if tag.strip()]
+    return fields, _without_general_kind(check, own_check), meta
 
 
 def _service_id(container: Container, port: int, protocol: str) -> str:

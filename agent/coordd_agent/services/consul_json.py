@@ -179,27 +179,36 @@ def _normalize(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
     if rules.lists_of_one and isinstance(value, list) and len(value) == 1 and not _takes_list(shape):
         return _normalize(value[0], shape, rules, depth + 1)
     if origin is Annotated:
-        if "duration" in shape.__metadata__:
-            return _in_range(_duration(value, strict="strict" in shape.__metadata__), _INT64, "int64")
-        if "unsigned" in shape.__metadata__:
-            return _in_range(value, _UINT64, "uint64")
-        return _normalize(value, get_args(shape)[0], rules, depth)
+        return _normalize_annotated(value, shape, rules, depth)
     if origin in (Union, types.UnionType):
-        inner = [item for item in get_args(shape) if item is not type(None)]
-        return _normalize(value, inner[0], rules, depth) if value is not None and len(inner) == 1 else value
+        return _normalize_optional(value, shape, rules, depth)
     if isinstance(value, list) and origin in (list, tuple):
         inner = get_args(shape)[0]
         return [_normalize_nested(f"[{at}]", item, inner, rules, depth) for at, item in enumerate(value)]
     if isinstance(value, dict) and origin is dict:
         inner = get_args(shape)[1]
         return {_unicode(name): _normalize(item, inner, rules, depth + 1) for name, item in value.items()}
-    if (
-        isinstance(value, dict)
-        and isinstance(shape, type)
-        and (is_typeddict(shape) or issubclass(shape, msgspec.Struct))
-    ):
+    if isinstance(value, dict) and _has_fields(shape):
         return _normalize_struct(value, shape, rules, depth)
     return _in_range(value, _INT64, "int") if shape is int else value
+
+
+def _normalize_annotated(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
+    if "duration" in shape.__metadata__:
+        return _in_range(_duration(value, strict="strict" in shape.__metadata__), _INT64, "int64")
+    if "unsigned" in shape.__metadata__:
+        return _in_range(value, _UINT64, "uint64")
+    return _normalize(value, get_args(shape)[0], rules, depth)
+
+
+def _normalize_optional(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
+    """Normalize a value of one type or None. A value of any other union stays as it is."""
+    inner = [item for item in get_args(shape) if item is not type(None)]
+    return _normalize(value, inner[0], rules, depth) if value is not None and len(inner) == 1 else value
+
+
+def _has_fields(shape: Any) -> bool:
+    return isinstance(shape, type) and (is_typeddict(shape) or issubclass(shape, msgspec.Struct))
 
 
 def _takes_list(shape: Any) -> bool:

@@ -342,6 +342,19 @@ def _complete_agent(
     dns["nxdomain_above_names"] = [dns["domain"]]
     if "recursors" in dns:
         dns["recursors"] = [address for text in dns["recursors"] if (address := _recursor(text, find))]
+    _set_listeners(given, host, agent, find, remarks)
+    if agent.get("http", {}).get("tls"):
+        _tls(given, host, agent["http"]["tls"], files)
+    if checks := _checks(given, host, files):
+        agent["checks"] = checks
+    remarks.extend(_audit(given, agent))
+    agent["services_dir"] = "services.d"
+
+
+def _set_listeners(
+    given: _Given, host: Host, agent: dict[str, Any], find: Callable[[str, str], str], remarks: list[Remark]
+) -> None:
+    """Set the addresses of HTTP, DNS and HTTPS. `find` takes an address or template, and the setting that has it."""
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
         setting, addresses = _listener_addresses(name, given, host)
         hosts = [address for address in addresses if not address.startswith("unix:")]
@@ -369,12 +382,6 @@ def _complete_agent(
     if any(address and not address.startswith(("127.", "[::1]")) for address in open_to):
         note = "add the names that other hosts use for this one to `http.hosts`, such as consul.example.com"
         remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.address", note))
-    if agent.get("http", {}).get("tls"):
-        _tls(given, host, agent["http"]["tls"], files)
-    if checks := _checks(given, host, files):
-        agent["checks"] = checks
-    remarks.extend(_audit(given, agent))
-    agent["services_dir"] = "services.d"
 
 
 def _listener_addresses(listener: str, given: _Given, host: Host) -> tuple[str, list[str]]:

@@ -189,7 +189,6 @@ def _padded(value: Any, verb: str, flags: str, width: int, precision: int | None
 def _by_verb(value: Any, verb: str, flags: str, precision: int | None) -> str | None:
     """Format one value, or return None if the verb does not fit it."""
     plus = next((sign for sign in "+ " if sign in flags), "")
-    point = "" if precision is None else f".{precision}"
     if verb == "v" and (not isinstance(value, float) or precision is None):
         verb = "q" if "#" in flags and isinstance(value, str) else "s"
     match value, verb:
@@ -198,29 +197,41 @@ def _by_verb(value: Any, verb: str, flags: str, precision: int | None) -> str | 
         case str(), "q":
             return quoted(value)
         case str(), "x" | "X":
-            text = to_bytes(value).hex(*(" " if " " in flags else ()))
-            return ("0x" if "#" in flags else "") + (text.upper() if verb == "X" else text)
+            return _in_hex(value, verb, flags)
         case bool(), "t" | "s":
             return shown(value)
         case int(), "d" | "b" | "x" | "X" | "o" if not isinstance(value, bool):
-            prefix = {"x": "0x", "X": "0X", "o": "0", "b": "0b"}.get(verb, "") if "#" in flags else ""
-            digits = f"{abs(value):{verb}}".rjust(precision or 0, "0")
-            return ("-" if value < 0 else plus) + prefix + digits
+            return ("-" if value < 0 else plus) + _in_base(abs(value), verb, flags, precision)
         case int(), "c" | "q" | "U" if not isinstance(value, bool):
             sign = chr(value) if 0 <= value <= 0x10FFFF else "\ufffd"
             return {"c": sign, "q": f"'{quoted(sign)[1:-1]}'", "U": f"U+{value & 0xFFFFFFFFFFFFFFFF:04X}"}[verb]
         case float(), "d" if value.is_integer():
             return _by_verb(int(value), verb, flags, precision)
         case int() | float(), "e" | "E" | "f" | "F" | "g" | "G" | "v" if not isinstance(value, bool):
-            if verb in "gGv" and precision is None:
-                text = _float(float(value))
-                return (plus if value >= 0 else "") + (text.upper() if verb == "G" else text)
-            return f"{value:{plus}{point}{'g' if verb == 'v' else verb}}"
+            return _as_float(value, verb, plus, precision)
         case int() | float(), "s":
             return (plus if value >= 0 else "") + shown(value)
         case _, "s":
             return shown(value)
     return None
+
+
+def _in_hex(text: str, verb: str, flags: str) -> str:
+    digits = to_bytes(text).hex(*(" " if " " in flags else ()))
+    return ("0x" if "#" in flags else "") + (digits.upper() if verb == "X" else digits)
+
+
+def _in_base(magnitude: int, verb: str, flags: str, precision: int | None) -> str:
+    prefix = {"x": "0x", "X": "0X", "o": "0", "b": "0b"}.get(verb, "") if "#" in flags else ""
+    return prefix + f"{magnitude:{verb}}".rjust(precision or 0, "0")
+
+
+def _as_float(value: float, verb: str, plus: str, precision: int | None) -> str:
+    if verb in "gGv" and precision is None:
+        text = _float(float(value))
+        return (plus if value >= 0 else "") + (text.upper() if verb == "G" else text)
+    point = "" if precision is None else f".{precision}"
+    return f"{value:{plus}{point}{'g' if verb == 'v' else verb}}"
 
 
 def translated(text: str, escape: Callable[[str], str]) -> str:

@@ -6,7 +6,7 @@ the clusters have different objects under the same id, Consul's wins.
 
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -180,23 +180,8 @@ def _tokens(old: OldState, present: Present) -> _Rows:
     for token in old.tokens:
         accessor = ANONYMOUS if token["AccessorID"] == ANONYMOUS_ID else token["AccessorID"]
         shown = f"{accessor} {token['Description']}".strip()
-        if not accessor:
-            yield shown, "Consul has not given it an accessor yet: import again", None
-            continue
-        if reason := _tenant_refusal(token):
+        if reason := _token_refusal(token, old):
             yield shown, reason, None
-            continue
-        if token.get("AuthMethod"):
-            yield shown, f"it was made by a login with {token['AuthMethod']}: log in again", None
-            continue
-        if 0 < _nanoseconds(token.get("ExpirationTime")) < time.time_ns():
-            yield shown, "it has expired", None
-            continue
-        if token["SecretID"] == HIDDEN:
-            yield shown, "its secret is hidden: read from Consul with a token that may write ACLs", None
-            continue
-        if token.get("Rules") and old.acl_default == "allow":
-            yield shown, "it would be allowed everything without its legacy rules: move them to a policy", None
             continue
         grants, roles = permissions.grants(token), tuple(role["ID"] for role in token.get("Roles") or ())
         if accessor == ANONYMOUS and accessor not in present.tokens and grants == Grants() and not roles:
@@ -232,6 +217,23 @@ def _tokens(old: OldState, present: Present) -> _Rows:
         )
 
 
+def _token_refusal(token: Document, old: OldState) -> str:
+    """Return the reason to refuse a token whatever this cluster has, or ""."""
+    if not token["AccessorID"]:
+        return "Consul has not given it an accessor yet: import again"
+    if reason := _tenant_refusal(token):
+        return reason
+    if token.get("AuthMethod"):
+        return f"it was made by a login with {token['AuthMethod']}: log in again"
+    if 0 < _nanoseconds(token.get("ExpirationTime")) < time.time_ns():
+        return "it has expired"
+    if token["SecretID"] == HIDDEN:
+        return "its secret is hidden: read from Consul with a token that may write ACLs"
+    if token.get("Rules") and old.acl_default == "allow":
+        return "it would be allowed everything without its legacy rules: move them to a policy"
+    return ""
+
+
 def _is_same(known: TokenInfo, description: str, grants: Any, roles: tuple[str, ...]) -> bool:
     """Return whether a token is the same. The servers store `global-management` as a flag, not as a policy."""
     if known.management:
@@ -246,46 +248,61 @@ def _nanoseconds(at: str | None) -> int:
 def _queries(old: OldState, present: Present) -> _Rows:
     accessors = {token["SecretID"]: token["AccessorID"] for token in old.tokens if token["SecretID"] != HIDDEN}
     for source in old.queries:
-        service, template = source["Service"], source.get("Template") or {}
-        failover = service.get("Failover") or {}
         name, token = source["Name"] or source["ID"], source.get("Token") or ""
-        if source.get("Session"):
-            yield name, "it is bound to a session, and sessions are not imported", None
+        if reason := _query_refusal(source, accessors):
+            yield name, reason, None
             continue
-        if token and token not in accessors:
-            yield name, "its token can't be read: read from Consul with a management token", None
-            continue
-        targets = failover.get("Targets") or ()
-        if service.get("Peer") or service.get("SamenessGroup") or not all(map(_is_datacenter, targets)):
-            yield name, "it queries a peer, and coordd has no peering", None
-            continue
-        query = PreparedQuery(
-            service=service["Service"],
-            name=source["Name"],
-            tags=tuple(service.get("Tags") or ()),
-            only_passing=bool(service.get("OnlyPassing")),
-            near=service.get("Near") or "",
-            ignore_checks=tuple(service.get("IgnoreCheckIDs") or ()),
-            node_meta=service.get("NodeMeta") or {},
-            service_meta=service.get("ServiceMeta") or {},
-            mesh=bool(service.get("Connect")),
-            nearest_datacenters=failover.get("NearestN") or 0,
-            datacenters=(*(failover.get("Datacenters") or ()), *(each["Datacenter"] for each in targets)),
-            ttl=(source.get("DNS") or {}).get("TTL") or "",
-            template=bool(template.get("Type")),
-            regexp=template.get("Regexp") or "",
-            remove_empty_tags=bool(template.get("RemoveEmptyTags")),
-            token=accessors.get(token, ""),
-        )
-        known = present.queries.get(source["ID"])
+        query, known = _prepared_query(source, accessors.get(token, "")), present.queries.get(source["ID"])
         command = PutPreparedQuery(
             source["ID"],
             query,
             create=known is None,
             secret_hash=hash_of(token) if token else b"",
-            as_targets=bool(targets),
+            as_targets=bool(_failover_targets(source["Service"])),
         )
         yield name, command, _SAME if known == query else known
+
+
+def _query_refusal(source: Document, readable_secrets: Collection[str]) -> str:
+    """Return the reason to refuse a prepared query, or ""."""
+    service = source["Service"]
+    if source.get("Session"):
+        return "it is bound to a session, and sessions are not imported"
+    if source.get("Token") and source["Token"] not in readable_secrets:
+        return "its token can't be read: read from Consul with a management token"
+    if service.get("Peer") or service.get("SamenessGroup") or not all(map(_is_datacenter, _failover_targets(service))):
+        return "it queries a peer, and coordd has no peering"
+    return ""
+
+
+def _prepared_query(source: Document, accessor: str) -> PreparedQuery:
+    service, template = source["Service"], source.get("Template") or {}
+    failover = service.get("Failover") or {}
+    return PreparedQuery(
+        service=service["Service"],
+        name=source["Name"],
+        tags=tuple(service.get("Tags") or ()),
+        only_passing=bool(service.get("OnlyPassing")),
+        near=service.get("Near") or "",
+        ignore_checks=tuple(service.get("IgnoreCheckIDs") or ()),
+        node_meta=service.get("NodeMeta") or {},
+        service_meta=service.get("ServiceMeta") or {},
+        mesh=bool(service.get("Connect")),
+        nearest_datacenters=failover.get("NearestN") or 0,
+        datacenters=(
+            *(failover.get("Datacenters") or ()),
+            *(each["Datacenter"] for each in _failover_targets(service)),
+        ),
+        ttl=(source.get("DNS") or {}).get("TTL") or "",
+        template=bool(template.get("Type")),
+        regexp=template.get("Regexp") or "",
+        remove_empty_tags=bool(template.get("RemoveEmptyTags")),
+        token=accessor,
+    )
+
+
+def _failover_targets(service: Document) -> list[Document]:
+    return (service.get("Failover") or {}).get("Targets") or []
 
 
 def _is_datacenter(target: Mapping[str, Any]) -> bool:

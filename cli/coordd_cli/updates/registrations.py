@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import asdict
 
@@ -23,6 +23,12 @@ _CHECK_FIELDS = {"interval_ms": "interval", "timeout_ms": "timeout", "notes": "n
 """The settings of a check that an agent reports, with their names in `CheckDefinition`."""
 
 
+class _Loss(NamedTuple):
+    name: str
+    options: list[str]
+    """The words of the command line that restore it."""
+
+
 @contextmanager
 def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterator[None]:
     """Warn after the block of the fields and checks that the service has lost. `given` has the
@@ -32,7 +38,28 @@ def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterato
     yield
     if not old or not (new := _fields(call.link, service_id)):
         return
-    subject, names, options = f"service {service_id}", [], []
+    subject = f"service {service_id}"
+    lost = _lost_fields(call, subject, old, new, given)
+    new_checks = _checks(call.link, service_id)
+    if old_checks is None or new_checks is None:
+        old_checks = new_checks = {}
+    removed = []
+    for check in old_checks.values():
+        kept = new_checks.get(check.id)
+        if kept is None or kept.type != check.type:
+            removed.append(f"the {check.type} check {check.id}")
+        else:
+            lost += _lost_settings(check, kept, given)
+    options = [word for each in lost for word in each.options]
+    losses.warn(call, subject, [each.name for each in lost], losses.repeat_with(*options))
+    losses.warn(call, subject, removed, "a registration replaces the checks, so register the service with them again")
+
+
+def _lost_fields(
+    call: Call, subject: str, old: Mapping[str, Any], new: Mapping[str, Any], given: Mapping[str, Any]
+) -> list[_Loss]:
+    """Return the lost fields that their own option restores, and warn of each other one."""
+    lost = []
     for field in SERVICE:
         value = old[field.name]
         if value == new[field.name] or (given.get(f"service_{field.name}") or None) != (field.setting.default or None):
@@ -42,30 +69,21 @@ def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterato
             if value and not old[PORTS.name] and not any(port.default for port in ports):
                 advice = losses.repeat_with(flag(PORTS), f"main={value}=default")
                 losses.warn(call, subject, [f"its port {value}"], advice)
-            continue
-        if field is PORTS and ports_error(value, new["port"] or old["port"]):
+        elif field is PORTS and ports_error(value, new["port"] or old["port"]):
             advice = f"to keep them, give every port with {flag(PORTS)}, and omit --port"
             losses.warn(call, subject, [f"its ports {', '.join(value)}"], advice)
         elif field.is_native:
-            names.append(f"its {field.name}")
-            options += _options(flag(field), value)
+            lost.append(_Loss(f"its {field.name}", _options(flag(field), value)))
         else:
             losses.warn(call, subject, [f"its {field.name} {value}"], "only the HTTP API can restore that")
-    new_checks, removed = _checks(call.link, service_id), []
-    if old_checks is None or new_checks is None:
-        old_checks = new_checks = {}
-    for check in old_checks.values():
-        kept = new_checks.get(check.id)
-        if kept is None or kept.type != check.type:
-            removed.append(f"the {check.type} check {check.id}")
-            continue
-        for setting, name in _CHECK_FIELDS.items():
-            field, value = SETTINGS[setting], getattr(check, name)
-            if value not in ("", getattr(kept, name)) and given[f"check_{setting}"] == field.setting.default:
-                names.append(f"its check's {name}")
-                options += [flag(field), value]
-    losses.warn(call, subject, names, losses.repeat_with(*options))
-    losses.warn(call, subject, removed, "a registration replaces the checks, so register the service with them again")
+    return lost
+
+
+def _lost_settings(old: CheckDefinition, new: CheckDefinition, given: Mapping[str, Any]) -> Iterator[_Loss]:
+    for setting, name in _CHECK_FIELDS.items():
+        field, value = SETTINGS[setting], getattr(old, name)
+        if value not in ("", getattr(new, name)) and given[f"check_{setting}"] == field.setting.default:
+            yield _Loss(f"its check's {name}", [flag(field), value])
 
 
 def _options(option: str, value: object) -> list[str]:

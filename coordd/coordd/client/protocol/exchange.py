@@ -341,11 +341,15 @@ class Exchange:
         urgent = not is_write and servers.peers[server].link.is_urgent_up and is_urgent(body) and not call.datacenter
         self._outbox.queued.append(Outgoing(server, request, body, call.token, call.deadline, call, forward_to, urgent))
         if call.policy is not Policy.ONCE or is_write:
-            late_at = call.late_at = now + call.patience
-            check_at = now + RENEWAL_CHECK_S if type(body) is RenewSession else late_at - QUIET_S
-            due = min(late_at if call.server or check_at <= now else check_at, late_at, call.deadline)
-            heapq.heappush(self._timers, (due, next(self._timer_order), call, request))
-            self._untimed.pop(call, None)
+            self._time_attempt(call, request, now)
+
+    def _time_attempt(self, call: Call, request: int, now: float) -> None:
+        """Schedule the first check of whether an attempt is late."""
+        late_at = call.late_at = now + call.patience
+        check_at = now + RENEWAL_CHECK_S if type(call.body) is RenewSession else late_at - QUIET_S
+        due = min(late_at if call.server or check_at <= now else check_at, late_at, call.deadline)
+        heapq.heappush(self._timers, (due, next(self._timer_order), call, request))
+        self._untimed.pop(call, None)
 
     def _forward_to(self, call: Call, server: str, now: float) -> str:
         """Return the leader to which `server` should forward the call, or ""."""
