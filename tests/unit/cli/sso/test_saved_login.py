@@ -193,9 +193,12 @@ def test_requests_about_the_agent_omit_the_login(socket_site: Site) -> None:
     site.user(*LOGIN)
     cluster.replies[Reload] = Ok(0, "")
     cluster.tokens.clear()
+    (link := site.home / "token").symlink_to(*site.logins)
     for line in ("reload", "info", "services register web"):
         site.user.run(*line.split())
         site.cli(*cluster.option, COORD_TOKEN_FILE=str(*site.logins)).run(*line.split())
+        site.cli(*cluster.option, COORD_TOKEN_FILE=str(link)).run(*line.split())
+        site.cli(*cluster.option, COORD_TOKEN_FILE=str(*site.logins), XDG_STATE_HOME="/nowhere").run(*line.split())
     assert set(cluster.tokens) == {""}
     cluster.errors[Reload] = Error("denied", "permission denied")
     output = site.user("reload", status=4)

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import time
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
@@ -207,7 +208,9 @@ def test_invalid_method_is_refused_and_if_stored_offers_no_login(
 def test_method_without_the_settings_stays_an_ordinary_one(sso: RequestHarness) -> None:
     sso.write_all(method(OIDCClientID=OMIT, BoundAudiences=[CLIENT_ID]), token=ROOT)
     assert options(sso) == Sso()
-    assert is_done(log_in(sso, claims(nonce=OMIT, iat=1, email=OMIT)))
+    ordinary, persons = claims(nonce=OMIT, iat=1, email=OMIT), accessor_of(hashed("a colleague's former secret"))
+    assert "reserved for browser logins" in text(log_in(sso, ordinary, accessor=persons))
+    assert is_done(log_in(sso, ordinary, accessor=str(uuid.uuid4())))
 
 
 def test_settings_are_refused_while_an_older_server_may_lead(server: RequestHarness) -> None:
