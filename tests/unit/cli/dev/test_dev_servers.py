@@ -75,7 +75,7 @@ def assert_prints(command: str, shown: str, shell: dict[str, str]) -> None:
 @pytest.mark.processes
 def test_examples_of_the_readme_print_what_it_shows(environment: dict[str, str], short_dir: Path) -> None:
     jobs = [job for job in readme_examples("The main jobs") if re.match("coordctl (kv|lock|members|operator)", job[0])]
-    reasons = readme_examples("Why coordd")
+    reasons = readme_examples("Fencing, undo and SQL")
     assert jobs
     assert any("$COORD_LOCK_TOKEN" in command for command, _ in reasons)
     path = {"PATH": f"{Path(sys.executable).parent}:{environment['PATH']}"}
