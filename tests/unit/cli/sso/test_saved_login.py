@@ -188,6 +188,14 @@ def test_logout_warns_of_what_it_has_not_revoked(site: Site) -> None:
     assert ("coordctl logout ADDRESS" in output, "COORD_TOKEN names was not revoked" in output) == (True, True)
 
 
+def test_relative_token_file_works_in_a_deleted_directory(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    (site.home / "token").write_text(ROOT)
+    (deleted := site.home / "deleted").mkdir()
+    monkeypatch.chdir(deleted)
+    deleted.rmdir()
+    site.cli(*site.cluster.option, COORD_TOKEN_FILE="../token")("kv", "put", "a", "b")
+
+
 def test_requests_about_the_agent_omit_the_login(socket_site: Site) -> None:
     site, cluster = socket_site, socket_site.cluster
     site.user(*LOGIN)

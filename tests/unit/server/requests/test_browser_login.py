@@ -17,9 +17,10 @@ from coordd.access.sso import accessor_of
 from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages import key_versions, levels
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod
+from coordd.messages.acl import AclEnrol, AclSetBindingRule, AclSetMethod
 from coordd.messages.acl_query import Login, OwnToken, Sso
 from coordd.messages.client import Read, ReplyBody, Written
+from coordd.messages.datacenter import InviteDatacenter, Offer
 from coordd.server.requests.audit import Audit
 from tests.support.identity_provider import Signer
 from tests.support.oidc_provider import CLIENT_ID, NAME, OMIT, SUBJECT, id_claims, merged
@@ -211,6 +212,12 @@ def test_method_without_the_settings_stays_an_ordinary_one(sso: RequestHarness) 
     ordinary, persons = claims(nonce=OMIT, iat=1, email=OMIT), accessor_of(hashed("a colleague's former secret"))
     assert "reserved for browser logins" in text(log_in(sso, ordinary, accessor=persons))
     assert is_done(log_in(sso, ordinary, accessor=str(uuid.uuid4())))
+
+
+def test_hosts_and_datacenters_cannot_take_the_accessor_of_a_person(sso: RequestHarness) -> None:
+    persons = accessor_of(hashed(SECRET))
+    for command in (AclEnrol(persons, hashed("new"), "h1"), InviteDatacenter(bytes(32), 1 << 62, Offer(persons))):
+        assert "reserved for browser logins" in text(sso.request(write(command), token=ROOT))
 
 
 def test_settings_are_refused_while_an_older_server_may_lead(server: RequestHarness) -> None:
