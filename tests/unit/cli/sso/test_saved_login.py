@@ -188,12 +188,12 @@ def test_logout_warns_of_what_it_has_not_revoked(site: Site) -> None:
     assert ("coordctl logout ADDRESS" in output, "COORD_TOKEN names was not revoked" in output) == (True, True)
 
 
-def test_relative_token_file_works_in_a_deleted_directory(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    (site.home / "token").write_text(ROOT)
-    (deleted := site.home / "deleted").mkdir()
+def test_search_for_a_login_survives_a_deleted_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (deleted := tmp_path / "deleted").mkdir()
     monkeypatch.chdir(deleted)
     deleted.rmdir()
-    site.cli(*site.cluster.option, COORD_TOKEN_FILE="../token")("kv", "put", "a", "b")
+    resolved = settings.resolve({}, {"COORD_TOKEN_FILE": "../token"}, tmp_path / "user", tmp_path / "system")
+    assert with_saved_login(resolved, {}) == resolved
 
 
 def test_requests_about_the_agent_omit_the_login(socket_site: Site) -> None:
