@@ -39,20 +39,35 @@ def _section(title: str, settings: type, file: str, prefix: str) -> Iterator[str
     yield f"## {title}"
     yield f"File: {file}. Variables begin with `{prefix}`."
     rows = describe(settings)
-    tables = {row.key.rpartition(".")[0].removesuffix("[]") for row in rows}
-    header, cells = ["Setting", "Default", "Values", "Meaning"], [[*_row(row, row.key in tables)] for row in rows]
-    if on_reload := _ON_RELOAD.get(settings):
-        header.insert(3, "Reload")
-        for row, line in zip(rows, cells, strict=True):
-            line.insert(3, "" if row.key in tables and row.setting.form is None else on_reload(row.key))
-    yield markdown.table(header, cells)
+    parents = {_parent(row.key) for row in rows}
+    tables = [row for row in rows if row.key in parents and row.setting.form is None]
+    groups: dict[str, list[Row]] = {"": [], **{table.key: [] for table in tables}}
+    for row in rows:
+        if row not in tables:
+            key = _parent(row.key)
+            while key not in groups:  # a table that may also be written as a string stays with its parent
+                key = _parent(key)
+            groups[key].append(row)
+    yield _table(groups[""], _ON_RELOAD.get(settings))
+    for table in tables:
+        is_list = any(row.key.startswith(f"{table.key}[]") for row in rows)
+        yield f"### {title}: `[[{table.key}]]`" if is_list else f"### {title}: `[{table.key}]`"
+        yield markdown.prose(markdown.sentence(table.setting.help))
+        yield _table(groups[table.key], _ON_RELOAD.get(settings))
 
 
-def _row(row: Row, is_table: bool) -> tuple[str, ...]:
-    meaning = markdown.sentence(row.setting.help)
-    if is_table and row.setting.form is None:
-        return f"`{row.key}`", "", row.setting.allowed(row.kind), meaning
-    return f"`{row.key}`", _default(row), row.setting.allowed(row.kind), meaning
+def _parent(key: str) -> str:
+    return key.rpartition(".")[0].removesuffix("[]")
+
+
+def _table(rows: list[Row], on_reload: Callable[[str], str] | None) -> str:
+    header = ["Setting", "Default", "Values", *(["Reload"] if on_reload else []), "Meaning"]
+    return markdown.table(header, (_cells(row, on_reload) for row in rows))
+
+
+def _cells(row: Row, on_reload: Callable[[str], str] | None) -> list[str]:
+    reloads = [on_reload(row.key)] if on_reload else []
+    return [f"`{row.key}`", _default(row), row.setting.allowed(row.kind), *reloads, markdown.sentence(row.setting.help)]
 
 
 def _default(row: Row) -> str:
