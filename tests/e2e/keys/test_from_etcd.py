@@ -13,6 +13,7 @@ from coordd.processes.children import Daemon
 from tests.e2e.keys.etcd_workload import LOCK, Workload, repeating
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.pages import DOCS, snippet
+from tests.e2e.manual.steps import create_admin_token
 from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -128,7 +129,8 @@ def test_migration_and_rollback_are_safe_under_a_workload(manual: ManualCluster,
         assert [agent.resolve("api") for agent in manual.agents] == [{serving.address}] * 2
 
     define_old, *create_token, mirror = snippet(*MIGRATE).splitlines()
-    manual.shell("\n".join(create_token))
+    create_admin_token(manual)
+    manual.shell("\n".join(create_token), serving)
     prelude = f"""
         export PATH={etcd.parent}:{etcdctl.parent}:$PATH ETCDCTL_COMMAND_TIMEOUT={TIMEOUT_S:g}s
         export ETCDCTL_ENDPOINTS={old}  # as in the profile of an operator of etcd

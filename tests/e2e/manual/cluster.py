@@ -145,6 +145,7 @@ class ManualCluster(ServerCluster):
         if self.agents:
             agent = host if isinstance(host, AgentHost) else self.agents[0]
             values["127.0.0.1:8500"] = f"127.0.0.1:{agent.http_port}"
+            values["@127.0.0.1 -p 8600"] = f"@127.0.0.1 -p {agent.dns_port}"
         values |= self.placeholders
         text = re.sub("|".join(map(re.escape, values)), lambda match: values[match[0]], text)
         assert not re.search(r"(/etc|/var/lib|/run)/coordd|:8500\b", text), f"this would leave the test's hosts: {text}"

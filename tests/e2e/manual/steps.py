@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.hosts import ServerHost
-from tests.e2e.manual.pages import snippet
+from tests.e2e.manual.pages import secret_in, snippet
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.support.writers import Writers, violations
 
@@ -81,3 +81,10 @@ def accessor_of(manual: ManualCluster, token_file: Path) -> str:
     request = urllib.request.Request(f"{manual.agents[0].http}/v1/acl/token/self", headers=headers)
     with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
         return str(json.load(response)["AccessorID"])
+
+
+def create_admin_token(manual: ManualCluster) -> None:
+    """Create `~/admin.token`, with which the guides use the HTTP and etcd APIs on h1."""
+    section = "access.md", "A management token on an agent's host"
+    manual.placeholders["SECRET OF THE ADMIN TOKEN"] = secret_in(manual.shell(snippet(*section)))
+    manual.shell(snippet(*section, "admin.token"), manual.agents[0])

@@ -1,5 +1,7 @@
 """The everyday commands of docs/cluster.md."""
 
+import re
+
 from tests.e2e.manual import steps
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.pages import snippet
@@ -32,3 +34,5 @@ def test_status_settings_and_state(manual: ManualCluster) -> None:
     manual.shell("coordctl kv put app/color red")
     wait_for(lambda: "app/color,1," in manual.shell(snippet("cluster.md", "Inspect the state"), gamma), "the key")
     assert "registered" in manual.shell(snippet("cluster.md", "Timeline"))
+    manual.shell(snippet("cluster.md", "Standby servers", "--min-quorum"))
+    assert re.search(r"(?i)min.?quorum\W+3\b", manual.shell("coordctl operator autopilot get-config"))

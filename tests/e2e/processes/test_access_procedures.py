@@ -1,10 +1,15 @@
-"""The procedures of docs/access.md, and maintenance under access control."""
+"""The procedures of docs/access.md, and the other guides' tasks on an agent's host under access control."""
 
+import json
 import re
+from pathlib import Path
+
+import pytest
 
 from tests.e2e.manual import steps
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.pages import secret_in, snippet
+from tests.support.identity_provider import DISCOVERY_PATH, Signer, identity_provider, jwks
 from tests.support.waiting import wait_for
 
 
@@ -70,3 +75,66 @@ def test_root_takes_a_service_and_its_host_out_of_dns_without_a_token(manual: Ma
             wait_for(lambda: not host.running, "the agent to exit")
         manual.shell(back, host)
         wait_for(lambda: observer.resolve("web") == {host.address}, f"the return after {out}")
+
+
+@pytest.mark.needs("curl")
+def test_role_and_jwt_login_grant_their_policy(manual: ManualCluster, tmp_path: Path) -> None:
+    host, signer = manual.agents[0], Signer("ci")
+    steps.create_admin_token(manual)
+    of_role = secret_in(manual.shell(snippet("access.md", "Roles"), host))
+    (tmp_path / "provider").mkdir()
+    with identity_provider(tmp_path / "provider") as provider:
+        provider.routes[DISCOVERY_PATH] = {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
+        provider.routes["/keys"] = jwks(signer)
+        manual.placeholders |= {
+            '"https://gitlab.example.com"': f'"{provider.url}", "OIDCDiscoveryCACert": {json.dumps(provider.ca_cert)}',
+            "$JWT": signer.token(iss=provider.url, aud="coordd", namespace_path="web"),
+        }
+        commands = snippet("access.md", "Log in with a JWT")
+        assert re.findall(r"https://[\w.]+", commands) == ["https://gitlab.example.com"]
+        (of_login,) = re.findall(r'"SecretID":"(.+?)"', manual.shell(commands, host))
+    for secret in (of_role, of_login):
+        manual.shell(f"COORD_TOKEN={secret} coordctl kv put report/today done", host)
+        manual.shell(f"COORD_TOKEN={secret} coordctl kv put other done", host, status=4)
+
+
+@pytest.mark.needs("curl", "dig")
+def test_tagged_instance_and_prepared_query_resolve_until_they_are_removed(manual: ManualCluster) -> None:
+    host = manual.agents[0]
+
+    def wait_for_answer(line: str) -> None:
+        command, _, expected = manual.translate(line).partition("# ")
+        wait_for(lambda: manual.shell(command, host).strip() == expected.strip(), line)
+
+    register, dig = snippet("services.md", "Tags and several instances").splitlines()
+    manual.shell(register, host)
+    wait_for_answer(dig)
+    section = "services.md", "Deregister a service"
+    assert "web.toml" in manual.shell(snippet(*section), host)
+    wait_for_answer(dig.partition("#")[0])
+    manual.shell(f"{register} --ttl 1m {snippet(*section, '--deregister-critical')}", host)
+
+    steps.create_admin_token(manual)
+    *create, dig = snippet("dns.md", "Prepared queries").splitlines()
+    assert '"ID"' in manual.shell("\n".join(create), host)
+    wait_for_answer(dig)
+
+    host.kill()
+    manual.shell(snippet(*section, "nodes deregister"))
+    assert "h1" not in manual.shell("coordctl members; coordctl checks list; coordctl acl token list")
+
+
+@pytest.mark.needs("curl")
+def test_web_ui_is_enabled_in_the_existing_table(manual: ManualCluster) -> None:
+    host, fetch = manual.agents[0], "curl --fail --silent 127.0.0.1:8500/ui/"
+    manual.shell(fetch, host, status=22)
+    manual.shell(snippet("web-ui.md", "Web UI"), host)
+    wait_for(lambda: "<html" in manual.run(fetch, host).stdout, "the web UI")
+
+
+def test_agent_enrols_with_a_join_token_that_was_created_by_hand(manual: ManualCluster) -> None:
+    manual.shell(snippet("agents.md", "Start an agent"))
+    host = manual.new_agent("h2")
+    host.edit(join_token_file=manual.directory / "h2.join")
+    host.start()
+    manual.assert_works()
