@@ -18,6 +18,7 @@ const KINDS = {
 
 const named = (links) => (links ?? []).map((one) => one.Name);
 const linked = (kind, names) => names.map((name, place) => [place ? ", " : "", link(name, "access", kind, name)]);
+const field = (label, value) => h("p", {}, h("span", { class: "facts" }, `${label}: `), value);
 const listed = (kind, one) => link(one.Description && kind === "token" ? one.Description : KINDS[kind].nameOf(one), "access", kind, KINDS[kind].nameOf(one));
 
 /** The identities and templated policies of a token or role, such as "service:web (dc1, dc2), builtin/dns". */
@@ -107,10 +108,11 @@ function single(main, kind, name, report, signal) {
     }
     about.replaceChildren(
       h("p", {}, found.Description),
-      h("p", { class: "facts" }, [ExpirationTime && `Expires ${new Date(ExpirationTime).toLocaleString()}`, Datacenters && `Datacenters: ${Datacenters.join(", ")}`].filter(Boolean).join(" · ")),
-      found.Policies ? h("p", {}, "Policies: ", linked("policy", named(found.Policies))) : "",
-      found.Roles ? h("p", {}, "Roles: ", linked("role", named(found.Roles))) : "",
-      identities(found) && h("p", {}, "Identities: ", identities(found)),
+      ExpirationTime ? field("Expires", new Date(ExpirationTime).toLocaleString()) : "",
+      Datacenters ? field("Datacenters", Datacenters.join(", ")) : "",
+      found.Policies ? field("Policies", linked("policy", named(found.Policies))) : "",
+      found.Roles ? field("Roles", linked("role", named(found.Roles))) : "",
+      identities(found) && field("Identities", identities(found)),
       warning,
       found.Rules ? h("pre", { class: "panel", tabindex: "0", role: "region", "aria-label": "Rules" }, found.Rules) : "",
     );

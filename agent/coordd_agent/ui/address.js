@@ -17,6 +17,9 @@ export function read() {
   return path.replace(/^\//, "").split("/").map(decoded);
 }
 
+/** Return the URL fragment that was last read, without its parameters. */
+export const currentPath = () => `#${decoded(path)}`;
+
 /** URLs are typed and pasted by hand, so they may be malformed. */
 function decoded(part) {
   try {

@@ -92,6 +92,9 @@ export const facts = (entries, within = "") =>
     .filter(Boolean)
     .join(", ");
 
+/** A list of labelled values, from an object. Labels without a value are omitted. */
+export const fields = (values) => h("dl", { class: "fields" }, Object.entries(values).map(([label, value]) => (value ? h("div", {}, h("dt", {}, label), h("dd", {}, value)) : null)));
+
 /** Build a URL fragment, encoding each segment separately. */
 export const link = (text, ...parts) => h("a", { href: `#/${parts.map(encodeURIComponent).join("/")}` }, text);
 

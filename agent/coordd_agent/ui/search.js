@@ -3,6 +3,7 @@
 
 import { Settings } from "./address.js";
 import { get } from "./api.js";
+import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers } from "./consul.js";
 import { badge, copyable, h, link } from "./dom.js";
 import { Rows, worstFirst } from "./list.js";
 
@@ -26,6 +27,7 @@ export function search(main, _, report, signal) {
   main.append(h("h1", {}, "Search"), note, ...sections.map(([, one]) => one.element));
   const known = {};
   let troubles = { Services: [], Nodes: [] };
+  let hasServers = false;
   let typing;
   let latestSearch = 0;
   if (field.value) settings.set("for", field.value); // more was typed while the view began
@@ -36,6 +38,7 @@ export function search(main, _, report, signal) {
   const read = (path, take) => get(path).then((found) => signal.aborted || (take(found), report(path, null), draw()), (error) => report(path, error));
   for (const [kind, [, path, listed]] of Object.entries(KINDS)) read(path, (found) => (known[kind] = listed(found ?? [])));
   read("/v1/coordd/troubles?stale", (found) => (troubles = found));
+  read(`${SERVERS_PATH}?stale`, (found) => (hasServers = areServers(found)));
   draw();
   lookForKeys(0);
 
@@ -43,9 +46,10 @@ export function search(main, _, report, signal) {
     const text = field.value.trim().toLowerCase();
     const statuses = { services: troubles.Services, nodes: troubles.Nodes, locks: [] };
     for (const kind of Object.keys(KINDS)) {
-      const found = text ? (known[kind] ?? []).filter((words) => words.some((word) => word.toLowerCase().includes(text))) : [];
+      const labelOf = (name) => (kind === "services" && name === SERVERS_SERVICE && hasServers ? SERVERS_LABEL : name);
+      const found = text ? (known[kind] ?? []).filter((words) => [...words, labelOf(words[0])].some((word) => word.toLowerCase().includes(text))) : [];
       const bad = new Map(statuses[kind].map((one) => [one.Name, one.Status]));
-      const items = found.map(([name, beside]) => ({ name, beside, status: kind === "locks" ? "" : (bad.get(name) ?? "passing") }));
+      const items = found.map(([name, beside]) => ({ name, label: labelOf(name), beside, status: kind === "locks" ? "" : (bad.get(name) ?? "passing") }));
       parts[kind].show(worstFirst(items), field.value.trim());
     }
     if (!text) parts.keys.show([]);
@@ -86,7 +90,7 @@ function section(kind) {
   const rows = new Rows({
     columns: ["Name", "Status", "Address"],
     id: (one) => one.name,
-    row: (one) => [shown(kind, one.name), one.status ? badge(one.status) : "", copyable(one.beside)],
+    row: (one) => [shown(kind, one), one.status ? badge(one.status) : "", copyable(one.beside)],
   });
   const element = h("section", { class: "found", hidden: true }, heading, rows.element, more);
   const show = (items, text, { More, Unsearched } = {}) => {
@@ -101,7 +105,7 @@ function section(kind) {
   return { element, show };
 }
 
-function shown(kind, name) {
+function shown(kind, { name, label = name }) {
   if (kind === "locks") return h("a", { href: `#/locks?${new URLSearchParams({ filter: name })}` }, name);
-  return link(name, kind, ...(kind === "keys" ? name.split("/") : [name]));
+  return link(label, kind, ...(kind === "keys" ? name.split("/") : [name]));
 }

@@ -1,4 +1,5 @@
 import { follow, get, repeat } from "./api.js";
+import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers, checkName, instanceNamer, isServer } from "./consul.js";
 import { badge, command, copyable, facts, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
 import { drainButton, isDrained, isRecord } from "./drains.js";
 import { List, Rows, worstFirst } from "./list.js";
@@ -6,7 +7,6 @@ import { List, Rows, worstFirst } from "./list.js";
 const SERVERS_EVERY_MS = 10_000;
 const RESTARTS_EVERY_MS = 10_000; // polled, because a blocking query would read all passing checks after every change
 const RESTARTS_SLOWDOWN = 50; // in a large catalog, a tab uses at most 2 % of the agent's time
-export const OF_SERVERS = "consul"; // the only service of a new cluster
 const TICKET = "_restart:";
 /** The colour of each phase of a restart, worst first. */
 const PHASES = new Map([["failed", "critical"], ["running", "maintenance"], ["waiting", "maintenance"]]);
@@ -44,37 +44,43 @@ export function services(main, _, report, signal) {
   let found = null;
   let troubles = null;
   let servers = null;
+  let hasServers = null; // whether the service `consul` stands for the servers
   let tickets = [];
   const restarts = restartList();
   const verdict = h("p", { class: "verdict", role: "status" });
   const list = new List({
     columns: ["Service", "Status", "Tags"],
-    sorts: { Service: ({ name }) => name, Tags: ({ tags }) => tags.join() },
+    sorts: { Service: ({ label }) => label, Tags: ({ tags }) => tags.join() },
     id: (one) => one.name,
-    row: ({ name, status, tags, reason, serving, instances, from }) => [
-      withReason(link(name, "services", name), reason),
+    row: ({ name, label, status, tags, reason, serving, instances, from }) => [
+      withReason(link(label, "services", name), reason),
       [badge(status, instances > 1 ? `${serving} of ${instances} up` : status), since(from)],
       tags.join(", "),
     ],
-    words: ({ name, tags }) => [name, ...tags].join(" "),
+    words: ({ name, label, tags }) => [name, label, ...tags].join(" "),
     empty: "There are no services, or none that this token may see.",
   });
   const next = h("p", { hidden: true }, "Register a service of your own: ", command("coordctl services register web --port 8080"));
   main.append(h("h1", {}, "Services"), verdict, restarts.element, list.element, next);
   const draw = () => {
-    if (!found || !troubles) return;
+    if (!found || !troubles || hasServers === null) return;
     const known = new Map(troubles.Services.map((one) => [one.Name, one]));
     const items = found.map(([name, tags]) => {
       const one = known.get(name);
-      return { name, tags, status: one?.Status ?? "passing", reason: one?.Reason, serving: one?.Serving, instances: one?.Instances, from: one?.Since };
+      const label = name === SERVERS_SERVICE && hasServers ? SERVERS_LABEL : name;
+      return { name, label, tags, status: one?.Status ?? "passing", reason: one?.Reason, serving: one?.Serving, instances: one?.Instances, from: one?.Since };
     });
-    list.show(items);
-    next.hidden = items.some(({ name }) => name !== OF_SERVERS);
+    list.show(items.sort((one, other) => (one.label < other.label ? -1 : 1)));
+    next.hidden = items.some(({ name, label }) => name === label);
     restarts.show(tickets);
     verdict.replaceChildren(items.length ? healthSummary(items, troubles.Nodes, servers, tickets) : "");
   };
-  const take = (names) => {
-    found = Object.entries(names ?? {}).sort(([one], [other]) => (one < other ? -1 : 1));
+  // The instances are read after each change, because a blocking query would take another of the browser's few connections.
+  const take = async (names) => {
+    const latest = (found = Object.entries(names ?? {}));
+    draw();
+    const isOfServers = await get(`${SERVERS_PATH}?stale`).then(areServers, () => hasServers ?? false);
+    if (found === latest || hasServers === null) hasServers = isOfServers;
     draw();
   };
   follow("/v1/catalog/services", take, report, signal);
@@ -113,7 +119,7 @@ export const checkRows = () =>
   new Rows({
     columns: ["Check", "Status", "Output"],
     id: (check) => `${check.Node}/${check.CheckID}`,
-    row: (check) => [withReason(check.Name || check.CheckID, unmonitoredNote(check)), [badge(check.status), since(check.Since)], h("pre", {}, [check.Notes, check.Output].filter(Boolean).join("\n"))],
+    row: (check) => [withReason(checkName(check), unmonitoredNote(check)), [badge(check.status), since(check.Since)], h("pre", {}, [check.Notes, check.Output].filter(Boolean).join("\n"))],
   });
 
 /** Checks for `checkRows`, failing ones first. */
@@ -123,28 +129,29 @@ const HAVE_COLUMNS = ["ID", "Service", "Address", "Port", "Ports", "Tags", "Crea
 
 const isUsual = (name, value) => name === "Weights" && value.Passing === 1 && value.Warning === 1;
 
-/** Instances with their node and checks. `column`: what `of` says of each, beside what is the same in all lists of them. */
+/** Instances with their name, node and checks. `column`: what `of` says of each, beside what is the same in all lists of them. */
 export const instances = (column, of, empty, signal) =>
   new List({
     columns: ["Instance", "Status", column, "Address", "Tags", "Action"],
-    sorts: { Instance: ({ Service }) => Service.ID, [column]: (one) => of(one).textContent, Address: ({ Node, Service }) => address(Service.Address || Node.Address, Service.Port) },
+    sorts: { Instance: ({ name }) => name, [column]: (one) => of(one).textContent, Address: ({ Node, Service }) => address(Service.Address || Node.Address, Service.Port) },
     // Servers that share a node also share their id, and differ only in the port.
-    id: ({ Node, Service }) => `${Node.Node}/${Service.ID}${Service.ID === OF_SERVERS ? `:${Service.Port}` : ""}`,
-    row: ({ Node, Service, Checks, status }) => [
-      withReason(Service.ID, reasonOf(Checks) || unmonitoredNote(Checks.find((check) => check.isUnmonitored))),
+    id: ({ Node, Service }) => `${Node.Node}/${Service.ID}${Service.ID === SERVERS_SERVICE ? `:${Service.Port}` : ""}`,
+    row: ({ name, Node, Service, Checks, status, ...more }) => [
+      withReason(name, reasonOf(Checks) || unmonitoredNote(Checks.find((check) => check.isUnmonitored))),
       [badge(status), since(sinceOf(ofInstance(Checks), status))],
-      of({ Node, Service }),
+      of({ Node, Service, ...more }),
       withReason(copyable(address(Service.Address || Node.Address, Service.Port)), namedPorts(Service)),
       (Service.Tags ?? []).join(", "),
-      Service.ID === OF_SERVERS ? "" : drainButton(Node.Node, Service.ID, isDrained(Checks, Service.ID), signal),
+      isServer(Service) ? "" : drainButton(Node.Node, Service.ID, isDrained(Checks, Service.ID), signal),
     ],
     more: ({ Service, Checks }) => {
       const checks = checkRows();
       checks.show(ordered(healthChecks(Checks)));
       const others = Object.fromEntries(Object.entries(Service).filter(([name, value]) => !HAVE_COLUMNS.includes(name) && !isUsual(name, value)));
-      return [h("p", { class: "facts" }, facts(others)), healthChecks(Checks).length ? checks.element : "No checks."];
+      const role = Service.Meta?.non_voter === "true" ? "Non-voting server" : "Voting server";
+      return [h("p", { class: "facts" }, isServer(Service) ? role : facts(others)), healthChecks(Checks).length ? checks.element : "No checks."];
     },
-    words: ({ Node, Service }) => [Service.ID, Service.Service, Node.Node, Service.Address || Node.Address, ...(Service.Tags ?? [])].join(" "),
+    words: ({ name, Node, Service }) => [name, Service.ID, Service.Service, isServer(Service) ? SERVERS_LABEL : "", Node.Node, Service.Address || Node.Address, ...(Service.Tags ?? [])].join(" "),
     empty,
   });
 
@@ -184,7 +191,7 @@ export function followWithTimes(path, which, show, report, signal) {
   follow(path, take, report, signal);
 }
 
-export const timelineLink = (kind, name) => h("a", { href: `#/happened?${new URLSearchParams({ [kind]: name })}` }, "Show timeline");
+export const timelineLink = (kind, name) => h("a", { href: `#/timeline?${new URLSearchParams({ [kind]: name })}` }, "Show timeline");
 
 /**
  * A link to the dashboard in the agent's settings, if any. The service name is escaped so that it can't alter the
@@ -198,14 +205,25 @@ async function dashboard(name) {
   return h("a", { href: filled, target: "_blank", rel: "noopener noreferrer" }, "Dashboard ↗");
 }
 
-export function service(main, [name], report, signal) {
+export function service(main, [name], report, signal, setTitle) {
   const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "This service has no instances, or none that this token may see.", signal);
-  const beside = h("p", { class: "line" }, timelineLink("service", name));
+  const heading = h("span", {}, name);
+  const toTimeline = timelineLink("service", name);
+  const toServers = h("a", { href: "#/servers", hidden: true }, "Show servers");
+  const beside = h("p", { class: "line" }, toTimeline, toServers);
   const restarts = restartList();
-  main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, restarts.element, list.element);
+  main.append(h("h1", {}, link("Services", "services"), " / ", heading), beside, restarts.element, list.element);
   dashboard(name).then((found) => beside.append(found), () => {});
-  const show = (found) => {
-    list.show(found.map((one) => ({ ...one, status: statusOf(ofInstance(one.Checks)) })));
+  let found = [];
+  const withName = instanceNamer(() => show(found), signal);
+  const show = (all) => {
+    found = all;
+    const hasServers = areServers(found);
+    const label = hasServers ? SERVERS_LABEL : name;
+    if (heading.textContent !== label) setTitle((heading.textContent = label));
+    toTimeline.hidden = hasServers; // the timeline has the servers' events under no service
+    toServers.hidden = !hasServers;
+    list.show(found.map((one) => withName({ ...one, status: statusOf(ofInstance(one.Checks)) })));
     restarts.show(found.flatMap(({ Service, Checks }) => Checks.filter((check) => check.CheckID === TICKET + Service.Service.toLowerCase())));
   };
   followWithTimes(`/v1/health/service/${encodeURIComponent(name)}`, `service=${encodeURIComponent(name)}`, show, report, signal);

@@ -2,6 +2,7 @@
 
 import { Settings } from "./address.js";
 import { follow, get } from "./api.js";
+import { NODE_CHECK, NODE_CHECK_LABEL } from "./consul.js";
 import { STATUSES, badge, clock, h, link } from "./dom.js";
 import { List } from "./list.js";
 
@@ -20,7 +21,7 @@ export function timeline(main, _, report, signal) {
     columns: ["Time", "Event", "Name", "Output"],
     id: (one) => [one.Index, one.Kind, one.Name, one.Node, one.What].join(" "),
     row: (one) => [clock(one.Time), badge(toneOf(one.What), one.What), named(one), one.Text],
-    words: (one) => Object.values(one).join(" "),
+    words: (one) => [...Object.values(one), nameOf(one)].join(" "),
     empty: "No events, or this token may not read them.",
   });
   const older = h("button", { type: "button", hidden: true, onclick: showOlder }, "Show older");
@@ -84,10 +85,12 @@ export function timeline(main, _, report, signal) {
 /** An unresponsive node ranks like a critical check. */
 const toneOf = (what) => ({ silent: "critical", alive: "passing", "maintenance on": "warning", drained: "warning" })[what] ?? (STATUSES.includes(what) ? what : "none");
 
+const nameOf = ({ Kind, Name }) => (Kind === "check" && Name === NODE_CHECK ? NODE_CHECK_LABEL : Name);
+
 /** "web:http of web on n1", with links to what has a view. */
 function named({ Kind, Name, Node, Service }) {
   const views = { node: ["nodes", Name], key: ["keys", ...Name.split("/")], service: Service === Name && ["services", Name] };
-  const shown = views[Kind] ? link(Name, ...views[Kind]) : Name;
+  const shown = views[Kind] ? link(Name, ...views[Kind]) : nameOf({ Kind, Name });
   const of = Service && Service !== Name ? [" of ", link(Service, "services", Service)] : "";
   const on = Node && Node !== Name ? [" on ", link(Node, "nodes", Node)] : "";
   return [h("small", {}, Kind), " ", shown, of, on];

@@ -15,7 +15,7 @@ VIEWS = {
     "services": "services",
     "node": "nodes/dev",
     "key": "keys/config/web/limits",
-    "happened": "happened",
+    "happened": "timeline",
 }
 WIDTH, HEIGHT = 1280, 640
 WRITING_S = 60
@@ -37,7 +37,8 @@ def fill(cluster: DevCluster) -> None:
     cluster.coordctl("checks", "pass", "service:database")
     cluster.coordctl("checks", "warn", "service:api", "--note", "p99 is 1,240 ms, above 1,000 ms")
     cluster.coordctl("checks", "fail", "service:billing", "--note", "connection refused by 10.0.0.7:5432")
-    cluster.coordctl("services", "maintenance", "on", "search", "--reason", "Moves to new disks until 14:00")
+    # No text names a time of day, because the UI shows the real time beside it.
+    cluster.coordctl("services", "maintenance", "on", "search", "--reason", "Moving to new disks")
     with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         client.write(EnableVersions("config/"))
         for connections in (200, 500, 1000):

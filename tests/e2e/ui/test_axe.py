@@ -29,7 +29,8 @@ VIEWS = {
     "servers": "Elections",
     "search?for=web": "config/web/",
     "access": "Access control is off",
-    "happened": "Timeline",
+    "timeline": "Timeline",
+    "unknown": "Page not found",
 }
 """Each view, with a text that it shows once it is rendered."""
 

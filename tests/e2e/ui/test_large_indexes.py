@@ -119,7 +119,7 @@ def test_web_ui(restored: EtcdAgent, driver: webdriver.Chrome) -> None:
     page.wait_for_text("Restored the version")
     page.open("servers")
     page.wait_for_text("leader", f"{FIRST_INDEX // 10**6:,}")
-    page.open("happened")
+    page.open("timeline")
     page.wait_for_text("s1")
     assert page.console_errors() == []
 

@@ -5,7 +5,7 @@ from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from tests.e2e.ui.browser import DevCluster, Page, retry_stale
+from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, retry_stale
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -96,6 +96,31 @@ def test_url_restores_the_key_prefix_filter(page: Page) -> None:
     assert names(page) == ["config/"]
     page.driver.find_element(By.CSS_SELECTOR, "main input[type=search]").send_keys(Keys.CONTROL, "a", Keys.BACKSPACE)
     wait_for(lambda: len(names(page)) > 1, "all keys")
+
+
+def test_unknown_address_says_so_and_released_addresses_show_their_view(page: Page) -> None:
+    for fragment, title in (
+        ("", "Services"),
+        ("#/", "Services"),
+        ("#/?status=critical", "Services"),
+        ("#nodes", "Nodes"),
+        ("#/timeline", "Timeline"),
+        ("#/happened?service=web", "Timeline"),
+    ):
+        page.driver.get("about:blank")
+        page.driver.get(page.address + fragment)
+        assert page.text("h1") == page.text("nav [aria-current]") == title
+    assert page.driver.find_element(By.CSS_SELECTOR, "main form input").get_property("value") == "web"
+    for view in ("constructor", HOSTILE, "searches"):
+        page.open(view)
+        page.wait_for_text("Page not found", f"#/{view}")
+        assert page.text("nav [aria-current]") == ""
+    page.driver.find_element(By.ID, "search").send_keys("w")
+    page.wait_for_text("Search", "web")
+    page.driver.back()
+    page.wait_for_text("Page not found")
+    page.driver.find_element(By.LINK_TEXT, "Show services").click()
+    page.wait_for_text("many-000")
 
 
 def test_late_url_update_does_not_undo_navigation(page: Page) -> None:

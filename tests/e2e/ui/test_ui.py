@@ -18,7 +18,7 @@ from selenium.webdriver.remote.webelement import WebElement
 
 from coordd.client import Client
 from coordd_cli.dev.servers import read_setting
-from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, retry_stale
+from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, resize, retry_stale
 from tests.support.nginx import proxy, serving
 from tests.support.shells import ODD_NAMES, operands, pasted
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -38,7 +38,7 @@ def test_each_view(page: Page) -> None:
     page.open("nodes")
     page.wait_for_text("dev", "127.0.0.1")
     page.open("nodes/dev")
-    page.wait_for_text("Serf Health Status", "Service 'db' check")
+    page.wait_for_text("Agent heartbeat", "Service 'db' check")
     assert HOSTILE not in page.text()
     retry_stale(lambda: page.driver.find_element(By.XPATH, "//summary[normalize-space()='web']").click())
     page.wait_for_text("Service 'web' check", HOSTILE)
@@ -284,11 +284,11 @@ def test_expanded_rows_stay_open_while_the_rest_changes(page: Page, cluster: Dev
 def test_unhealthy_rows_come_first_and_can_be_filtered(page: Page) -> None:
     page.open("services")
     page.wait_for_text("1 critical")
-    assert page.text("td a").split() == ["db", "consul", "web"]
+    assert page.text("td a").splitlines() == ["db", "coordd servers", "web"]
     page.click("1 critical")
     assert page.text("td a").split() == ["db"]
     page.click("1 critical")
-    assert page.text("td a").split() == ["db", "consul", "web"]
+    assert page.text("td a").splitlines() == ["db", "coordd servers", "web"]
 
 
 def test_no_click_is_lost_while_a_check_changes_and_the_focus_stays(page: Page, cluster: DevCluster) -> None:
@@ -311,7 +311,7 @@ def test_no_click_is_lost_while_a_check_changes_and_the_focus_stays(page: Page, 
     assert page.text("td a").split() == ["db"]
     assert page.driver.switch_to.active_element == target
     target.send_keys(Keys.ENTER)
-    assert page.text("td a").split() == ["db", "consul", "web"]
+    assert page.text("td a").splitlines() == ["db", "coordd servers", "web"]
     assert page.driver.switch_to.active_element == target
 
     retry_stale(lambda: press("td a", "db"))
@@ -397,7 +397,7 @@ def test_host_and_instance_are_drained_and_records_are_no_checks(page: Page, clu
         page.wait_for_text("Drain host…")
         confirm("End drain…", "")
         assert drains() == {}
-        page.open(f"happened?node={quote(node)}")
+        page.open(f"timeline?node={quote(node)}")
         page.wait_for_text("drain ended", "new disk")
         page.wait_for_text("drained", where=".badge.warning")
     finally:
@@ -456,6 +456,53 @@ def test_servers_that_share_a_node_have_their_own_rows(driver: webdriver.Chrome,
             page.open(view)
             wait_for(lambda: statuses() == ["critical", "passing", "passing"], "one failed server of three")
             assert page.text("[data-label=Address]").split()[0] == address
+            wait_for(lambda: page.text("summary").splitlines() == ["server s3", "server s1", "server s2"], "the names")
+            assert "Drain…" not in page.text()
+
+
+def test_values_for_consul_clients_are_hidden(page: Page, cluster: DevCluster) -> None:
+    (agent,) = cluster.request("GET", "/v1/coordd/agents")
+    for view, words in (
+        ("services?filter=consul", ["coordd servers"]),
+        ("services?filter=coordd", ["coordd servers"]),
+        ("search?for=coordd", ["coordd servers"]),
+        ("services/consul", ["Services / coordd servers", "server dev"]),
+        ("nodes", [agent["Version"]]),
+        ("nodes/dev", ["coordd servers", "server dev", agent["Version"]]),
+    ):
+        page.open(view)
+        page.wait_for_text(*words)
+        with_closed_rows = page.driver.execute_script("return document.title + document.body.textContent")
+        assert re.findall(r"(?i)consul|serf|1\.21\.0", with_closed_rows) == []
+    assert page.text("main dt").split() == ["Status", "Address", "Version"]
+    retry_stale(lambda: page.driver.find_element(By.LINK_TEXT, "coordd servers").click())
+    page.wait_for_text("Services / coordd servers")
+
+
+def test_own_values_with_names_of_consul_are_shown(page: Page, cluster: DevCluster) -> None:
+    node = {"Node": "own", "Address": "127.0.0.4", "NodeMeta": {"consul-version": "1.21.0", "rack": HOSTILE}}
+    service = {"ID": "consul", "Service": "consul", "Port": 8300, "Meta": {"version": "1.21.0"}}
+    check = {"CheckID": "gossip", "Name": "Serf Health Status", "Status": "passing"}
+    page.open("services")
+    page.wait_for_text("coordd servers")
+    cluster.put("/v1/catalog/register", {**node, "Service": service, "Check": check})
+    try:
+        page.wait_for_text("consul", where="td a")
+        for view, words in (
+            ("search?for=consul", ["consul"]),
+            ("nodes", ["consul-version=1.21.0"]),
+            ("nodes/own", ["consul-version=1.21.0", HOSTILE, "Serf Health Status", "Drain…"]),
+            ("services/consul?open=own/consul:8300", ["Services / consul", "Meta.version=1.21.0", "Drain…"]),
+        ):
+            page.open(view)
+            page.wait_for_text(*words)
+            assert "coordd servers" not in page.text()
+        page.open("nodes/dev")
+        page.wait_for_text("server dev")
+        retry_stale(lambda: page.driver.find_element(By.LINK_TEXT, "coordd servers").click())
+        page.wait_for_text("Writes per second")
+    finally:
+        cluster.put("/v1/catalog/deregister", {"Node": "own"})
 
 
 def test_binary_value_is_shown_as_bytes(page: Page, cluster: DevCluster) -> None:
@@ -488,6 +535,27 @@ def test_narrow_screen_has_name_and_status_in_one_line(page: Page) -> None:
         assert tops[0] == tops[1] < tops[2]
     finally:
         page.driver.set_window_size(size["width"], size["height"])
+
+
+def test_narrow_screen_sets_output_and_labels_apart(page: Page, cluster: DevCluster) -> None:
+    resize(page.driver, 390, 800, phone=True)
+    try:
+        page.open("nodes/dev")
+        page.wait_for_text("Agent alive", "since", where="main > section > table")
+        assert page.driver.execute_script(
+            """const output = document.querySelector("td:has(> pre)");
+            return output.getBoundingClientRect().top >= output.previousSibling.getBoundingClientRect().bottom;"""
+        )
+        with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client, client.lock("a", ttl=3600):
+            page.open("locks")
+            page.wait_for_text("nobody")
+            label, value = page.driver.execute_script(
+                """const cell = document.querySelector("[data-label=Waiting]");
+                return ["::before", null].map((part) => getComputedStyle(cell, part).color);"""
+            )
+        assert label != value
+    finally:
+        page.driver.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
 
 def test_lock_table_does_not_break_buttons_or_waste_its_first_column(page: Page, cluster: DevCluster) -> None:
