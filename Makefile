@@ -1,5 +1,5 @@
 # Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
-.PHONY: demo install test test-all test-unprivileged dev check coverage clients format generate lock bench sim screenshots deb release
+.PHONY: demo install test test-all test-unprivileged dev check coverage clients format generate lock bench sim screenshots deb release site
 
 demo: | .venv/bin/pip
 	.venv/bin/pip install '.[cli,etcd]' && .venv/bin/coordctl demo
@@ -26,9 +26,9 @@ install: | .venv/bin/pip
 dev: | .venv/bin/pip
 	$(LOCKED) .venv/bin/pip install -e '.[dev]'
 
-# Locks the newest versions that pyproject.toml allows. Use the oldest supported Python, whose versions suit all.
+# Locks the newest versions that pyproject.toml allows. Use Debian 12's Python 3.11.2, whose versions suit all.
 lock:
-	rm -rf build/lock && python3 -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[cli,dev]' editables hatchling pip
+	rm -rf build/lock && python3 -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[cli,dev]' editables hatchling pip zensical
 	{ head -n 1 requirements.lock && build/lock/bin/pip freeze --all --exclude coordd --exclude setuptools; } >build/lock/new
 	mv build/lock/new requirements.lock
 
@@ -36,6 +36,10 @@ lock:
 deb release:
 	@/usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "coordd needs Python 3.11: Debian 12 or Ubuntu 24.04, or later")'
 	/usr/bin/python3 -m release $@
+
+# Writes the manual as a static site to dist/site.
+site:
+	python3 -m release site
 
 # The following targets use the existing .venv. `check` examines the source, not the installed copy.
 check: | .venv/bin/lint-imports

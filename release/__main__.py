@@ -1,4 +1,4 @@
-"""`make deb` and `make release`: build into dist/."""
+"""`make deb`, `make site` and `make release`: build into dist/."""
 
 import argparse
 import hashlib
@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from package_version import NEXT, RELEASES, ROOT
-from release import deb
+from release import deb, site
 from release.tools import BuildError, Tools, require, run
 
 CHART = ROOT / "configs" / "helm" / "coordd"
@@ -24,6 +24,13 @@ def build_deb(work: Path) -> list[Path]:
     return [Path(shutil.move(package, DIST / package.name))]
 
 
+def build_site(work: Path) -> list[Path]:
+    built = site.build(Tools(work / "tools"), work / "site")
+    shutil.rmtree(DIST / "site", ignore_errors=True)
+    DIST.mkdir(exist_ok=True)
+    return [Path(shutil.move(built, DIST / "site")) / "index.html"]
+
+
 def build_release(work: Path) -> list[Path]:
     """Replace dist/NUMBER with the files of the release and their checksums."""
     deb.check_host()
@@ -35,6 +42,7 @@ def build_release(work: Path) -> list[Path]:
     wheel = tools.build("wheel", work / "wheel")
     files = [wheel, tools.build("sdist", work / "sdist"), deb.build(tools, wheel, work / "deb")]
     files += (work / "chart").iterdir()
+    files.append(site.archive(site.build(tools, work / "site"), work / f"coordd-manual-{NEXT}.tar.gz"))
     (work / "SHA256SUMS").write_text(checksums(files), encoding="utf-8")
     directory = DIST / NEXT
     shutil.rmtree(directory, ignore_errors=True)
@@ -56,7 +64,7 @@ def checksums(files: list[Path]) -> str:
 
 
 def main() -> None:
-    targets = {"deb": build_deb, "release": build_release}
+    targets = {"deb": build_deb, "release": build_release, "site": build_site}
     parser = argparse.ArgumentParser(prog="python3 -m release", description=__doc__)
     parser.add_argument("target", choices=targets)
     build = targets[parser.parse_args().target]

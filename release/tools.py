@@ -51,16 +51,18 @@ class Tools:
 
     def __init__(self, directory: Path) -> None:
         run(sys.executable, "-m", "venv", directory)
+        self.directory = directory
         self._python = directory / "bin" / "python"
         self.install(*PYPROJECT["build-system"]["requires"])
 
     def install(self, *arguments: str | Path) -> None:
-        run(
-            self._python, "-I", "-m", "pip", "install", "--quiet", "--no-compile", "--constraint", LOCK_FILE, *arguments
-        )
+        self.run_module("pip", "install", "--quiet", "--no-compile", "--constraint", LOCK_FILE, *arguments)
+
+    def run_module(self, module: str, *arguments: str | Path) -> str:
+        return run(self._python, "-I", "-m", module, *arguments)
 
     def build(self, target: str, directory: Path) -> Path:
         """Build the "wheel" or the "sdist" in a new directory, and return its path."""
-        run(self._python, "-I", "-m", "hatchling", "build", "--target", target, "--directory", directory)
+        self.run_module("hatchling", "build", "--target", target, "--directory", directory)
         [built] = directory.iterdir()
         return built

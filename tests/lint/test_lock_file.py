@@ -31,9 +31,8 @@ def unsatisfied(requirements: Iterable[str], extras: Iterable[str] = ()) -> set[
 def test_lock_file_satisfies_all_requirements() -> None:
     project = PYPROJECT["project"]
     extras = [requirement for extra in project["optional-dependencies"].values() for requirement in extra]
-    assert not unsatisfied([*project["dependencies"], *extras, *PYPROJECT["build-system"]["requires"]]), (
-        "run `make lock`"
-    )
+    tools = [*PYPROJECT["build-system"]["requires"], *PYPROJECT["dependency-groups"]["site"]]
+    assert not unsatisfied([*project["dependencies"], *extras, *tools]), "run `make lock`"
 
 
 def test_missing_and_outdated_versions_are_detected() -> None:
