@@ -156,7 +156,8 @@ MIGRATION_TESTS = below(
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
 CHART_TESTS = tests("unit/settings/test_helm_chart.py reference/test_kubernetes_manifest.py")
 COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py unit/agent/dns/test_outage.py")
-OWN_JOB_TESTS = tests("e2e/large e2e/neighbours") + PACKAGE_TESTS + RECOVERY_TESTS + MIGRATION_TESTS + COREDNS_TESTS
+OWN_JOB_DIRECTORIES = tests("e2e/large e2e/neighbours e2e/site")
+OWN_JOB_TESTS = OWN_JOB_DIRECTORIES + PACKAGE_TESTS + RECOVERY_TESTS + MIGRATION_TESTS + COREDNS_TESTS
 
 SUBJECTS = (
     subject("backups", "saving, archiving and restoring", 4, BACKUPS + cli("setup/backups.py")),
@@ -318,7 +319,7 @@ JOBS = (
     extended(
         "main-jobs",
         "the long tests of keys, locks, services and the demo, and the clients' contract under further faults",
-        pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + tests("e2e/large e2e/neighbours") + COREDNS_TESTS),
+        pytest(3, "extended and processes", ignore=_SUBJECT_TESTS + OWN_JOB_DIRECTORIES + COREDNS_TESTS),
         minutes=5,
         paths=tests(
             "e2e/clients e2e/keys e2e/locks e2e/services unit/cli/backups unit/cli/dev unit/cli/locks unit/testing"
@@ -483,6 +484,17 @@ JOBS = (
         paths=("release", "systemd", "package_version.py", "pyproject.toml", "requirements.lock", *PACKAGE_TESTS),
         packages="lintian",
         conda_forge="helm",
+    ),
+    extended(
+        "site",
+        "the manual as a static site, and its search in a browser",
+        "pytest -q -m extended tests/e2e/site",
+        minutes=3,
+        paths=(
+            *("README.md", "CHANGELOG.md", "SECURITY.md", "docs", "pyproject.toml", "requirements.lock"),
+            *below("release", "manual.py site.css site.py site_markdown.py tools.py"),
+            *tests("e2e/site e2e/ui/browser.py"),
+        ),
     ),
     extended(
         "recovery",
