@@ -18,7 +18,7 @@ PAGES = {path: content.decode() for path, content in manual.files(ROOT).items() 
 
 def rendered(unpacked: Path, page: Path) -> str:
     file = unpacked / str(page.with_suffix(".html")).replace("README", "index")
-    [article] = re.findall(r"<article.*?>(.*)</article>", file.read_text(encoding="utf-8"), re.DOTALL)
+    [article] = re.findall(r"<article.*?(<h1.*)</article>", file.read_text(encoding="utf-8"), re.DOTALL)
     return re.sub(r'<a class="headerlink".*?</a>', "", article)
 
 
