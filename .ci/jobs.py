@@ -489,6 +489,7 @@ JOBS = (
         "site",
         "the manual as a static site, and its search in a browser",
         "pytest -q -m extended tests/e2e/site",
+        minutes=3,
         paths=(
             *("README.md", "CHANGELOG.md", "SECURITY.md", "docs", "pyproject.toml", "requirements.lock"),
             *below("release", "manual.py site.css site.py site_markdown.py tools.py"),
