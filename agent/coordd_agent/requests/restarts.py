@@ -78,7 +78,9 @@ class Restarts:
         self._drained_at: dict[str, tuple[Restart, float]] = {}
         """When the catalog first showed the drain of this very record, by service name."""
         self._shown_s: dict[str, int] = {}
-        """For how many seconds in a row the catalog has shown a failed ticket, by the ticket's id."""
+        """For how many seconds the catalog has shown a failed ticket, by the ticket's id. An outage pauses the count."""
+        self._is_catalog_readable = True
+        """Whether the last read for `_shown_s` has succeeded."""
         self._observed: dict[str, _Observed] = {}
         """By service name in lower case."""
         runner.on_change = self._update_observed
@@ -97,20 +99,23 @@ class Restarts:
             self._shown_s = {key: seconds for key, seconds in self._shown_s.items() if key in failed}
             if recent := tuple(key for key in sorted(failed) if not self._is_failure_shown(key)):
                 published = await self._published_failures(recent[: limits.QUERY_CHECK_IDS.size])
+                self._is_catalog_readable = published is not None
+                if published is None:
+                    continue
                 for key in recent:
                     seconds = self._shown_s.pop(key, -1)
                     if key in published:
                         self._shown_s[key] = seconds + 1
 
-    async def _published_failures(self, ticket_ids: tuple[str, ...]) -> set[str]:
-        """Return those of this host's tickets that the catalog shows as failed, or none in an outage."""
+    async def _published_failures(self, ticket_ids: tuple[str, ...]) -> set[str] | None:
+        """Return those of this host's tickets that the catalog shows as failed, or None in an outage."""
         query = ListChecks(node=self._anti_entropy.node.name, ids=ticket_ids)
         try:
             result = await self._control.client.ask(
                 request_types.read(query, consistency="consistent", timeout=_READ_S)
             )
         except CoorddError:
-            return set()
+            return None
         return {
             info.check.id for info in request_types.expect(result.value, Checks).checks if info.check.notes == "failed"
         }
@@ -191,7 +196,7 @@ class Restarts:
         return RestartProgress("done", problem and f"the catalog does not know yet: {problem}", outcome=outcome)
 
     def _await_failure(self, ticket_id: str) -> RestartProgress:
-        if ticket_id in self._shown_s:
+        if ticket_id in self._shown_s and self._is_catalog_readable:
             return restarts.SHOWING_FAILURE
         self._anti_entropy.request_full_sync()  # somebody else may have removed the ticket
         advice = "`coordctl info` and `coordctl members` show what is down."
@@ -231,6 +236,8 @@ class Restarts:
             if pushed.problem:
                 return replace(decision.progress, text=f"{decision.progress.text}: {pushed.problem}")
             self._anti_entropy.request_full_sync()  # somebody else has changed this node's checks
+        elif decision.progress is restarts.SHOWING_FAILURE and not self._is_catalog_readable:
+            return replace(decision.progress, state="blocked")  # so that the caller's limit applies
         return decision.progress
 
     def _is_drain_over(self, restart: Restart, request: PollRestart, seen: Observation) -> bool:

@@ -543,9 +543,29 @@ async def test_refused_repetition_says_that_the_instance_stays_drained(fleet: Fl
     assert "stays out of DNS" in repeated.warnings[0]
 
 
-async def test_abandoning_works_in_an_outage_with_a_warning(fleet: Fleet) -> None:
+async def test_repetition_succeeds_although_the_servers_keep_stalling(fleet: Fleet) -> None:
+    async def stall() -> None:
+        while True:
+            await asyncio.sleep(7)
+            fleet.cluster.partition(["h1"], ["s1"])
+            await asyncio.sleep(7)
+            fleet.cluster.network.heal()
+
+    assert await Run(app := fleet.apps[0], code=1).task == 1
+    stalls = asyncio.create_task(stall())
+    try:
+        assert await asyncio.wait_for(Run(app).task, 120) == 0
+    finally:
+        stalls.cancel()
+
+
+@pytest.mark.parametrize("shown_s", [0, 4])
+async def test_abandoning_works_in_an_outage_with_a_warning(fleet: Fleet, shown_s: int) -> None:
     run = Run(app := fleet.apps[0], code=1)
     await eventually(lambda: app.commands)
+    if shown_s:
+        await run.task
+        await asyncio.sleep(shown_s)
     fleet.cluster.partition(["h1"], ["s1"])
     await run.task
     assert "other hosts may have missed the failure" in (await abandon(app))[0]
