@@ -260,6 +260,21 @@ def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tu
         assert again.age_ms > cached.age_ms
 
 
+def test_commands_that_ask_for_ttls_use_what_other_reads_have_cached(pair: tuple[Cluster, Cluster]) -> None:
+    dc1, dc2 = pair
+    with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
+        remote.kv_put("a", "1")
+        wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
+        reads = [wrap_for_forwarding("dc2", Read(query, "stale")) for query in (KvGet("a"), KvList("a", lasting=True))]
+        for read in reads:
+            here.request(read)
+        dc2.servers[0].partition()
+        wait_for(lambda: request_types.expect(here.request(reads[0]), ReadResult).age_ms, "an age")
+    options = "--datacenter", "dc2", "--consistency", "stale"
+    assert json.loads(run_coordctl(dc1, "kv", "get", "a", "-o", "json", *options))["key"] == "a"
+    assert [pair["key"] for pair in json.loads(run_coordctl(dc1, "kv", "export", "a", *options))] == ["a"]
+
+
 def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tuple[Cluster, Cluster]) -> None:
     dc1, dc2 = pair
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
