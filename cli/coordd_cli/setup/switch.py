@@ -188,8 +188,8 @@ def _await_agents(run: Run, record: Record) -> None:
 # --- going back ---------------------------------------------------------------------------------------------------------
 
 
-def switch_back(run: Run, *, waits: bool = True) -> None:
-    """Return this host to Consul. Without `waits`, a switched client does so even while coordd has a quorum."""
+def switch_back(run: Run, *, waits: bool = False) -> None:
+    """Return this host to Consul. With `waits`, a switched client does so only once coordd has lost its quorum."""
     action, record = _decide("back")
     unit, consul = record.process.unit, consul_host.remembered(record)
     # If the stage is unknown, a server must assume the worst: the others may have gone back already.
@@ -205,7 +205,7 @@ def switch_back(run: Run, *, waits: bool = True) -> None:
         run.result["changed"] = is_final or consul_host.is_blocked(unit)
         return
     if client_waits:
-        run.say("The agent keeps serving until coordd has lost its quorum. With --now, it stops at once.")
+        run.say("The agent keeps serving until coordd has lost its quorum.")
         run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(record))
     if is_final:
         _abandon(run, record)
@@ -222,6 +222,8 @@ def switch_back(run: Run, *, waits: bool = True) -> None:
     run.result |= {"finished": True, "abandoned": is_final}
     if is_final:
         run.warn("Consul lacks all writes since the import. Run this command on every host, the servers first.")
+        if not record.is_server and not client_waits:
+            run.warn("this host has no DNS until Consul has a quorum; until then, `coordctl setup switch` undoes this")
     else:
         run.say("Consul runs here. To continue the migration, repeat `coordctl setup import`.")
 

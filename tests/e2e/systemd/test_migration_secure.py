@@ -226,7 +226,7 @@ def test_agent_starts_after_the_certificates_got_their_owner_back(hosts: Hosts) 
 
 def test_client_that_went_back_alone_is_switched_again(hosts: Hosts) -> None:
     h1 = hosts["h1"]
-    assert result(h1, f"{BACK} --now")["abandoned"]
+    assert result(h1, BACK)["abandoned"]
     assert result(h1, SWITCH)["finished"]
     assert resolve(h1, "works") == [h1.address]
 
@@ -237,6 +237,6 @@ def test_going_back_needs_no_file_that_has_vanished(hosts: Hosts) -> None:
     metadata.write_text(json.dumps({"last_seen_unix": int(time.time()) - 8 * 86_400}))
     assert "server_rejoin_age_max" in run(solo, f"{BACK} --dry-run")
     metadata.unlink()
-    for host, command in ((h1, f"{BACK} --now"), (solo, BACK)):
-        assert result(host, command)["abandoned"]
+    for host in (h1, solo):  # as in 0.8.0, a client does not wait for the servers
+        assert result(host, BACK)["abandoned"]
     wait_for(lambda: resolve(h1, "sandbox") == [h1.address], "Consul's answer", timeout_s=SYNC_S)

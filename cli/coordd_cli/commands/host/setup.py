@@ -191,8 +191,8 @@ def switch(
         typer.Option("--back", help="Return this host to Consul. Once the migration is final, all hosts must do that."),
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the host, and change nothing.")] = False,
-    now: Annotated[
-        bool, typer.Option("--now", help="With --back on a client: don't wait until coordd has lost its quorum.")
+    wait: Annotated[
+        bool, typer.Option("--wait", help="With --back on a client: keep serving until coordd has lost its quorum.")
     ] = False,
 ) -> None:
     """Replace this host's Consul with coordd's agent, which takes over its services, checks and maintenance.
@@ -202,11 +202,11 @@ def switch(
     from coordd_cli.setup.run import Run
     from coordd_cli.setup.switch import switch_back, switch_host
 
-    if now and not back:
-        raise UsageError("--now requires --back")
+    if wait and not back:
+        raise UsageError("--wait requires --back")
     with Run(call, dry_run=dry_run) as run:
         if back:
-            switch_back(run, waits=not now)
+            switch_back(run, waits=wait)
         else:
             switch_host(run)
 
