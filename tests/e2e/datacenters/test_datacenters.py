@@ -265,11 +265,11 @@ def test_commands_that_ask_for_ttls_use_what_other_reads_have_cached(pair: tuple
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
         remote.kv_put("a", "1")
         wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
-        reads = [wrap_for_forwarding("dc2", Read(query, "stale")) for query in (KvGet("a"), KvList("a", lasting=True))]
-        for read in reads:
-            here.request(read)
+    with Client(dc1.addresses, datacenter="dc2", timeout=TIMEOUT_S) as forwarding:
+        for query in (KvGet("a"), KvList("a", lasting=True)):
+            forwarding.read(query, consistency="stale")
         dc2.servers[0].partition()
-        wait_for(lambda: request_types.expect(here.request(reads[0]), ReadResult).age_ms, "an age")
+        wait_for(lambda: forwarding.read(KvGet("a"), consistency="stale").age_ms, "an age")
     options = "--datacenter", "dc2", "--consistency", "stale"
     assert json.loads(run_coordctl(dc1, "kv", "get", "a", "-o", "json", *options))["key"] == "a"
     assert [pair["key"] for pair in json.loads(run_coordctl(dc1, "kv", "export", "a", *options))] == ["a"]
