@@ -49,6 +49,7 @@ HISTORY = (
     Milestone(16, "82f98bba"),
     Milestone(16, "eea441d1", "0.7.0"),
     Milestone(16, "9bbbd744", "0.8.0"),
+    Milestone(17, "8c27bff5"),
 )
 """Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}
