@@ -260,19 +260,21 @@ def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tu
         assert again.age_ms > cached.age_ms
 
 
-def test_commands_that_ask_for_ttls_use_what_other_reads_have_cached(pair: tuple[Cluster, Cluster]) -> None:
+def test_commands_use_cached_keys_with_or_without_ttls(pair: tuple[Cluster, Cluster]) -> None:
     dc1, dc2 = pair
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
+        remote.kv_put("b", "2")
         remote.kv_put("a", "1")
         wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
     with Client(dc1.addresses, datacenter="dc2", timeout=TIMEOUT_S) as forwarding:
-        for query in (KvGet("a"), KvList("a", lasting=True)):
+        for query in (KvGet("a"), KvList("a", lasting=True), KvGet("b", with_expiry=True)):
             forwarding.read(query, consistency="stale")
         dc2.servers[0].partition()
         wait_for(lambda: forwarding.read(KvGet("a"), consistency="stale").age_ms, "an age")
     options = "--datacenter", "dc2", "--consistency", "stale"
     assert json.loads(run_coordctl(dc1, "kv", "get", "a", "-o", "json", *options))["key"] == "a"
     assert [pair["key"] for pair in json.loads(run_coordctl(dc1, "kv", "export", "a", *options))] == ["a"]
+    assert run_coordctl(dc1, "kv", "get", "b", *options) == "2"
 
 
 def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tuple[Cluster, Cluster]) -> None:
