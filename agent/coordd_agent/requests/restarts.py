@@ -45,6 +45,9 @@ SILENCE_S = 15
 """How long a restart lasts without a request from its caller."""
 _PUSH_S = 2.0
 _READ_S = 5.0
+_FAILURE_NOT_SHOWN = RestartProgress(
+    "blocked", "the catalog does not show the failure yet", "`coordctl info` and `coordctl members` show what is down."
+)
 
 
 @dataclass
@@ -199,8 +202,7 @@ class Restarts:
         if ticket_id in self._shown_s and self._is_catalog_readable:
             return restarts.SHOWING_FAILURE
         self._anti_entropy.request_full_sync()  # somebody else may have removed the ticket
-        advice = "`coordctl info` and `coordctl members` show what is down."
-        return RestartProgress("blocked", "the catalog does not show the failure yet", advice)
+        return _FAILURE_NOT_SHOWN
 
     # --- before the command -------------------------------------------------------------------------------------------
 
@@ -237,7 +239,7 @@ class Restarts:
                 return replace(decision.progress, text=f"{decision.progress.text}: {pushed.problem}")
             self._anti_entropy.request_full_sync()  # somebody else has changed this node's checks
         elif decision.progress is restarts.SHOWING_FAILURE and not self._is_catalog_readable:
-            return replace(decision.progress, state="blocked")  # so that the caller's limit applies
+            return _FAILURE_NOT_SHOWN  # blocked, so that the caller's limit applies
         return decision.progress
 
     def _is_drain_over(self, restart: Restart, request: PollRestart, seen: Observation) -> bool:

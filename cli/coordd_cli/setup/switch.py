@@ -223,7 +223,8 @@ def switch_back(run: Run, *, waits: bool = False) -> None:
     if is_final:
         run.warn("Consul lacks all writes since the import. Run this command on every host, the servers first.")
         if not record.is_server and not client_waits:
-            run.warn("this host has no DNS until Consul has a quorum; until then, `coordctl setup switch` undoes this")
+            undo = "while coordd has a leader, `coordctl setup switch` undoes this"
+            run.warn(f"this host has no DNS unless Consul has a quorum; {undo}")
     else:
         run.say("Consul runs here. To continue the migration, repeat `coordctl setup import`.")
 
