@@ -155,13 +155,14 @@ def test_agent_reads_certificates_created_by_root(moved: Container) -> None:
 
 
 def test_agent_joins_with_a_token_created_by_root(moved: Container) -> None:
-    """The commands come from docs/agents.md. The host temporarily acts as a new one, without a token or data."""
-    match = re.search(r"^(coordctl acl join-token .*?) +# and in agent.toml: (.*)$", AGENTS, re.MULTILINE)
+    """The command comes from docs/agents.md. The host temporarily acts as a new one, without a token or data."""
+    match = re.search(r"^coordctl acl join-token --out (\S+)$", AGENTS, re.MULTILINE)
     assert match is not None
+    setting = f'join_token_file = "/etc/coordd/{match[1]}"'
     moved.shell(
-        f"{match[1]}; systemctl stop coordd-agent; cp -a /var/lib/coordd-agent /etc/coordd/agent.toml /srv\n"
-        "rm -r /var/lib/coordd-agent/*; cd /etc/coordd\n"
-        f"sed -i -e '0,/^token_file/{{/^token_file/d}}' -e 's/^node = .*/node = \"new\"/' -e '1i {match[2]}' agent.toml\n"
+        f"cd /etc/coordd; {match[0]}; systemctl stop coordd-agent; cp -a /var/lib/coordd-agent agent.toml /srv\n"
+        "rm -r /var/lib/coordd-agent/*\n"
+        f"sed -i -e '0,/^token_file/{{/^token_file/d}}' -e 's/^node = .*/node = \"new\"/' -e '1i {setting}' agent.toml\n"
         "systemctl start coordd-agent; cd"
     )
     wait_for(lambda: re.search(r"^new +agent .* alive ", moved.shell("coordctl members"), re.MULTILINE), "it to join")
