@@ -118,6 +118,7 @@ class _Simulation:
         if number == _LARGE_ROUND + 1:
             await self._operator.write(EnableVersions(LARGE, max_bytes=4 << 20))
             await asyncio.sleep(_CLEANUP_MS / 1000)
+            await self._settle()  # a write would renew the model's copy of a deletion that has expired meanwhile
 
     async def _operate(self, number: int) -> None:
         """Change settings, purge a key and rename a token, among the writes."""
