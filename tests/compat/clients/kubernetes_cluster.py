@@ -165,6 +165,7 @@ class Node:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.cwd = ROOT
+        self._programs: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = {
             **os.environ,
             "KUBECONFIG": f"{directory}/admin.conf",
@@ -174,7 +175,15 @@ class Node:
     def begin(self, command: str, *more: str) -> None:
         words = [*command.split(), *more]
         with (self.directory / f"{words[0]}.log").open("wb") as log:
-            subprocess.Popen(words, env=self.environment, cwd=self.directory, stdout=log, stderr=log)
+            process = subprocess.Popen(words, env=self.environment, cwd=self.directory, stdout=log, stderr=log)
+        self._programs[words[0]] = process
+
+    def report_exits(self) -> None:
+        """Print the end of the log of each program that no longer runs."""
+        for name, process in self._programs.items():
+            if process.poll() is not None:
+                lines = (self.directory / f"{name}.log").read_text(errors="replace").splitlines()
+                print(f"{name} has exited with {process.returncode}:", *lines[-20:], sep="\n", flush=True)
 
     def shell(self, script: str, *, check: bool = True) -> str:
         """Run a script, and return its output."""
@@ -393,6 +402,7 @@ def on_node(directory: Path, work: Callable[[Node], None]) -> None:
             work(node)
         except BaseException:
             print(node.shell("kubectl get pod,pv,pvc -A -o wide; kubectl get events | tail -n 40", check=False))
+            node.report_exits()
             raise
     complaints = set(re.findall(STORAGE_ERRORS, (directory / "kube-apiserver.log").read_text()))
     assert not complaints, "\n".join(sorted(complaints)[:20])
