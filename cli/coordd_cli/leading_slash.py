@@ -34,7 +34,7 @@ def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs
     denials = []
     for name in (key, stripped(key)) if stripped(key) else (key,):
         try:
-            if (result := link.read_either(KvGet(name, with_expiry), KvGet(name, not with_expiry))).pairs:
+            if (result := link.read(KvGet(name, with_expiry), KvPairs)).pairs:
                 return result
         except DeniedError as error:
             denials.append(error)

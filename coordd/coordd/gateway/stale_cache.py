@@ -25,6 +25,7 @@ import msgspec
 from coordd.access.builtin import ANONYMOUS
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.routing import cluster_of
+from coordd.client.protocol.subscriptions import without_expiry
 from coordd.errors import BusyError, ConflictError, CoorddError, NoLeaderError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.acl_query import OwnToken
@@ -131,7 +132,7 @@ class StaleCache:
         instead; the remote side's error."""
         if isinstance(read.query, KvList) and read.query.since:  # read once, but it would grow and evict others
             raise ConflictError("the changes of a list are not cached")
-        entry = self._find(link, read.query, token)
+        entry = self._find(link, without_expiry(read.query), token)
         entry.readers += 1
         try:
             reply = _read_result(entry, await self._read(entry, link, read, budget), link, choice)

@@ -62,6 +62,16 @@ async def test_answer_reports_its_age_during_a_partition() -> None:
         await read(cache, link, Read(KvGet("other"), "stale"))
 
 
+@pytest.mark.parametrize("with_expiry", [False, True])
+async def test_reads_of_a_key_with_and_without_its_expiry_share_a_result(with_expiry: bool) -> None:
+    cache, link = StaleCache(None), FakeLink()
+    reading = asyncio.ensure_future(read(cache, link, Read(KvGet("a", with_expiry), "stale")))
+    await link.send(view(5))
+    await reading
+    link.partition(1)
+    assert value(await read(cache, link, Read(KvGet("a", not with_expiry), "stale"))) == b"1"
+
+
 async def test_result_older_than_max_stale_is_refused() -> None:
     cache, link = StaleCache(None), FakeLink()
     bounded = Read(READ.query, "stale", max_stale_ms=30_000)
