@@ -1,6 +1,6 @@
 """The package's version, and the table of releases and feature levels.
 
-A build from a clone is named like `0.9.0.dev3100+1f0c2b7a`: the next release, the number of commits, and a hash of the
+A build from a clone is named like `0.10.0.dev3100+1f0c2b7a`: the next release, the number of commits, and a hash of the
 source. So pip and apt never take newer code for what is installed. Without git, the number of commits comes from the
 variable PACKAGE_COMMITS, or is 0. `make release` sets PACKAGE_RELEASE, which leaves only the release's number.
 """
@@ -20,7 +20,7 @@ class Milestone(NamedTuple):
     release: str = ""
 
 
-NEXT = "0.9.0"
+NEXT = "0.10.0"
 """The number of the release in progress. It exceeds every number in `HISTORY`."""
 HISTORY = (
     Milestone(1, "7b237d0"),
@@ -50,6 +50,7 @@ HISTORY = (
     Milestone(16, "eea441d1", "0.7.0"),
     Milestone(16, "9bbbd744", "0.8.0"),
     Milestone(17, "8c27bff5"),
+    Milestone(17, "9b7d7465", "0.9.0"),
 )
 """Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}

@@ -30,7 +30,7 @@ def test_history_has_every_feature_level_in_order() -> None:
     listed = [level for level, _ in itertools.groupby(milestone.level for milestone in HISTORY)]
     assert listed == list(range(levels.FIRST, listed[-1] + 1))
     assert listed[-1] in (levels.SUPPORTED - 1, levels.SUPPORTED)  # a level in development has no commit yet
-    commits = ("44653a7d", "a5af06c4", "e58d4f01", "08f928da", "05bfb58e", "eea441d1", "9bbbd744")
+    commits = ("44653a7d", "a5af06c4", "e58d4f01", "08f928da", "05bfb58e", "eea441d1", "9bbbd744", "9b7d7465")
     assert RELEASES.items() >= {(f"0.{minor}.0", commit) for minor, commit in enumerate(commits, start=2)}
 
 
