@@ -156,7 +156,7 @@ MIGRATION_TESTS = below(
 COST_TESTS = tests("unit/server/requests/test_costliest_requests.py unit/agent/limits/test_costly_requests.py")
 CHART_TESTS = tests("unit/settings/test_helm_chart.py reference/test_kubernetes_manifest.py")
 COREDNS_TESTS = tests("unit/agent/dns/test_coredns.py unit/agent/dns/test_outage.py")
-OWN_JOB_DIRECTORIES = tests("e2e/large e2e/neighbours e2e/site")
+OWN_JOB_DIRECTORIES = tests("compat/released_manual e2e/large e2e/neighbours e2e/site")
 OWN_JOB_TESTS = OWN_JOB_DIRECTORIES + PACKAGE_TESTS + RECOVERY_TESTS + MIGRATION_TESTS + COREDNS_TESTS
 
 SUBJECTS = (
@@ -531,17 +531,11 @@ JOBS = (
         paths=("package_version.py", *CONSENSUS, *PROTOCOL, *tests("e2e/upgrades/rolling.py")),
     ),
     extended(
-        "last-release",
-        "the last release's names, its tests of the library and the CLI, and its manual's examples, on the new code",
-        "python -m tests.compat.last_release --jobs 3",
-        minutes=7,
-        paths=(
-            "package_version.py",
-            "cli",
-            "coordd",
-            "agent",
-            *tests("compat/last_release support/fork_server.py"),
-        ),
+        "released-manual",
+        "the examples of the last release's guides, on that release and on the new code",
+        "pytest -q -m extended tests/compat/released_manual",
+        minutes=2,
+        paths=("package_version.py", "cli", "coordd", "agent", *tests("compat/released_manual")),
     ),
     extended(
         "transfers",

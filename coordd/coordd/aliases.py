@@ -7,7 +7,6 @@ only the current names: an import hook adds the aliases of a module when that mo
     client.lock("job", places=3)            # is client.lock("job", limit=3)
 
 The tables also cover `coordd_agent` and `coordd_cli`. An alias imports nothing until it is used.
-`tests/compat/test_released_api.py` and the job `last-release` check that no released name is missing.
 """
 
 import functools

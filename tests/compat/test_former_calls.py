@@ -70,3 +70,45 @@ def test_pages_are_released_without_a_time_slice(tmp_path: Path) -> None:
             connection.executescript("CREATE TABLE t AS SELECT zeroblob(20000); DROP TABLE t")
             release(connection)
             assert connection.execute("PRAGMA freelist_count").fetchone() == (0,)
+
+
+def test_former_names_refer_to_the_same_objects_in_a_new_process() -> None:
+    program = """
+import coordd.client.over_http, coordd.client.with_tasks.kept as kept
+from coordd.client import with_threads
+from coordd.client.with_threads import kept as blocking
+from coordd.pause import Pause
+import coordd.backoff, coordd.client.http_client
+
+assert coordd.client.over_http is coordd.client.http_client
+assert coordd.client.runs is coordd.client.recipes.runs
+assert kept.AsyncService is coordd.client.AsyncService
+assert with_threads.lock.Lock is coordd.client.Lock
+assert blocking.Service is coordd.client.Service
+assert Pause is coordd.backoff.Backoff
+assert 1 <= Pause(least=2, most=8).spread() <= 2
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=120)
+
+
+def test_package_can_be_imported_again_after_it_was_unloaded() -> None:
+    program = """
+import sys, coordd.backoff
+for name in [name for name in sys.modules if name.split(".")[0] == "coordd"]:
+    del sys.modules[name]
+from coordd.pause import Pause
+assert Pause(least=2, most=8)
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=120)
+
+
+def test_unknown_module_below_a_former_package_is_not_found() -> None:
+    with pytest.raises(ModuleNotFoundError, match=r"\.nothing"):
+        import_module("coordd.client.with_tasks.nothing")
+
+
+def test_argument_given_under_both_names_is_refused() -> None:
+    from coordd.backoff import Backoff
+
+    with pytest.raises(TypeError, match="got both 'maximum' and its alias 'most'"):
+        Backoff(1, most=2, maximum=3)

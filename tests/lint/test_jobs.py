@@ -201,7 +201,7 @@ def test_changed_paths_select_their_extended_jobs(tmp_path: Path, monkeypatch: p
     assert selected() == {"release"}
     (tmp_path / "agent/coordd_agent/ui").mkdir(parents=True)
     (tmp_path / "agent/coordd_agent/ui/new.js").touch()
-    assert selected("lint") == {"last-release", "lint", "release", "ui"}
+    assert selected("lint") == {"lint", "release", "released-manual", "ui"}
     with pytest.raises(SystemExit, match="2"):
         runner.parse(["--changed", "nothing"])
 

@@ -59,8 +59,7 @@ _PUBLIC_MEMBERS = {
 
 _INTRODUCTION = """\
 The names on this page are the public API, and keep working in later releases. Every other module and name is
-internal, and has no such guarantee. Some [internal names of earlier releases](upgrade-notes.md#internal-python-names)
-are kept too.
+internal, and has no such guarantee.
 [python.md](../python.md) is the tutorial.
 
 Each class with the prefix `Async` has the methods of the class without it, as coroutines, and is used with
