@@ -389,7 +389,9 @@ JOBS = (
         "more-seeds",
         "further seeds and sizes of the unit tests, and many fixed seeds of each simulator",
         pytest(
-            2, "extended and not processes", ignore=tests("e2e unit/raft") + COST_TESTS + CHART_TESTS + COREDNS_TESTS
+            2,
+            "extended and not processes",
+            ignore=tests("compat/released_manual e2e unit/raft") + COST_TESTS + CHART_TESTS + COREDNS_TESTS,
         ),
         f"{SIM} --seeds 1..50 --seconds 30 --jobs 2 --quiet",
         f"{SIM}.stream --seeds 1..20 --seconds 15",
