@@ -227,6 +227,17 @@ ACCEPTED = (
         "body: .* (base64|time:) .* (cannot unmarshal|unknown field) .*|body: .* cannot unmarshal .* (base64|time:) .*",
         "of several errors, another may be reported first",
     ),
+    Accepted(
+        r"DELETE /v1/kv/(\S*/)?\.{0,2}/\S*\?recurse",
+        "(status: Consul 301, coordd (200|400)|headers.(Location|Content-Type): .*"
+        "|body: Consul '', coordd (True|.nothing was deleted: .*))",
+        "a redirect would widen a recursive deletion",
+    ),
+    Accepted(
+        r"PUT /v1/kv/\S*[?&]ttl=",
+        "(status: Consul 200, coordd 400|headers.Content-Type: .*|body: .*, coordd '/v1/kv has no parameter ttl: .*)",
+        "Consul ignores the TTL, and writes a permanent key",
+    ),
     Accepted("(?!GET|HEAD)", "status: Consul 301, coordd 307", "after a 301, most clients drop the body of a write"),
     Accepted("", "status: Consul 500, coordd 4..", "later versions report client errors as 4xx"),
     Accepted(

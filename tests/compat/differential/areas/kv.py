@@ -18,6 +18,7 @@ READS = (
     "?recurse&separator=/",
     "?recurse&raw",
 )
+UNCLEAN_PREFIXES = ("a//", "/a/", "a/./", "a/b/../", "/", "c//")
 SESSIONS = ("s1", "s2")
 
 
@@ -29,7 +30,7 @@ def steps(rng: random.Random, count: int) -> list[Step]:
 
 def _step(rng: random.Random) -> Step:
     key = rng.choice(KEYS)
-    match rng.randrange(10):
+    match rng.randrange(11):
         case 0 | 1 | 2:
             return Step("GET", f"kv/{rng.choice((key, ''))}{rng.choice(READS)}")
         case 3 | 4:
@@ -42,5 +43,9 @@ def _step(rng: random.Random) -> Step:
             return Step("DELETE", f"kv/{key}{rng.choice(('', '?recurse', '?cas=0', '?cas=1'))}")
         case 8:
             return Step("GET", rng.choice(("session/list", "session/node/{node}", "session/info/{s1}")))
+        case 9 if rng.random() < 0.3:  # with this `cas`, Consul writes nothing either
+            return Step("PUT", "kv/expiring?ttl=1h&cas=1", b"1")
+        case 9:
+            return Step("DELETE", f"kv/{rng.choice(UNCLEAN_PREFIXES)}?recurse")
         case _:
             return Step("PUT", f"session/{rng.choice(('destroy', 'renew'))}/{{{rng.choice(SESSIONS)}}}")

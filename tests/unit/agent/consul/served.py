@@ -149,7 +149,7 @@ def _check(method: str, path: str, response: Response) -> None:
 class ConsulApi:
     """The HTTP API of an agent whose node `here` is registered and passing."""
 
-    def __init__(self, cluster: UnitCluster, *, literal_deletions: bool = False) -> None:
+    def __init__(self, cluster: UnitCluster) -> None:
         self.cluster = cluster
         self.remotes: list[UnitCluster] = []
         client = cluster.agent_client
@@ -166,7 +166,6 @@ class ConsulApi:
             authorizers.proves_management,
             _ROUTES,
             datacenters=datacenters,
-            literal_deletions=literal_deletions,
         )
 
     def _register_node(self) -> None:

@@ -1,13 +1,10 @@
 """/v1/coordd/expiring: keys with a TTL."""
 
 import contextlib
-import logging
-import math
 
 import pytest
 
 from coordd.messages.query import KvGet, KvPairs
-from coordd_agent.consul.keys import kv
 from tests.unit.agent.consul.served import ConsulApi
 
 PATH = "/v1/coordd/expiring/a"
@@ -46,16 +43,12 @@ async def test_held_key_gets_no_ttl(consul: ConsulApi) -> None:
     assert "both a TTL and a session" in response.text
 
 
-async def test_ttl_on_consuls_path_is_ignored_with_one_warning(
-    consul: ConsulApi, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(kv._TTL_WARNING, "next_at", -math.inf)
-    with caplog.at_level(logging.WARNING):
-        for _ in range(2):
-            assert (await consul.put("/v1/kv/a?ttl=1s", b"v")).json is True
-    assert caplog.text.count("ignores ?ttl") == 1
-    caplog.clear()
-    assert (await consul.get(PATH)).json == {"ExpiresAt": None}
+@pytest.mark.parametrize("query", ["ttl=1s", "ttl=1h&cas=0", "ttl=10&flags=7"])
+async def test_ttl_on_consuls_path_is_refused(consul: ConsulApi, query: str) -> None:
+    response = await consul.put(f"/v1/kv/a?{query}", b"v")
+    assert response.status == 400
+    assert "/v1/coordd/expiring/" in response.text
+    assert (await consul.get("/v1/kv/a")).status == 404
 
 
 async def test_view_has_no_date_that_a_renewal_would_outdate(consul: ConsulApi) -> None:

@@ -1,7 +1,6 @@
 """A large recursive deletion takes several steps, and spares the keys that are written after the first."""
 
 import asyncio
-import math
 from collections.abc import Iterator
 
 import pytest
@@ -176,18 +175,3 @@ async def test_answer_of_the_root_cluster_does_not_count_for_a_raft_group(consul
     consul.cluster.proxy.intercept(Read, only_shard_map)
     consul.cluster.proxy.intercept(Write, only_shard_map)
     assert await seconds_until_failure(consul, api) == 10
-
-
-async def test_redirected_deletion_is_logged_once(
-    consul: ConsulApi, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("coordd_agent.consul.keys.kv._REDIRECT_WARNING.next_at", -math.inf)
-    for method, target in (("GET", "envs//?recurse"), ("DELETE", "envs//a")):
-        assert (await consul.ask(method, f"/v1/kv/{target}")).status in (301, 307)
-    assert not caplog.messages
-    for _ in range(2):
-        response = await consul.ask("DELETE", "/v1/kv/envs//?recurse")
-        assert (response.status, response.headers["location"]) == (307, "/v1/kv/envs/?recurse")
-    (record,) = caplog.records
-    assert (record.levelname, "recursive deletion" in record.message) == ("WARNING", True)
-    assert "envs" not in record.message, "the log names no keys"
