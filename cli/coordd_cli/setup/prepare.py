@@ -291,8 +291,11 @@ def _wanted_files(record: Record, consul: Consul) -> list[File]:
     converted = consul.converted._replace(server=None)
     others = (new for new in new_files(ETC, converted, consul.config.definitions) if new.path != AGENT.config)
     settings = {name: value for name, value in converted.agent.items() if name != "servers"}
+    present = read_text(AGENT.config, "text") if exists(AGENT.config) else None
+    if present is not None and "\nliteral_deletions = true\n" in present:  # a file of 0.8 or 0.9 keeps its digest
+        settings["http"] = {**settings.get("http", {}), "literal_deletions": True}
     file = plan.agent_file(record.ticket, settings)
-    if not exists(AGENT.config) or _FOLLOWS in read_text(AGENT.config, "text"):  # a file of 0.8 keeps its digest
+    if present is None or _FOLLOWS in present:  # a file of 0.8 keeps its digest
         file = file._replace(text=f"{HEADER}\n{_FOLLOWS}{file.text[len(HEADER) :]}")
     return [*(File(*new, USER, USER) for new in others), file]
 

@@ -10,13 +10,11 @@ restricted tokens. At each stage, a write without a token is refused, and so is 
 The upgrade is held, rolled back on all servers, repeated and finalized. So the new agent also finds
 an old server at the address of a new one. A key with a TTL is refused until the upgrade is final, and then expires.
 At the end each agent restarts with the other's version, and keeps its service.
-The new agent has the settings that `setup` writes, so it returns by the steps of the upgrade notes.
 """
 
 import argparse
 import base64
 import json
-import subprocess
 import tempfile
 import threading
 import urllib.request
@@ -36,7 +34,6 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.levels import KEY_EXPIRY, SUPPORTED
 from coordd.messages.local import RegisterService
 from tests.e2e.expiring_keys import HOUR_MS, put_expiring, wait_for_expiry
-from tests.e2e.manual.pages import snippet
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster, ServerProcess, retry
 from tests.support.ports import own_ports
@@ -91,8 +88,7 @@ class VersionedAgent:
     def __init__(self, stack: ExitStack, cluster: ServerCluster, name: str, source: str = "") -> None:
         self.name, self._etcd = name, f"127.0.0.1:{own_ports(1)[0]}"
         self._process = process = AgentProcess(cluster, name)
-        http = "" if source else f'[http]\naddress = "127.0.0.1:{process.http_port}"\nliteral_deletions = true'
-        process.configure(f'token_file = "{cluster.directory}/agent.token"\n[etcd]\naddress = "{self._etcd}"\n{http}')
+        process.configure(f'token_file = "{cluster.directory}/agent.token"\n[etcd]\naddress = "{self._etcd}"')
         self._start(source)
         stack.callback(process.kill)
         token = (cluster.directory / "writer.token").read_text().strip()
@@ -108,10 +104,6 @@ class VersionedAgent:
     def _start(self, source: str) -> None:
         self._process.wrapper = ["env", f"PYTHONPATH={source}"] if source else ["env"]
         self._process.start()
-
-    def prepare_rollback(self) -> None:
-        command = snippet("reference/upgrade-notes.md", "Back to 0.7 or 0.6", "literal_deletions")
-        subprocess.run(command.replace("/etc/coordd/agent.toml", str(self._process.config)), shell=True, check=True)
 
     def restart(self, source: str) -> None:
         """Restart with another version on the same data, and check that the service returns."""
@@ -266,7 +258,6 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
             for agent in agents:
                 agent.assert_key_expires()
         agents[0].restart("")
-        agents[1].prepare_rollback()
         agents[1].restart(old_source)
         cluster.assert_equal_states()
 

@@ -18,6 +18,7 @@ from coordd.messages.client import ServerInfo, Servers
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
 from coordd.types import make_server_id
+from coordd_agent.settings import HttpSettings
 from coordd_cli.settings import resolve
 from coordd_cli.setup import cluster, host, plan, steps, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, Plan
@@ -195,12 +196,17 @@ def test_new_agent_caches_the_names_of_a_daily_job() -> None:
     assert after(plan.plan_agent(AGENTS, facts), facts).settings["cache"]["idle_s"] > 25 * 3600
 
 
-def test_only_a_new_agent_gets_literal_deletions() -> None:
+def test_agent_file_with_literal_deletions_stays_as_it_is() -> None:
     facts = replace(NEW, daemon=AGENT)
     planned = plan.plan_agent(AGENTS, facts)
-    assert after(planned, facts).settings["http"]["literal_deletions"] is True
-    earlier = [file._replace(text=file.text.replace("literal_deletions = true\n", "")) for file in planned.files]
-    assert not plan.plan_agent(AGENTS, after(planned._replace(files=earlier), facts)).files
+    assert "literal_deletions" not in after(planned, facts).settings["http"]
+    earlier = [
+        file._replace(text=f"{file.text}literal_deletions = true\n") if file.path == AGENT.config else file
+        for file in planned.files
+    ]
+    facts = after(planned._replace(files=earlier), facts)
+    assert not plan.plan_agent(AGENTS, facts).files
+    assert build(HttpSettings, facts.settings["http"], "agent.toml").literal_deletions
 
 
 def test_server_listens_where_the_ticket_says() -> None:

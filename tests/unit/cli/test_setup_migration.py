@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
@@ -24,7 +26,7 @@ from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import OldState
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import Resolved, resolve
-from coordd_cli.setup import behaviour, cluster, migration, plan
+from coordd_cli.setup import behaviour, cluster, migration, plan, prepare
 from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, File
 from coordd_cli.setup.prepare import plan_files
@@ -135,6 +137,21 @@ def test_files_follow_consuls_unless_an_operator_has_edited_them() -> None:
         present |= {file.path: file.text for file in changes.written}
         digests = changes.digests
         assert all(present.get(path) == source.get(path) for path in set(paths) - edited)
+
+
+def test_agent_file_of_an_earlier_release_keeps_its_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With another digest, an edited file would be reported as lacking Consul's changes."""
+    converted = convert({}, Host("alpha", lambda text: text or "10.0.0.1"))
+    consul: Any = SimpleNamespace(config=SimpleNamespace(definitions=[]), converted=converted)
+    record: Any = SimpleNamespace(ticket=AGENTS)
+    monkeypatch.setattr(prepare, "exists", lambda _: False)
+    new = prepare._wanted_files(record, consul)[-1].text
+    assert "literal_deletions" not in new
+    earlier = f"{new}literal_deletions = true\n"
+    monkeypatch.setattr(prepare, "exists", lambda _: True)
+    for text in new, earlier:
+        monkeypatch.setattr(prepare, "read_text", lambda *_, text=text: f"{text}# edited\n")
+        assert prepare._wanted_files(record, consul)[-1].text == text
 
 
 def settings_with(server: SmallCluster, token: str) -> Resolved:

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import shlex
 import tarfile
 from collections.abc import Callable, Mapping
@@ -117,8 +118,10 @@ def test_import_is_idempotent_and_keeps_edited_files(run: Run, tmp_path: Path) -
     arguments = (*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     assert {row["state"] for row in run(*arguments)["files"]} == {"written"}
     written = (tmp_path / "agent.toml").read_text()
-    assert "literal_deletions = true\n" in written
-    for text in written, written.replace("literal_deletions = true\n", ""):  # the latter is from an earlier release
+    assert "literal_deletions" not in written
+    of_earlier_release = re.sub(r"(?m)^\[http\]\n(\w.*\n)*", r"\g<0>literal_deletions = true\n", written)
+    assert of_earlier_release != written
+    for text in written, of_earlier_release:
         (tmp_path / "agent.toml").write_text(text)
         assert {row["state"] for row in run(*arguments)["files"]} == {"unchanged"}
     (tmp_path / "agent.toml").write_text("mine")
