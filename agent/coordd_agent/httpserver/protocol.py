@@ -48,6 +48,13 @@ BODY_S, MIN_BYTES_PER_S = 60.0, 16 * 1024
 WRITE_S = 60.0
 """A client that does not read is disconnected after this time. For a whole reply it has this time, plus
 one second for each `MIN_BYTES_PER_S` sent."""
+OUTAGE_S = 15 * 60.0
+"""How long an etcd stream waits for an unreachable client: about as long as Linux retransmits. A client
+that is disconnected during a network outage may never notice, and then waits for its watches forever."""
+HIGH_LOAD = 1 / 4
+"""Fraction of the etcd API's memory quota from which connections apply stronger backpressure, and don't
+wait for unreachable clients."""
+_OUTAGE_CHECK_S = 20.0
 _SLICE_BYTES = 256 * 1024
 """A larger body is written in slices, because a transport does not report how much the client has read."""
 HALF_CLOSED_S = 2.0
@@ -181,6 +188,8 @@ class Connection(asyncio.Protocol):
         """Exists while the write buffer is full (backpressure), and is set once the buffer
         drains."""
         self._write_deadline = 0.0
+        self._part_bytes = 0
+        """The size of the latest part of a streamed reply."""
 
     @property
     def is_idle(self) -> bool:
@@ -272,6 +281,7 @@ class Connection(asyncio.Protocol):
             self._writable.set()
             self._writable = None
         self._memory.free(self._unread)
+        self._release_unsent()
         self._answer_next()
 
     # --- the parser ---------------------------------------------------------------------------------------------------
@@ -482,6 +492,7 @@ class Connection(asyncio.Protocol):
             self._task.resume()
 
     def _done(self) -> None:
+        self._release_unsent()
         if self._writable is None or self._transport is None:
             self._memory.free(self._answering)
         else:
@@ -546,6 +557,7 @@ class Connection(asyncio.Protocol):
         self._send(reply.head(close=close, chunked=incoming.chunked))
         async with contextlib.aclosing(cast(AsyncGenerator[bytes], reply.body)) as parts:
             async for part in parts:
+                self._part_bytes = len(part)
                 if self._writable is not None:
                     await self._writable.wait()
                 if part:
@@ -587,7 +599,9 @@ class Connection(asyncio.Protocol):
     def expire(self) -> None:
         """Close the connection after its deadline. A client with an incomplete request gets a
         408."""
-        if self._writable is not None or (self._transport is not None and self._transport.is_closing()):
+        if self._try_wait_for_outage():
+            self.deadline = time.monotonic() + _OUTAGE_CHECK_S
+        elif self._writable is not None or (self._transport is not None and self._transport.is_closing()):
             self.abort()
         elif not self._half_closed and (not self._between or self._head_bytes):
             self._refuse(plain(408, "timed out reading the request"))
@@ -596,6 +610,32 @@ class Connection(asyncio.Protocol):
             self.refuse(self.crowded)
         else:
             self.close()
+
+    def _try_wait_for_outage(self) -> bool:
+        """Charge what a blocked stream has not sent to `Incoming.unsent_memory`. Return False if the
+        request has none, memory is scarce, or the socket has been full for `OUTAGE_S`."""
+        self._release_unsent()
+        held, transport = self._answering.unsent_memory if self._answering else None, self._transport
+        if held is None or self._writable is None or transport is None or transport.is_closing():
+            return False
+        if time.monotonic() >= self._write_deadline - WRITE_S + OUTAGE_S:
+            return False
+        with contextlib.suppress(BusyError):
+            # The handler also keeps the message from which it has encoded the part.
+            held.acquire(transport.get_write_buffer_size() + 2 * self._part_bytes)
+            if held.load <= HIGH_LOAD:
+                return True
+        self._release_unsent()
+        return False
+
+    def _release_unsent(self) -> None:
+        if self._answering is not None and (held := self._answering.unsent_memory) is not None:
+            held.release(held.count)
+
+    def is_silent(self) -> bool:
+        """Return whether a stream is waiting for the end of an outage."""
+        held = self._answering.unsent_memory if self._answering else None
+        return held is not None and held.count > 0
 
     def close(self) -> None:
         """Close the connection once all replies are sent. Queued requests are dropped: the client
@@ -613,9 +653,9 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def evict(self, reply: Reply) -> bool:
-        """Close the connection if it is idle, or if it answers a background request, which then gets
-        `reply`. Return whether it was closed."""
-        if self.is_idle:
+        """Close the connection if it is idle or silent, or if it answers a background request, which
+        then gets `reply`. Return whether it was closed."""
+        if self.is_idle or self.is_silent():
             self.abort()
             return True
         if (request := self._answering) is None or not request.is_background:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from coordd.messages.command import Done
-from coordd.quotas import Caller
+from coordd.quotas import Caller, Held
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.reply import Reply
@@ -52,6 +52,10 @@ class Incoming(msgspec.Struct):
 
     cancel_on_disconnect: bool = False
     """Whether the request is cancelled when the client disconnects. A GET always is."""
+
+    unsent_memory: Held | None = None
+    """The handler sets this for a streamed reply that should survive a network outage. The reply's unsent
+    parts are charged to it once the client has not read for a minute."""
 
     route_cache: Any = None
     """The `Application`'s cached route lookup for this path."""

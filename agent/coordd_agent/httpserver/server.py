@@ -1,7 +1,7 @@
 """The HTTP server: accepts connections, limits their number and enforces their timeouts.
 
-At a limit, a new connection replaces one that does not answer PINGs, or else an idle one from the pool
-of a `coordd.client`, or else one with a background query, such as the session watch of `coordctl lock`.
+At a limit, a new connection replaces one whose etcd client is unreachable, or else an idle one from the
+pool of a `coordd.client`, or else one with a background query, such as the session watch of `coordctl lock`.
 
 Up to 64 connections over the limits are accepted (`crowded`). They serve only management tokens, so
 that an operator can still diagnose an overload, and existing locks (`consul/reserve.py`).
@@ -74,8 +74,8 @@ class Counted(Protocol):
 
 
 @runtime_checkable
-class _Pinged(Counted, Protocol):
-    """An HTTP/2 connection. Its class can't be imported without the dependencies of etcd's API."""
+class _Evictable(Counted, Protocol):
+    """An HTTP/1.1 or HTTP/2 connection. `Http2` can't be imported without the dependencies of etcd's API."""
 
     def is_silent(self) -> bool: ...
 
@@ -253,7 +253,7 @@ class HttpServer:
         self._background: _Candidates = {}
         """The same for connections with a background query, which are evicted only if none is idle."""
         self._silent: _Candidates = {}
-        """The same for connections with an unanswered PING, which are evicted first."""
+        """The same for connections with an unanswered PING or a full socket, which are evicted first."""
         self._counts = counts or ConnectionCounts()
         self._descriptors = descriptors_for_connections()
         self._retry: asyncio.TimerHandle | None = None
@@ -345,7 +345,7 @@ class HttpServer:
                     return True
         return False
 
-    def _add_candidate(self, by_address: _Candidates, connection: Connection | _Pinged) -> None:
+    def _add_candidate(self, by_address: _Candidates, connection: _Evictable) -> None:
         if connection in self._crowded:
             connection.close()  # the reserve for management tokens is not for idle connections
         elif connection in self._connections:
@@ -409,7 +409,7 @@ class HttpServer:
         for connection in [candidate for candidate in self._connections if candidate.deadline < now]:
             try:
                 connection.expire()
-                if isinstance(connection, _Pinged) and connection.is_silent():
+                if isinstance(connection, _Evictable) and connection.is_silent():
                     self._add_candidate(self._silent, connection)
             except Exception as error:
                 to_client_error(error)  # logs it

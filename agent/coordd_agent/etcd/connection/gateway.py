@@ -102,6 +102,7 @@ class JsonGateway:
             first = await anext(responses, None)
         except Exception as error:
             return _error_reply(await method.failure(caller, error))
+        incoming.unsent_memory = self._cluster.hold(caller.token, caller.host)
         lines = _lines(method, caller, first, responses)
         return Reply(200, self._tracked(lines) if is_watch else lines, dict(_JSON))
 

@@ -47,6 +47,7 @@ from coordd_agent.etcd.connection.stream import (
 )
 from coordd_agent.etcd.errors import RECONNECT_METHODS
 from coordd_agent.future import Future
+from coordd_agent.httpserver.protocol import OUTAGE_S
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.tls import common_name
@@ -78,9 +79,6 @@ WRITE_S = 60.0
 KEEPALIVE_S = 20.0
 """Keepalive interval of a connection with streams. A client that was silent for one interval gets a
 PING, which also keeps idle watches open through proxies."""
-_PING_TIMEOUT_S = 15 * 60.0
-"""Time for the reply to a PING, or for a full socket to drain: about as long as Linux retransmits. A client
-that is disconnected during a network outage may never notice, and then waits for its watches forever."""
 
 _DATA, _HEADERS, _PRIORITY_FRAME, _RESET, _SETTINGS, _PUSH, _PING, _GOAWAY, _WINDOW, _CONTINUATION = range(10)
 _ACK = 0x1
@@ -573,7 +571,7 @@ class Http2(asyncio.Protocol):
         """Handle the deadline: close an idle connection, abort an unresponsive one, or check the
         streams."""
         is_closing = self._transport is None or self._transport.is_closing()
-        if is_closing or self._is_slow_for(_PING_TIMEOUT_S) or self._must_evict_for_memory():
+        if is_closing or self._is_slow_for(OUTAGE_S) or self._must_evict_for_memory():
             self.abort()
         elif self.is_slow:
             self.deadline = time.monotonic() + KEEPALIVE_S
@@ -581,7 +579,7 @@ class Http2(asyncio.Protocol):
             self.close()
         elif self._is_paused:  # whatever the client has sent is still unread
             self.deadline = time.monotonic() + KEEPALIVE_S
-        elif self._is_ping_overdue(_PING_TIMEOUT_S):
+        elif self._is_ping_overdue(OUTAGE_S):
             self.abort()
         else:
             self._check_timeouts(time.monotonic())

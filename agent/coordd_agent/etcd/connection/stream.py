@@ -15,6 +15,7 @@ import msgspec
 
 from coordd.quotas import Held
 from coordd_agent.future import Future
+from coordd_agent.httpserver.protocol import HIGH_LOAD
 
 STREAM_WINDOW = 65_535
 """The flow-control window of a stream for incoming data."""
@@ -27,8 +28,6 @@ FRAME_HEADER = struct.Struct(">IBI")
 """The size and, in the lowest byte, the type of a frame; its flags; its stream."""
 REQUEST_TIMEOUT_S = 60.0
 """Timeout for receiving a unary request."""
-HIGH_LOAD = 1 / 4
-"""Fraction of the API's memory quota from which connections apply stronger backpressure."""
 
 
 class Http2ConnectionError(Exception):
