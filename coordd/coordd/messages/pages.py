@@ -10,7 +10,7 @@ another one. Changes that happen meanwhile may show up in later pages. So use th
 page to look for changes afterwards.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import TypeVar
 
@@ -71,3 +71,19 @@ def joined(pages: Sequence[QueryResult]) -> QueryResult:
         case Locks():
             return Locks(tuple(lock for page in pages if isinstance(page, Locks) for lock in page.locks))
     return first
+
+
+def folded_keys(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
+    """Filter keys by the query's substring, and truncate each at the first separator after the
+    prefix and the match. Return the distinct results in order."""
+    separator, wanted, start = query.separator, query.containing.lower(), len(query.prefix)
+    if not (separator or wanted):
+        return Keys(tuple(keys), following)
+    folded: dict[str, None] = {}
+    for key in keys:
+        match_at = key.lower().find(wanted, start) if wanted else start
+        if match_at < 0:
+            continue
+        end = key.find(separator, match_at + len(wanted)) if separator else -1
+        folded[key if end < 0 else key[: end + len(separator)]] = None
+    return Keys(tuple(folded), following)

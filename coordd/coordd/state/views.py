@@ -10,7 +10,6 @@ from coordd.messages.coordinate import Coordinate
 from coordd.messages.key_versions import MAX_INDEX
 from coordd.messages.query import (
     CheckInfo,
-    Keys,
     KvList,
     KvPair,
     KvPairs,
@@ -175,22 +174,6 @@ def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[st
 def _check_size(size: int) -> None:
     if size > _LARGEST_LIST:
         raise Refused(Invalid.RESULT_TOO_LARGE, _LARGEST_LIST >> 20)
-
-
-def folded_keys(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
-    """Filter keys by the query's substring, and truncate each at the first separator after the
-    prefix and the match. Return the distinct results in order."""
-    separator, wanted, start = query.separator, query.containing.lower(), len(query.prefix)
-    if not (separator or wanted):
-        return Keys(tuple(keys), following)
-    folded: dict[str, None] = {}
-    for key in keys:
-        match_at = key.lower().find(wanted, start) if wanted else start
-        if match_at < 0:
-            continue
-        end = key.find(separator, match_at + len(wanted)) if separator else -1
-        folded[key if end < 0 else key[: end + len(separator)]] = None
-    return Keys(tuple(folded), following)
 
 
 def session(rows: Rows, row: SessionRow) -> SessionInfo:

@@ -67,9 +67,9 @@ from coordd.messages.command import (
 )
 from coordd.messages.datacenter import Elsewhere, ServerElsewhere
 from coordd.messages.groups import GroupInfo, Groups, ListGroups, PrefixOwner
+from coordd.messages.pages import folded_keys
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListNodes
 from coordd.messages.shard_map import ShardMap
-from coordd.state.views import folded_keys
 from tests.support.seeds import seeds
 from tests.unit.client.fake_server import fake_server, listing
 

@@ -108,11 +108,34 @@ def test_oversized_list_is_a_snapshot_once_it_stops_changing(consistency: Consis
 
 
 @pytest.mark.parametrize("filtered", [False, True])
-def test_oversized_list_that_keeps_changing_fails_only_if_consistent(filtered: bool) -> None:
+@pytest.mark.parametrize("consistency", ["default", "consistent"])
+def test_oversized_list_that_keeps_changing_fails_unless_stale(consistency: Consistency, filtered: bool) -> None:
     bank = Bank(20, 1000, filtered=filtered, fits=False)
     with pytest.raises(ConflictError, match="keep changing"):
-        bank.balances("consistent")
-    assert len(bank.balances()) == 20
+        bank.balances(consistency)
+    assert len(bank.balances("stale")) == 20
+
+
+class BankWithoutVersion(Bank):
+    """Refuses the version of the list, as a cluster does for a prefix that spans Raft groups."""
+
+    def _reply(self, query: KvList) -> QueryResult:
+        if query.only_index:
+            raise InvalidError("no version")
+        return super()._reply(query)
+
+
+@pytest.mark.parametrize("transfers", [0, 5])
+def test_filtered_list_without_a_version_is_a_snapshot_once_it_stops_changing(transfers: int) -> None:
+    balances = BankWithoutVersion(20, transfers, filtered=True, fits=False).balances()
+    assert (len(balances), sum(balances)) == (20, 0)
+
+
+def test_filtered_list_without_a_version_that_keeps_changing_fails_unless_stale() -> None:
+    bank = BankWithoutVersion(20, 1000, filtered=True, fits=False)
+    with pytest.raises(ConflictError, match="keep changing"):
+        bank.balances()
+    assert len(bank.balances("stale")) == 20
 
 
 def test_key_that_existed_only_during_a_filtered_pass_is_detected() -> None:

@@ -136,6 +136,28 @@ def test_busy_list_is_a_snapshot(seed: int, consistency: Consistency, is_partial
 
 
 @seeds(25)
+@pytest.mark.parametrize(("separator", "containing"), [("", ""), ("/", ""), ("", "É/"), ("/", "1")])
+def test_busy_list_of_names_is_a_snapshot(
+    seed: int, separator: str, containing: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pages, "MAX_KEYS", 10)
+    cluster, query = BusyCluster(seed), KvList("a/", keys_only=True, separator=separator, containing=containing)
+    moments = list[ReadResult]()
+
+    def ask(page: KvList) -> ReadResult:
+        cluster.change()
+        moments.append(reply(cluster.leader, query))
+        if page == query:
+            raise InvalidError("too large")
+        return cluster.ask(page)
+
+    for _ in range(6):
+        cluster.fill()
+        moments.append(reply(cluster.leader, query))
+        assert read(query, "default", ask) in moments
+
+
+@seeds(25)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("hazard", "is_partial"), [("lag", False), *product(["reaping", "restores", "old servers", "permissions"], BOTH)]
@@ -151,7 +173,7 @@ def test_consistent_list_is_a_snapshot_or_fails(seed: int, hazard: str, is_parti
 
 
 @pytest.mark.parametrize("obstacle", ["too many changes", "move to a group"])
-def test_list_that_cannot_catch_up_fails_only_if_consistent(obstacle: str) -> None:
+def test_list_that_cannot_catch_up_fails_unless_stale(obstacle: str) -> None:
     cluster = BusyCluster(0)
     cluster.fill()
 
@@ -163,9 +185,11 @@ def test_list_that_cannot_catch_up_fails_only_if_consistent(obstacle: str) -> No
         cluster.leader.done(c.KvPut(KEYS[0], b"%d" % cluster.leader.index))
         return cluster.ask(query)
 
-    with pytest.raises(ConflictError, match="keep changing"):
-        read(KvList("a/"), "consistent", ask)
-    value = read(KvList("a/"), "default", ask).value
+    consistency: Consistency
+    for consistency in "default", "consistent":
+        with pytest.raises(ConflictError, match="keep changing"):
+            read(KvList("a/"), consistency, ask)
+    value = read(KvList("a/"), "stale", ask).value
     assert isinstance(value, KvPairs)
     assert [pair.key for pair in value.pairs] == KEYS[:42]
 

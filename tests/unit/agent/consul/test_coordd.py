@@ -5,7 +5,6 @@ import json
 import re
 from collections.abc import Iterable
 from importlib import resources
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -34,8 +33,8 @@ from coordd.messages.command import (
     SetNodeStatus,
 )
 from coordd.messages.metrics_history import Sample
+from coordd.messages.pages import folded_keys
 from coordd.messages.query import Keys, KvList, ListLocks
-from coordd.state import views
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
 from tests.support.waiting import eventually
@@ -162,12 +161,10 @@ async def test_prefix_deletion_spares_writes_after_the_count(
 
 async def test_key_search_on_an_older_server_returns_501(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
-        return views.folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
+        return folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
 
     await consul.cluster.apply(KvPut("a/b", b""))
-    monkeypatch.setattr(
-        "coordd.state.queries.views", SimpleNamespace(**vars(views) | {"folded_keys": of_earlier_version})
-    )
+    monkeypatch.setattr("coordd.state.queries.folded_keys", of_earlier_version)
     answer = await consul.get("/v1/coordd/keys?containing=limit")
     assert answer.status == 501
 

@@ -22,12 +22,12 @@ from coordd.errors import BusyError, InvalidError, RequestError
 from coordd.fair_queue import Owner
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import Look, Step, Transaction
+from coordd.messages.pages import folded_keys
 from coordd.messages.query import Keys, KvList, KvPairs, ReadPart, ReadTransaction, Transacted
 from coordd.server.requests.two_phase import split
 from coordd.server.requests.two_phase.commit import Run
 from coordd.server.requests.two_phase.participants import Replies, failure_of, require_small
 from coordd.server.rpc.replies import error_body
-from coordd.state import views
 from coordd.state.keys import transactions
 from coordd.state.machine import StateView
 
@@ -56,7 +56,7 @@ def _as_list(query: KvList, result: Transacted) -> Keys | KvPairs:
     if result.errors:
         raise InvalidError("the list spans Raft groups, and is too large for a snapshot: use a longer prefix")
     if query.keys_only or query.separator:
-        return views.folded_keys((pair.key for _, pair in result.keys), query)
+        return folded_keys((pair.key for _, pair in result.keys), query)
     return KvPairs(tuple(pair for _, pair in result.keys))
 
 
