@@ -253,8 +253,8 @@ class Client(AnyClient):
         """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
         write may still take effect.
 
-        This waits for all callbacks, including those that receive that error, and logs a warning
-        after 5 s."""
+        This waits up to 5 s for all callbacks, including those that receive that error. After that
+        they continue in the background, until the process exits."""
         if self._process != os.getpid():  # the connections and threads are the parent's
             self._closing = True
             return
@@ -268,11 +268,15 @@ class Client(AnyClient):
             self._wakeup.wake()  # under the lock, since the thread may see `_closing` and close the wakeup
         if self._thread is threading.current_thread():  # in a future's callback
             return
+        deadline = settings.clock() + _CALLBACK_WAIT_S  # a callback may need a mutex that the caller holds
         for thread in (self._thread, self._caches_thread, self._views_thread):
             if thread is threading.current_thread():
                 break  # the next thread waits for this one
             if thread is not None:
-                _join_callbacks(thread)
+                thread.join(max(0.0, deadline - settings.clock()))
+                if thread.is_alive():
+                    _log.warning("the client is closed, but a callback is still running after %g s", _CALLBACK_WAIT_S)
+                    break
 
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
@@ -463,14 +467,6 @@ class Client(AnyClient):
     def _run_callbacks(self) -> None:
         while (item := self._views.get()) is not None:
             item[0]._show(item[1])
-
-
-def _join_callbacks(thread: threading.Thread) -> None:
-    """Wait for a thread that runs callbacks. There is no limit, because a program may exit after `close`."""
-    thread.join(_CALLBACK_WAIT_S)
-    if thread.is_alive():
-        _log.warning("close() is still waiting for a callback: don't hold a mutex that a callback needs")
-        thread.join()
 
 
 def _start_thread(work: Callable[[], None], name: str) -> threading.Thread:

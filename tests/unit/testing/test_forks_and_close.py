@@ -99,25 +99,23 @@ async def test_close_ends_subscriptions_and_calls(agent: LocalAgent, kind: str) 
 
 
 @pytest.mark.parametrize(
-    ("kind", "callback_of", "waits", "warning"),
+    ("kind", "callback_of"),
     [
-        ("Client", "view", True, "still waiting"),
-        ("Client", "closing error", True, "still waiting"),
-        ("Client", "future", True, "still waiting"),
-        ("HttpClient", "view", False, ""),
-        ("HttpClient", "closing error", False, ""),
+        ("Client", "view"),
+        ("Client", "closing error"),
+        ("Client", "future"),
+        ("HttpClient", "view"),
+        ("HttpClient", "closing error"),
     ],
 )
-def test_close_with_a_blocked_callback(
+def test_close_returns_although_a_callback_is_blocked(
     agent: LocalAgent,
     kind: str,
     callback_of: str,
-    waits: bool,
-    warning: str,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(blocking, "_CALLBACK_WAIT_S", 0.02, raising=False)
+    monkeypatch.setattr(blocking, "_CALLBACK_WAIT_S", 0.02)
     client, mutex, entered = create(kind, agent), threading.Lock(), list[object]()
 
     def callback(value: object) -> None:
@@ -135,10 +133,9 @@ def test_close_with_a_blocked_callback(
             client.subscribe(KvGet("k"), callback)
             wait_for(lambda: entered)
         closer.start()
-        closer.join(0.2 if waits else TIMEOUT_S)
-        assert closer.is_alive() == waits
-        wait_for(lambda: warning in caplog.text)
-    wait_for(lambda: not closer.is_alive())
+        closer.join(TIMEOUT_S)
+        assert not closer.is_alive()
+        assert ("is still running" in caplog.text) == (kind == "Client")
 
 
 @pytest.mark.parametrize("kind", KINDS)
