@@ -8,7 +8,6 @@ import inspect
 import re
 import textwrap
 import uuid
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from decimal import Decimal
@@ -38,8 +37,7 @@ from coordd.client.connecting import connect, connect_async
 from coordd.client.http_client import HttpClient, Tls
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, InvalidError
-from coordd.messages.command import Done, KvPut, Step, command_decoder
-from coordd.messages.query import StepError, Transacted
+from coordd.messages.command import KvPut, Step, command_decoder
 
 INTERNAL = {"ask", "follow", "request", "session_for"}
 RECIPES = ("Barrier", "EphemeralKey", "KvCache", "RateLimit", "Service", "ServiceCache", "Shards", "WorkQueue")
@@ -283,15 +281,13 @@ def test_argument_that_worked_in_0_3_is_accepted(kind: Any, call: str) -> None:
 @pytest.mark.parametrize(
     ("name", "arguments"), [("if_key", "k"), ("if_node", "n"), ("if_service", "ns"), ("if_check", "nc")]
 )
-def test_condition_that_checks_nothing_warns_once(name: str, arguments: str, caplog: pytest.LogCaptureFixture) -> None:
-    transactions._warn_of_empty_condition.cache_clear()
+def test_condition_that_checks_nothing_is_refused(name: str, arguments: str) -> None:
     condition = partial(getattr(transactions, name), *arguments)
     for options in ({"exists": False}, {"index": 0}, {"index": 7}):
         condition(**options)
     transactions.if_key("k", session="")
-    assert not caplog.messages
-    assert [condition().expect.exists for _ in range(2)] == [None, None]
-    assert [message.split()[0] for message in caplog.messages] == [f"{name}()"]
+    with pytest.raises(InvalidError, match=rf"{name}\(\) .*exists=True"):
+        condition()
 
 
 def test_binary_value_from_a_cache_is_written_back_unchanged() -> None:
@@ -312,17 +308,3 @@ def test_fewer_tries_than_one_are_refused(tries: float) -> None:
 async def test_name_of_a_client_may_be_a_number(kind: Any, tmp_path: Path) -> None:
     with closing(kind(agent=str(tmp_path / "none"), name=17)) as client:
         assert client._core.root._name == "17"
-
-
-@pytest.mark.parametrize("failed", [Done(5, ok=False), Transacted(5, (StepError(0, "conflict", "no"),))])
-def test_failed_write_stays_true_with_a_warning_at_the_callers_line(failed: Done | Transacted) -> None:
-    with pytest.warns(RuntimeWarning, match="always true: test its attribute `ok`") as caught:
-        assert failed
-    assert (failed.ok, [warning.filename for warning in caught]) == (False, [__file__])
-
-
-@pytest.mark.parametrize("succeeded", [Done(5), Transacted(5)])
-def test_successful_write_is_true_without_a_warning(succeeded: Done | Transacted) -> None:
-    with warnings.catch_warnings(action="error"):
-        assert succeeded
-    assert succeeded.ok
