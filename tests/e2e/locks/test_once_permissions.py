@@ -10,8 +10,8 @@ from tests.unit.cli.small_cluster import coordctl
 RULES = '{"lock": {"job": "write"}, "session_prefix": {"": "write"}, "key_prefix": {"job/.done": "ACCESS"}}'
 
 
-def test_missing_write_permission_is_reported_before_the_job_runs(manual: ManualCluster) -> None:
-    for access, status in (("read", 11), ("write", 0)):
+def test_missing_write_permission_keeps_the_job_from_starting(manual: ManualCluster) -> None:
+    for access, status in (("read", 4), ("write", 0)):
         with manual.client() as root:
             root.write(AclPutPolicy(access, RULES.replace("ACCESS", access)))
             root.write(AclPutToken(access, hashed(access), (access,)))
@@ -23,6 +23,5 @@ def test_missing_write_permission_is_reported_before_the_job_runs(manual: Manual
         )
         line = ("lock", "job", "--ttl", "1h", "--once", "monday", "--", "sh", "-c", "echo working >&2")
         done = coordctl(*line, environment=environment)
-        before, worked, _ = done.stderr.partition("working")
-        assert (done.returncode, worked) == (status, "working"), done.stderr
-        assert ("may not write the key 'job/.done'" in before) == (access == "read")
+        assert (done.returncode, "working" in done.stderr) == (status, access == "write"), done.stderr
+        assert ('key_prefix "job/.done"' in done.stderr) == (access == "read")

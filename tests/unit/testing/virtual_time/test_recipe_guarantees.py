@@ -11,7 +11,15 @@ import pytest
 
 from coordd.client import AsyncBarrier, AsyncClient, AsyncRateLimit, AsyncShards, AsyncWorkQueue, run_once_async
 from coordd.client.recipes import elections
-from coordd.errors import ConflictError, DeniedError, LockLostError, NoJobError, NoLeaderError, TimedOutError
+from coordd.errors import (
+    ConflictError,
+    DeniedError,
+    InvalidError,
+    LockLostError,
+    NoJobError,
+    NoLeaderError,
+    TimedOutError,
+)
 from coordd.messages.client import Read, ReplyBody, Request, Write
 from coordd.messages.command import KvDeleteTree, KvPut, command_decoder
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
@@ -452,9 +460,9 @@ async def test_leader_rewrites_its_deleted_key_after_a_retryable_error(
         assert (await other.leader("lead"), election.error) == ((b"a", election.session), None)
 
 
-async def test_empty_run_id_is_reported(other: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
-    assert await run_once_async(other, "job", "", lambda _: asyncio.sleep(0))
-    assert "the run id of 'job' is empty" in caplog.text
+async def test_empty_run_id_is_refused(other: AsyncClient) -> None:
+    with pytest.raises(InvalidError, match="the run id of 'job' is empty"):
+        await run_once_async(other, "job", "", lambda _: pytest.fail("started"))
 
 
 # --- semaphores ------------------------------------------------------------------------------------------------------
