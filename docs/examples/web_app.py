@@ -47,10 +47,7 @@ async def report_periodically() -> None:
 
 
 async def check_permissions() -> None:
-    """Raise DeniedError now, rather than serve default settings or fail in the first job."""
-    for cache in (settings, upstream):
-        if isinstance(cache.error, DeniedError):
-            raise cache.error
+    """Raise DeniedError now, rather than fail in the first job."""
     try:
         async with asyncio.timeout(5), client.lock(f"{NAME}/start"):
             await client.kv_put(f"{NAME}/last-start", time.ctime())
@@ -73,8 +70,8 @@ async def leave_on_sigterm(registration: AsyncExitStack) -> None:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    # The caches wait for their first result, even for an agent that is down. The workers share
-    # one instance, which stays until the last of them leaves.
+    # The caches wait for their first result, even for an agent that is down, and raise DeniedError
+    # without permission. The workers share one instance, which stays until the last of them leaves.
     async with client, http, settings, upstream, AsyncExitStack() as registration:
         await check_permissions()
         await registration.enter_async_context(AsyncService(client, NAME, port=PORT, wait_for_agent=False))

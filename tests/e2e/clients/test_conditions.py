@@ -62,13 +62,9 @@ async def missing_permission(open_subject: Open, t: Trial) -> None:
     try:
         subject = await open_subject(t)
     except DeniedError:
-        assert open_subject not in CACHES, "programs rely on entering a cache without permission"
         return
-    if open_subject in CACHES:
-        await until_cache_recovers(t, subject)
-        await t.until_logged("may not read")
-    else:
-        await until_denial_is_reported(t, subject)
+    assert open_subject not in CACHES, "a cache must not start without permission"
+    await until_denial_is_reported(t, subject)
 
 
 async def lost_permission(open_subject: Open, t: Trial) -> None:

@@ -128,7 +128,8 @@ def test_fenced_writes(deployment: GroupDeployment) -> None:
     with deployment.cluster.client(token=deployment.admin, timeout=TIMEOUT_S) as late:
         with pytest.raises(ConflictError, match="is not held"):
             late.kv_put("a/fenced", "3", fence=fence)
-        assert transacted(late, txn.delete("a/fenced", fence=fence)).errors
+        with pytest.raises(ConflictError, match="is not held"):
+            late.transact((txn.delete("a/fenced", fence=fence),))
     assert (done.ok, deployment.value("a/fenced"), deployment.value("b/fenced")) == (True, b"1", None)
 
 
@@ -141,11 +142,9 @@ def test_permissions_cover_every_part(deployment: GroupDeployment) -> None:
     transacted(deployment.client, txn.put("a/open", "1"), txn.put("b/secret", "1"))
     looks = (txn.get("a/open"), c.Step(look=c.Look("key", "b/s", prefix=True)))
     with deployment.cluster.client(token=deployment.app, timeout=TIMEOUT_S) as app:
-        denied = transacted(app, txn.put("a/mine", "1"), txn.put("b/other", "1"))
-        assert ([(error.step, error.code) for error in denied.errors], deployment.value("a/mine")) == (
-            [(1, "denied")],
-            None,
-        )
+        with pytest.raises(DeniedError, match="b/other"):
+            app.transact((txn.put("a/mine", "1"), txn.put("b/other", "1")))
+        assert deployment.value("a/mine") is None
         for result in (transacted(app, txn.put("b/mine", "1"), *looks), app.read(ReadTransaction(looks)).value):
             assert isinstance(result, Transacted)
             assert [pair.key for _, pair in result.keys] == ["a/open"]

@@ -13,7 +13,18 @@ import jinja2
 import pytest
 from msgspec.structs import replace
 
-from coordd.client import AsyncHttpClient, AsyncKvCache, Freshness, HttpClient, KvCache, KvList, KvPair, KvPairs, View
+from coordd.client import (
+    AsyncHttpClient,
+    AsyncKvCache,
+    Freshness,
+    HttpClient,
+    KvCache,
+    KvList,
+    KvPair,
+    KvPairs,
+    ServiceCache,
+    View,
+)
 from coordd.client._sync.shell import begin
 from coordd.client.protocol import visibility
 from coordd.client.settings import clock
@@ -67,7 +78,7 @@ class RestrictedClient(Client):
     readable = "app/"
     stored = view()
 
-    def read(self, query: Query, timeout: float | None = None) -> ReadResult:
+    def read(self, query: Query, **options: object) -> ReadResult:
         if isinstance(query, ResolveToken):
             return ReadResult(1, TokenRules("a", True, False, (json.dumps({"key_prefix": {self.readable: "read"}}),)))
         return ReadResult(1, self.stored.value)
@@ -178,13 +189,31 @@ def test_child_that_is_forked_in_an_outage_does_not_wait(monkeypatch: pytest.Mon
             child.join()
 
 
-def test_cache_that_was_never_entered_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
-    cache = KvCache(Client(view(limit=b"10")), "app/")
-    assert cache.values == {}
+def test_cache_that_was_never_entered_has_no_content_to_read() -> None:
+    client = Client(view(limit=b"10"))
+    cache = KvCache(client, "app/")
+    for read in lambda: cache.values, lambda: ServiceCache(client, "web").instances:
+        with pytest.raises(InvalidError, match="never started"):
+            read()
     assert isinstance(cache.error, InvalidError)
+    assert cache.freshness.age() > 0
     with cache:
         assert cache.error is None
-    assert caplog.messages == ["the cache of prefix 'app/' was never entered: use `with`"]
+
+
+def test_content_of_a_cache_that_was_never_entered_can_be_patched() -> None:
+    settings, service = KvCache(Client(), "app/"), ServiceCache(Client(), "web")
+    with patch.object(settings, "values", {}), patch.object(service, "instances", ()):
+        assert (settings.values, service.instances) == ({}, ())
+
+
+def test_first_view_from_rules_that_were_replaced_does_not_fail_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd.client._sync.caches.MAX_RETRY_S", 0.0)
+    monkeypatch.setattr(visibility, "RECHECK_RULES_S", 0.0)
+    client = RestrictedClient(replace(view(), filtered=True), view(limit=b"10"))
+    client.stored = view(limit=b"10")
+    with KvCache(client, "app/") as cache:
+        assert (cache.values, cache.error) == ({"limit": "10"}, None)
 
 
 @pytest.mark.parametrize("error", [DeniedError("no"), TransportError("closed"), None])

@@ -3,10 +3,9 @@
 import asyncio
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf, nan
-from typing import Any
 
 import pytest
 
@@ -288,18 +287,25 @@ def test_closed_http_client_warns_and_keeps_renewing(clock: Clock, caplog: pytes
 
 
 @pytest.mark.parametrize(
-    ("options", "warning"),
+    ("call", "advice"),
     [
-        ({"lock_delay": 300}, "at most 60 s"),
-        ({"lock_delay": 5, "limit": 2}, "use fenced=True"),
-        ({"lock_delay": 60, "limit": 2, "fenced": True}, ""),
+        (lambda client: client.lock("a", lock_delay=600), "at most 60 s"),
+        (lambda client: client.locks(["a", "b"], lock_delay=600), "at most 60 s"),
+        (lambda client: client.create_session(ttl=10, lock_delay=600), "at most 60 s"),
+        (lambda client: client.lock("a", lock_delay=5, limit=2), "use fenced=True"),
     ],
 )
-def test_ineffective_lock_delay_is_logged(
-    options: dict[str, Any], warning: str, caplog: pytest.LogCaptureFixture
+def test_ineffective_lock_delay_is_refused(
+    call: Callable[[HttpClient], object], advice: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    HttpClient("unused").lock("delayed", **options)
-    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+    client = HttpClient("unused")
+    monkeypatch.setattr(client, "ask", lambda _: pytest.fail("a request was sent"))
+    with pytest.raises(InvalidError, match=advice):
+        call(client)
+
+
+def test_longest_lock_delay_is_accepted() -> None:
+    HttpClient("unused").lock("delayed", lock_delay=60, limit=2, fenced=True)
 
 
 def test_session_is_destroyed_with_its_last_lock() -> None:

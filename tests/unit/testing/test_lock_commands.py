@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coordd.client import Client, WantedLock
+from coordd.client import Client, WantedLock, request_types
 from coordd.client.procedures.changes import begin
 from coordd.client.transactions import get, if_key, put
 from coordd.errors import ConflictError, InvalidError, LockLostError, NotFoundError, TimedOutError
@@ -151,13 +151,14 @@ def test_fence_refused_in_a_transaction_marks_the_lock_lost(client: Client, run:
         (Step(if_key("a", exists=True).expect, KvPut("a", b"1", fence=fence)),),
         (Step(change=KvPut("a", b"1", cas=7, fence=fence)),),
     ):
-        result = client.transact(refused_for_another_reason)
+        result = client.ask(request_types.transact(refused_for_another_reason))
         assert isinstance(result, Transacted)
         assert result.errors
         held.check()
     assert run("lock", "release", "job", "--reason", "repair")[0] == 0
     held.check()  # the holder has not been notified yet
-    client.transact((get("a"), put("b", "1"), put("a", "1", fence=fence)))
+    with pytest.raises(ConflictError, match="is not held"):
+        client.transact((get("a"), put("b", "1"), put("a", "1", fence=fence)))
     with pytest.raises(LockLostError, match="was refused"):
         held.check()
     held.release()

@@ -8,11 +8,10 @@
 `locks.py` explains how the holder knows that the lock is lost before others can take it.
 """
 
-import logging
 import math
 import os
 from collections.abc import Callable, Coroutine
-from functools import lru_cache, partial
+from functools import partial
 from itertools import count
 from typing import Any, Protocol, Self, TypeAlias, TypeVar
 
@@ -50,7 +49,6 @@ T = TypeVar("T")
 SURVIVABLE_ERRORS = (TransportError, NoPathError, OutcomeUnknownError)
 """Errors that a session may survive: an agent reached over HTTP restarts, or a WAN
 link is partitioned."""
-_log = logging.getLogger("coordd.client")
 
 
 _Send: TypeAlias = Callable[[ClientRequest[Any]], Coroutine[Any, Any, Any]]
@@ -99,8 +97,6 @@ class AsyncLock(LockState):
         """The status of the latest step, such as acquiring or releasing."""
         self._acquisitions = count()
         """Counts the calls of `acquire` atomically."""
-        if settings.warning:
-            _warn_once(self.name, settings.warning)
 
     @property
     def error(self) -> CoorddError | None:
@@ -398,11 +394,6 @@ class AsyncLock(LockState):
         self.lost.set()
         if self._on_lost is not None:
             notify(self._on_lost, f"lost-{self.name}")
-
-
-@lru_cache(maxsize=256)
-def _warn_once(name: str, warning: str) -> None:
-    _log.warning("lock %r: %s", name, warning)
 
 
 async def release_or_log(lock: AsyncLock, limit: Limit | None = None) -> None:

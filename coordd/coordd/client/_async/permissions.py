@@ -1,6 +1,5 @@
 """Reads the token's rules to explain a filtered result. `protocol/visibility.py` decides."""
 
-import logging
 import math
 from typing import Protocol
 
@@ -13,21 +12,24 @@ from coordd.client.protocol.progress import STALE_S
 from coordd.client.settings import clock
 from coordd.client.token_rotation import TokenRotation
 from coordd.errors import CoorddError
-from coordd.messages.client import ReadResult
-from coordd.messages.query import Query, ResolveToken, TokenRules
-
-_log = logging.getLogger("coordd.client")
-_MAX_REPORTED = 100
-_RULES_TIMEOUT_S = 0.25
-"""The caller's result is ready, and must not wait long for a warning."""
+from coordd.messages.client import Consistency, ReadResult
+from coordd.messages.query import Query, QueryResult, ResolveToken, TokenRules
 
 
 class _Reader(Protocol):
-    async def read(self, query: Query, *, timeout: float | None) -> ReadResult: ...  # noqa: ASYNC109
+    async def read(
+        self,
+        query: Query,
+        *,
+        consistency: Consistency,
+        timeout: float | None,  # noqa: ASYNC109
+    ) -> ReadResult: ...
 
 
-async def read_rules(client: _Reader, seconds: float | None = STALE_S) -> Authorizer:
-    result = await client.read(ResolveToken(), timeout=seconds)
+async def read_rules(
+    client: _Reader, seconds: float | None = STALE_S, consistency: Consistency = "default"
+) -> Authorizer:
+    result = await client.read(ResolveToken(), consistency=consistency, timeout=seconds)
     return authorizer_of(request_types.expect(result.value, TokenRules))
 
 
@@ -38,27 +40,15 @@ def rotating_token(client: ClientInternals) -> str | None:
     return rotation.token_for(None, clock()) if isinstance(rotation, TokenRotation) else None
 
 
-class AsyncHiddenLists:
-    """Logs once for each query that its result is empty for lack of a permission."""
-
-    def __init__(self) -> None:
-        self._rules: Authorizer | None = None
-        self._due_at = -math.inf
-        self._reported: set[Query] = set()
-
-    async def check(self, client: _Reader, query: Query, result: ReadResult) -> None:
-        """Examine a filtered result. All queries share one read of the rules per interval."""
-        if not visibility.is_empty(result.value) or query in self._reported or len(self._reported) >= _MAX_REPORTED:
-            return
-        if clock() >= self._due_at:
-            self._rules, self._due_at = None, clock() + visibility.RECHECK_RULES_S
-            try:
-                self._rules = await read_rules(client, _RULES_TIMEOUT_S)
-            except CoorddError as error:
-                _log.debug("reading the token's rules failed: %s", error)
-        if (rules := self._rules) is not None and visibility.is_hidden(rules, query, result.value):
-            self._reported.add(query)
-            _log.warning("the result is empty because %s", visibility.hidden_error(query))
+async def require_visible(
+    client: _Reader, query: Query, filtered: QueryResult, consistency: Consistency = "default"
+) -> None:
+    """Raise DeniedError if a filtered result is empty because the token may read nothing that the query
+    covers. The rules are not cached, because a grant or a revocation must count at once."""
+    if visibility.is_empty(filtered):
+        rules = await read_rules(client, None, consistency)
+        if visibility.is_hidden(rules, query, filtered):
+            raise visibility.hidden_error(query)
 
 
 class AsyncAccessMonitor:

@@ -86,6 +86,11 @@ class LockSettings:
             )
         if self.shared and self.places > 1:
             raise InvalidError(f"lock {self.name!r} can't be both shared and have a limit")
+        if self.lock_delay > 0 and self.as_consul:
+            raise InvalidError(
+                f"lock {self.name!r}: a Consul-compatible semaphore can't have a lock_delay; use fenced=True, or omit it"
+            )
+        require_lock_delay(self.lock_delay)
 
     @property
     def wanted(self) -> tuple[WantedLock, ...]:
@@ -96,14 +101,11 @@ class LockSettings:
         """Whether this is a Consul-compatible semaphore."""
         return self.places > 1 and not self.fenced
 
-    @property
-    def warning(self) -> str:
-        """Describe an option that does not have its full effect, or return ""."""
-        if self.lock_delay > 0 and self.as_consul:
-            return "lock_delay has no effect on a Consul-compatible semaphore; use fenced=True"
-        if self.lock_delay > MAX_LOCK_DELAY_S:
-            return f"lock_delay is {self.lock_delay:g} s, but the servers apply at most {MAX_LOCK_DELAY_S:g} s"
-        return ""
+
+def require_lock_delay(seconds: float) -> None:
+    """Raise InvalidError for a lock delay that the servers would shorten."""
+    if seconds > MAX_LOCK_DELAY_S:
+        raise InvalidError(f"lock_delay must be at most {MAX_LOCK_DELAY_S:g} s, not {seconds:g} s")
 
 
 class Guard:
