@@ -65,10 +65,13 @@ class Shell:
         if self._terminal >= 0:
             os.close(self._terminal)
 
-    def hang_up(self) -> None:
-        """Close the terminal, and wait until the shell has exited."""
+    def close_terminal(self) -> None:
         os.close(self._terminal)
         self._terminal = -1
+
+    def hang_up(self) -> None:
+        """Close the terminal, and wait until the shell has exited."""
+        self.close_terminal()
         self._process.wait(TIMEOUT)
 
     def type(self, keys: str) -> None:

@@ -158,7 +158,7 @@ def test_nohup_outlives_the_terminal(shell: Shell) -> None:
     wrapper = shell.wrapper_of(job)
     wrapper.send_signal(signal.SIGHUP)
     shell.hang_up()
-    (job if shell.wrapper[0] == "flock" else wrapper).send_signal(signal.SIGWINCH)
+    job.send_signal(signal.SIGWINCH)
     assert shell.read_link("result") == "finished"
 
 
