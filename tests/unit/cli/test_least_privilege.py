@@ -235,16 +235,15 @@ def test_filtered_reply_of_an_agent_is_noted(agent: SmallCluster, agent_cli: Cli
     assert "filtered by ACLs" in agent_cli(*arguments.split())
 
 
-def test_destroying_an_absent_session_prints_the_same_for_every_token(
+def test_destroyed_session_that_may_be_hidden_is_not_reported_as_absent(
     cluster: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     add_token(cluster, permissions := frozenset({"session:write"}))
     (tmp_path / "token").write_text(secret_of(permissions))
     done = Cli(environment, [*cluster.option, "--token-file", str(tmp_path / "token")]).run(
-        "session", "destroy", "none"
+        "session", "destroy", "none", "--force"
     )
-    assert (done.returncode, done.stdout) == (0, "nothing to destroy: there is no session none\n")
-    assert "hidden from this token" in done.stderr
+    assert (done.returncode, done.stdout) == (0, "session none has ended, if it existed\n")
 
 
 @pytest.mark.parametrize("arguments", ["", "--service web"])

@@ -5,8 +5,10 @@ from typing import Annotated
 
 import typer
 
+from coordd.errors import ConflictError, DeniedError
 from coordd.messages.command import DestroySession, Done
-from coordd.messages.query import ListSessions, Sessions
+from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
+from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, command
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
@@ -27,21 +29,43 @@ def list_(call: Call, node: Annotated[str, typer.Option(help="Only sessions of t
 @app.command("destroy")
 @command
 def destroy(
-    call: Call, id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)]
+    call: Call,
+    id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)],
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Destroy it even if it holds a lock, whose holder may overlap with the next one."),
+    ] = False,
 ) -> None:
-    """Destroy a session, which releases its locks or deletes its keys. Succeeds even if the session does not exist.
+    """Destroy a session, which deletes its ephemeral keys. Succeeds even if the session does not exist.
 
-    The next waiter gets a lock even if its holder is still working. To stop the holder first, use
-    `coordctl lock release`.
+    A session that holds a lock is refused without --force, because the next waiter would get the lock while its holder
+    is still working. To stop the holder first, use `coordctl lock release`.
     """
-    existed = bool(id and call.link.read(ListSessions(id=id), Sessions).sessions)  # an empty id lists all
+    existed = bool(id and call.link.read(ListSessions(id=id), Sessions, "default").sessions)  # an empty id lists all
+    may_be_hidden = not existed and call.link.filtered
+    if (existed or may_be_hidden) and not force:
+        _require_no_locks(call, id)
     done = call.link.write(DestroySession(id), Done)
-    message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
-    call.render.done(message, id=id, index=done.index, ended=existed)
-    if not existed and call.link.filtered:
-        call.render.note(f"warning: if session {id} was hidden from this token, it has ended now")
-    if existed or call.link.filtered:
-        call.render.note(
-            "warning: if the session held a lock, the next holder may start before the old one has stopped",
-            "to take a lock from a running holder safely, use: coordctl lock release NAME --reason TEXT",
+    if may_be_hidden:
+        call.render.done(f"session {id} has ended, if it existed", id=id, index=done.index, ended=None)
+    else:
+        message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
+        call.render.done(message, id=id, index=done.index, ended=existed)
+
+
+def _require_no_locks(call: Call, session: str) -> None:
+    """Raise ConflictError if the session holds a lock or a key, and DeniedError if the token can't rule that out."""
+    for lock in call.link.read(ListLocks(keys=True), Locks, "default").locks:
+        tokens = {lock.holder: lock.token} | {holder.session: holder.token for holder in lock.holders}
+        if session in tokens:
+            grant = "--key" if lock.key else f"--token {tokens[session]}"
+            release = f"{shell_command('coordctl lock release {}', lock.name)} {grant} --reason TEXT"
+            raise ConflictError(
+                f"session {session} holds {'key' if lock.key else 'lock'} {lock.name!r}, which the next holder could "
+                f"get before this one has stopped: use `{release}`, or add --force if the holder has stopped"
+            )
+    if call.link.filtered:
+        raise DeniedError(
+            f"can't check whether session {session} holds a lock: that requires lock:read, key:read and session:read "
+            "on all names. Use `coordctl lock release`, or add --force if its holder has stopped"
         )

@@ -187,8 +187,8 @@ def test_next_waiter_gets_the_lock(start: Start) -> None:
     assert (first.wait(TIMEOUT_S), second.wait(TIMEOUT_S)) == (0, 0)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
-def test_signals_are_forwarded_to_the_command_and_its_children(start: Start, number: signal.Signals) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT])
+def test_stop_signals_are_forwarded_to_the_command_and_its_children(start: Start, number: signal.Signals) -> None:
     # The script sleeps in a loop, because `signal.pause` would miss a signal that arrives just before it.
     script = (
         "import signal, sys, time\nsignal.signal(int(sys.argv[1]), lambda *a: sys.exit(9))\nprint('up', flush=True)\n"
@@ -252,13 +252,12 @@ def test_destroyed_session_terminates_the_command_before_the_next_renewal(cli: C
     process = start("a", *kind.split(), "--", "sh", "-c", "echo $$; exec sleep 600")
     pid = int(first_line(process))
     (session,) = json.loads(cli.run("session", "list", "--output", "json").stdout)
-    done = cli.run("session", "destroy", session["id"])
+    assert "coordctl lock release" in cli("session", "destroy", session["id"], status=1)
+    done = cli.run("session", "destroy", session["id"], "--force")
     assert (done.returncode, done.stdout) == (0, f"session {session['id']} has ended\n")
     _, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, errors.count("was lost")) == (6, 1), errors
     assert has_ended(pid)
-    assert done.stderr.startswith("warning: ")
-    assert "coordctl lock release" in done.stderr
 
 
 @pytest.mark.parametrize("filtered", [False, True], ids=["stale", "filtered"])

@@ -1,0 +1,97 @@
+"""`coordctl session destroy` does not free a lock whose holder may still be working."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from coordd.access.sealing import hash_of
+from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
+from coordd.messages.command import AclBootstrap, Command, CreateSession, KvPut, Register
+from coordd.messages.lock import AcquireLocks, ForceLockRelease, LockAcquire, WantedLock
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import Cli
+
+pytestmark = pytest.mark.processes
+
+SHARED = (WantedLock("job", shared=True),)
+
+
+@pytest.fixture(autouse=True)
+def two_sessions(server: SmallCluster) -> None:
+    server.seed(Register("n1", "192.0.2.1"))
+    for name in ("mine", "other"):
+        server.seed(CreateSession(name, "n1", node_checks=()))
+
+
+def sessions(cli: Cli) -> set[str]:
+    return {row["id"] for row in json.loads(cli.stdout("session", "list", "-o", "json"))}
+
+
+def with_token(cli: Cli, server: SmallCluster, directory: Path, *readable: str) -> Cli:
+    """Enable access control. The token may destroy the sessions of n1, and read these resources."""
+    rules = {"session": {"n1": "write"}} | {f"{resource}_prefix": {"": "read"} for resource in readable}
+    server.seed(AclSetPolicy("p", "p", json.dumps(rules)))
+    server.seed(AclSetToken("t", hash_of("secret"), grants=Grants(("p",))))
+    server.seed(AclBootstrap("root", hash_of("root")))
+    (directory / "token").write_text("secret")
+    return Cli(cli.environment, [*cli.options, "--token-file", str(directory / "token")])
+
+
+@pytest.mark.parametrize(
+    ("commands", "advice"),
+    [
+        ([LockAcquire("job", "mine")], "lock release job --token "),
+        ([AcquireLocks("other", SHARED), AcquireLocks("mine", SHARED)], "lock release job --token "),
+        ([KvPut("job/.lock", b"", acquire="mine")], "lock release job --token "),
+        ([KvPut("app/leader", b"", acquire="mine")], "lock release app/leader --key "),
+    ],
+    ids=["exclusive", "second-shared", "consul-lock", "consul-key"],
+)
+def test_session_of_a_holder_needs_force(cli: Cli, server: SmallCluster, commands: list[Command], advice: str) -> None:
+    for command in commands:
+        server.seed(command)
+    assert advice in cli("session", "destroy", "mine", status=1)
+    assert sessions(cli) == {"mine", "other"}
+    assert cli("session", "destroy", "mine", "--force") == "session mine has ended\n"
+    assert sessions(cli) == {"other"}
+
+
+def test_advised_release_spares_the_other_holders(cli: Cli, server: SmallCluster) -> None:
+    for name in ("other", "mine"):
+        server.seed(AcquireLocks(name, SHARED))
+    cli(*cli("session", "destroy", "mine", status=1).split("`")[1].split()[1:])
+    holders = json.loads(cli.stdout("lock", "info", "job", "-o", "json"))["holders"]
+    assert [holder["session"] for holder in holders] == ["other"]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        [LockAcquire("job", "other"), LockAcquire("job", "mine", wait_ms=3_600_000)],
+        [AcquireLocks("mine", (WantedLock("job"),)), ForceLockRelease("job", "repair")],
+    ],
+    ids=["waiter", "released"],
+)
+def test_session_without_locks_is_destroyed(cli: Cli, server: SmallCluster, commands: list[Command]) -> None:
+    for command in commands:
+        server.seed(command)
+    assert cli("session", "destroy", "mine") == "session mine has ended\n"
+
+
+@pytest.mark.parametrize("readable", ["", "lock session", "key session"])
+def test_token_that_cannot_list_all_locks_needs_force(
+    cli: Cli, server: SmallCluster, tmp_path: Path, readable: str
+) -> None:
+    restricted = with_token(cli, server, tmp_path, *readable.split())
+    assert "--force" in restricted("session", "destroy", "mine", status=4)
+    assert restricted.stdout("session", "destroy", "mine", "--force") == "session mine has ended\n"
+
+
+def test_token_that_lists_all_locks_needs_no_force(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    restricted = with_token(cli, server, tmp_path, "lock", "key", "session")
+    assert restricted("session", "destroy", "mine") == "session mine has ended\n"
+
+
+def test_absent_session_needs_no_permission_on_locks(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    assert "nothing to destroy" in with_token(cli, server, tmp_path, "session")("session", "destroy", "none")
