@@ -13,7 +13,7 @@ from coordd.messages.query import ListLocks, Locks
 from coordd.processes.advice import shell_command
 from coordd.processes.platforms import require_linux
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.commands.locks.lock import PASS_EXIT, TTL, warn_if_consul_differs, warn_if_like_verb
+from coordd_cli.commands.locks.lock import PASS_EXIT, TTL, validate_name, warn_if_consul_differs
 from coordd_cli.documents import Document, text_or_base64
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.values import duration
@@ -48,10 +48,10 @@ def elect(
         return
     if follow:
         raise UsageError("--follow can't be combined with a command")
+    validate_name("elect", name, arguments[0])
     require_linux("running a command under `coordctl elect`")
     from coordd_cli.locks.locked_run import run_locked
 
-    warn_if_like_verb(call, "elect", name, arguments[0])
     warn_if_consul_differs(call, name)
 
     def create(left: float | None) -> "Election":
