@@ -24,7 +24,7 @@ from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Write, Written
 from coordd.messages.command import Done, Failure, encode
 from coordd.messages.groups import EndMove
-from coordd.messages.mirror import MAX_TROUBLE, CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors, ReadCopy, YieldKeys
+from coordd.messages.mirror import MAX_TROUBLE, CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors, YieldKeys
 
 BYTES_PER_SECOND = 16 << 20
 _POLL_S = 0.5
@@ -113,7 +113,7 @@ class Mirror:
             await asyncio.sleep(max(0.0, self._throttled_until - time.monotonic()))
         wait = _WAIT_S if index else 0.0
         started = time.monotonic()
-        body = Read(ReadCopy(mirror.prefix, mirror.position), index=index, wait_ms=int(wait * 1000))
+        body = Read(mirror.next_read(), index=index, wait_ms=int(wait * 1000))
         reply = await self._request(mirror.datacenter, body, wait + _BUDGET_S)
         if not (isinstance(reply, ReadResult) and isinstance(part := reply.value, CopyPart)):
             raise _RemoteError("the source sent an invalid response")

@@ -73,6 +73,8 @@ class ReadCopy(Wire, frozen=True, tag="qcp"):
 
     prefix: str
     after: CopiedTo
+    remote_epoch: _Epoch | None = None
+    """The mirror's epoch, if the mirror is in a joined datacenter. None for a move between Raft groups."""
 
 
 class YieldKeys(CommandOfLevel7, frozen=True, tag="cy"):
@@ -155,6 +157,11 @@ class MirrorInfo(Row, frozen=True):
     """The announcement for the other side, if this side is the owner."""
     returns: bool = True
     """Whether the other side may copy the keys from here, so that it can follow a promotion."""
+    is_remote: bool = False
+    """Whether the other side is a joined datacenter, and not a cluster on the same servers."""
+
+    def next_read(self) -> ReadCopy:
+        return ReadCopy(self.prefix, self.position, self.epoch if self.is_remote else None)
 
     @property
     def state(self) -> str:

@@ -1,7 +1,7 @@
 """Helpers that mirror a key prefix from one state machine to another."""
 
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
-from coordd.messages.mirror import CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors, ReadCopy
+from coordd.messages.mirror import CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors
 from coordd.messages.query import KvList, KvPairs
 from tests.support.state.harness import StateHarness
 
@@ -28,7 +28,7 @@ def info(state: StateHarness, prefix: str = APP) -> MirrorInfo:
 
 
 def part(here: StateHarness, there: StateHarness, prefix: str = APP) -> CopyPart:
-    return there.get(CopyPart, ReadCopy(prefix, info(here, prefix).position))
+    return there.get(CopyPart, info(here, prefix).next_read())
 
 
 def pull(here: StateHarness, there: StateHarness, prefix: str = APP, maximum: int = 1000) -> None:
