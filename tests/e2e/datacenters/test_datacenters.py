@@ -293,7 +293,7 @@ def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tup
         remote.kv_put("a", "1")
         wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
         assert listed() == ["a"]
-        run_coordctl(dc2, "group", "add", "metrics", "--prefix", "m/")
+        run_coordctl(dc2, "group", "add", "metrics", "--prefix", "m/", "--force")
         remote.kv_put("m/1", "1")
         remote.kv_put("z", "1")
         wait_for(lambda: listed() == ["a", "m/1", "z"], "the keys of both clusters")
@@ -305,7 +305,7 @@ def test_stale_list_stays_current_when_its_keys_move_to_a_remote_group(pair: tup
 
 def test_coordctl_reaches_the_groups_of_a_remote_datacenter(pair: tuple[Cluster, Cluster]) -> None:
     dc1, dc2 = pair
-    run_coordctl(dc2, "group", "add", "metrics", "--prefix", "m/")
+    run_coordctl(dc2, "group", "add", "metrics", "--prefix", "m/", "--force")
     (group,) = json.loads(run_coordctl(dc1, "--datacenter", "dc2", "group", "list", "-o", "json"))
     assert (group["fault"], len(group["servers"])) == ("", 1)
     run_coordctl(dc1, "--datacenter", "dc2", "kv", "put", "m/1", "1")

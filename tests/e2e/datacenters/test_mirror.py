@@ -112,8 +112,26 @@ def test_former_source_becomes_read_only_after_a_promotion(pair: tuple[Cluster, 
             assert b"%d" % number == kept[f"app/{key}"] or str(number) == conflicts[f"app/{key}"]
         assert mirror_status(dc1)["datacenter"] == "dc2"
         assert mirror_status(dc2)["in_charge"]
-    assert "warning: if dc2 has promoted app/" in coordctl_output(dc1, "kv", "unfollow", "app/")
-    assert "warning" not in coordctl_output(dc2, "kv", "unfollow", "app/")
+    assert "in dc2 first" in coordctl_output(dc1, "kv", "unfollow", "app/", status=1)
+    coordctl_output(dc2, "kv", "unfollow", "app/")
+    coordctl_output(dc1, "kv", "unfollow", "app/", "--force")
+
+
+def test_mirror_resumes_after_a_forced_move_to_a_group_and_back(pair: tuple[Cluster, Cluster]) -> None:
+    dc1, dc2 = pair
+    coordctl_output(dc1, "kv", "put", "app/a", "1")
+    coordctl_output(dc2, "kv", "follow", "app/", "--from", "dc1")
+    wait_until_mirrored(dc1, dc2)
+    coordctl_output(dc1, "group", "add", "busy")
+    assert "dc2 may mirror app/" in coordctl_output(dc1, "group", "move", "app/", "--to", "busy", status=1)
+    coordctl_output(dc1, "group", "move", "app/", "--to", "busy", "--force")
+    coordctl_output(dc1, "group", "add", "busy", "--prefix", "app/")  # resuming needs no --force
+    coordctl_output(dc1, "group", "move", "app/", "--to", "dc1")
+    for value, command in (("2", "list"), ("3", "remove busy")):
+        coordctl_output(dc1, "group", *command.split())
+        coordctl_output(dc1, "kv", "put", "app/a", value)
+        wait_until_mirrored(dc1, dc2)
+    assert mirror_status(dc2)["epoch"] == 0
 
 
 def test_restore_at_the_source_deletes_mirrored_keys_only_after_confirmation(

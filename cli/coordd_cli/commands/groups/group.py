@@ -28,6 +28,10 @@ if TYPE_CHECKING:
 app = noun()
 
 Name = Annotated[str, typer.Argument(help="The group's name.", autocompletion=completion.groups)]
+_Force = Annotated[
+    bool,
+    typer.Option("--force", help="Move keys to a group although a datacenter is joined. Its mirrors of them stop."),
+]
 
 
 @app.command("list")
@@ -107,6 +111,7 @@ def add(
             autocompletion=completion.servers,
         ),
     ] = None,
+    force: _Force = False,
 ) -> None:
     """Start another Raft group on these servers, and move keys to it without downtime."""
     from coordd_cli.commands.groups.moves import Clusters, wait
@@ -116,6 +121,8 @@ def add(
     _require_apart(prefixes, clusters.homes)
     for key_prefix in prefixes:
         clusters.require_unversioned(key_prefix)
+        if not force:
+            clusters.require_unmirrored(key_prefix)
     voters = [server for server in clusters.servers if server.voter]
     if leader is not None and leader not in [server_name(server.id) for server in voters]:
         raise NotFoundError(f"no voter is named {leader}: see `coordctl members`")
@@ -178,12 +185,15 @@ def move(
             autocompletion=completion.groups,
         ),
     ],
+    force: _Force = False,
 ) -> None:
     """Move keys to a group or back to the root cluster, without downtime."""
     from coordd_cli.commands.groups.moves import Clusters
 
     clusters = Clusters(call)
     _require_apart([prefix], clusters.homes)
+    if clusters.named(to) is not clusters.first and not force:
+        clusters.require_unmirrored(prefix)
     clusters.move(prefix, to)
     call.render.done(f"{prefix} lives in {to}", prefix=prefix, cluster=to)
 

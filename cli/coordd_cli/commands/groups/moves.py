@@ -27,6 +27,7 @@ from coordd.errors import (
 )
 from coordd.messages.client import Info, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Command, Done
+from coordd.messages.datacenter import Datacenters, DatacentersRequest
 from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, MoveKeys, PrefixOwner
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, MirrorInfo, Mirrors, UnfollowKeys
@@ -171,13 +172,28 @@ class Clusters:
 
     def require_unversioned(self, prefix: str) -> None:
         """Raise ConflictError for keys with versions, which the servers refuse only after the copy."""
-        if any(owner.prefix == prefix and owner.cluster for owner in self.homes):
+        if self._is_in_group(prefix):
             return
         for row in known_prefixes(self._call.link):
             if row.is_enabled and (row.prefix.startswith(prefix) or prefix.startswith(row.prefix)):
                 refusal = Refused(Conflict.MOVES_VERSIONED_KEYS, row.prefix)
                 disable = shell_command("coordctl kv versions off {}", row.prefix)
                 raise ConflictError(f"nothing was changed: {refusal}: {disable}")
+
+    def require_unmirrored(self, prefix: str) -> None:
+        """Raise ConflictError if a joined datacenter may mirror keys that are to leave the root cluster.
+        A source does not know its mirrors."""
+        if self._is_in_group(prefix):
+            return
+        if joined := self._call.link.request(DatacentersRequest(), Datacenters).joined:
+            names = ", ".join(sorted(remote.name for remote in joined))
+            raise ConflictError(
+                f"nothing was changed: {names} may mirror {prefix}, and a mirror stops if its keys move to a group. "
+                "Check `coordctl kv mirrors` there, and add --force if no mirror has these keys"
+            )
+
+    def _is_in_group(self, prefix: str) -> bool:
+        return any(owner.prefix == prefix and owner.cluster for owner in self.homes)
 
     def move(self, prefix: str, to: str) -> None:
         """Move the keys, and wait until the previous owner has deleted them."""

@@ -1,12 +1,11 @@
 """The `coordctl kv` commands for mirrors: prefixes that are replicated from another datacenter."""
 
 import time
-from contextlib import suppress
 from typing import Annotated
 
 import typer
 
-from coordd.errors import ConflictError, CoorddError
+from coordd.errors import ConflictError
 from coordd.messages.command import Command, Done
 from coordd.messages.mirror import (
     ConflictingKey,
@@ -21,8 +20,7 @@ from coordd.messages.mirror import (
     UnfollowKeys,
 )
 from coordd.processes.advice import shell_command
-from coordd_cli import grace_period
-from coordd_cli.call import Call, command
+from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.keys.kv import app
 from coordd_cli.documents import text_or_base64
 from coordd_cli.render import shortened
@@ -39,14 +37,15 @@ def follow(
     delete_missing: Annotated[
         bool, typer.Option("--delete-missing", help="Delete local keys that the source lacks, however many there are.")
     ] = False,
-    yes: grace_period.Yes = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Allow a PREFIX that is empty or only slashes.")] = False,
 ) -> None:
     """Mirror a prefix from another datacenter, or resume a mirror that has stopped.
 
     The keys become read-only here. Keys that exist only here are saved as conflicts: see `kv conflicts`.
     """
-    if delete_missing and not prefix and grace_period.applies(yes=yes):
-        grace_period.wait(call, f"replace ALL keys of {grace_period.target(call)} with those of {source}")
+    if not prefix.strip("/") and not yes:  # usually an unset shell variable
+        scope = f"all keys that begin with {prefix}" if prefix else "ALL keys"
+        raise UsageError(f"the prefix {prefix!r} would replace {scope}; give a longer prefix, or add --yes")
     _done(call, FollowKeys(prefix, source, delete_missing))
     if not all(mirror.returns for mirror in call.link.read(ListCopies(prefix), Mirrors).copies):
         promote = shell_command("coordctl kv promote {}", prefix)
@@ -79,19 +78,25 @@ def promote(
 
 @app.command("unfollow")
 @command
-def unfollow(call: Call, prefix: Copied) -> None:
+def unfollow(
+    call: Call,
+    prefix: Copied,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Unfollow a promoted source. Unless it has unfollowed too, it replaces later writes here."
+        ),
+    ] = False,
+) -> None:
     """Stop mirroring a prefix. Its keys are kept, and become writable here."""
-    mirrors: tuple[MirrorInfo, ...] = ()
-    with suppress(CoorddError):  # only the warning needs it
-        mirrors = call.link.read(ListCopies(prefix), Mirrors).copies
+    for mirror in () if force else call.link.read(ListCopies(prefix), Mirrors, "default").copies:
+        if mirror.epoch and not mirror.in_charge:
+            raise ConflictError(
+                f"{mirror.datacenter} has taken over {prefix}, so it would make these keys a mirror again, and replace "
+                f"writes to them: unfollow the prefix in {mirror.datacenter} first, and then here with --force"
+            )
     while not call.link.write(UnfollowKeys(prefix), Done).ok:
         pass
-    for mirror in mirrors:
-        if mirror.epoch and not mirror.in_charge:
-            call.render.note(
-                f"warning: if {mirror.datacenter} has promoted {prefix}, it will make these keys a mirror again,"
-                f" and replace writes to them. Unfollow the prefix in {mirror.datacenter}, and then here again"
-            )
     call.render.done(f"{prefix} is no longer mirrored", prefix=prefix)
 
 
