@@ -58,8 +58,11 @@ def _require_no_locks(call: Call, session: str) -> None:
     for lock in call.link.read(ListLocks(keys=True), Locks, "default").locks:
         tokens = {lock.holder: lock.token} | {holder.session: holder.token for holder in lock.holders}
         if session in tokens:
-            grant = "--key" if lock.key else f"--token {tokens[session]}"
-            release = f"{shell_command('coordctl lock release {}', lock.name)} {grant} --reason TEXT"
+            if lock.key:
+                release = shell_command("coordctl lock release {} --key --reason TEXT", lock.name)
+            else:
+                token = str(tokens[session])
+                release = shell_command("coordctl lock release {} --token {} --reason TEXT", lock.name, token)
             raise ConflictError(
                 f"session {session} holds {'key' if lock.key else 'lock'} {lock.name!r}, which the next holder could "
                 f"get before this one has stopped: use `{release}`, or add --force if the holder has stopped"
