@@ -1,7 +1,7 @@
 """Find the keys that have a TTL, for the commands that would otherwise make permanent copies of them.
 
 The reply to a read normally names those keys. If it does not, as through an agent of version 0.8, they
-are the keys without a session that a `lasting` list omits. Those further reads never fail a command.
+are the keys without a session that a `lasting` list omits.
 """
 
 from collections.abc import Collection, Iterator
@@ -9,7 +9,7 @@ from itertools import islice
 
 from coordd.client import request_types
 from coordd.client.protocol.routing import NO_SNAPSHOT
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, reworded
 from coordd.messages.client import Consistency
 from coordd.messages.query import KvList, KvPairs
 from coordd_cli.call import Call
@@ -20,7 +20,7 @@ def in_result(
     call: Call, name: str, result: KvPairs, *, is_prefix: bool, consistency: Consistency = "default"
 ) -> set[str]:
     """Return the keys with a TTL, given the result of a `KvGet` with `with_expiry`, or of a `KvList` with
-    `with_expiring`. `name` is the key or prefix of that query."""
+    `with_expiring`. `name` is the key or prefix of that query. Raises: CoorddError."""
     if result.expires_at is not None:
         return {name} if result.expires_at else set()
     if result.expiring is not None or not (result.pairs or is_prefix):
@@ -37,7 +37,7 @@ def in_result(
         for page in pages(lasting=False) if omitted else ():  # a key may be missing because it has changed
             named.update(pair.key for pair in page.pairs if (pair.key, pair.modify_index) in omitted)
     except CoorddError as error:
-        call.render.note(f"warning: can't check for keys with a TTL, so they may be treated as permanent: {error}")
+        raise reworded(error, f"can't check for keys with a TTL: {error}") from error
     return named
 
 

@@ -1,21 +1,30 @@
 """Decide whether an argument such as /app/a names the key /app/a or the key app/a.
 
-Consul's CLI strips a leading slash, and etcd's clients keep it, so a keyspace may have both kinds of key. The rule
-depends on the command, and docs/reference/keys.md has the table. Commands without a function here use their argument
-literally.
+Consul's CLI strips a leading slash, and etcd's clients keep it, so a keyspace may have both kinds of key. A read falls
+back to the stripped name. A write always takes its name literally, and is refused if the stripped name is the likelier
+meaning, unless the user passes --keep-slash. docs/reference/keys.md has the table.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
+import typer
+
+from coordd.client import request_types
 from coordd.client.protocol.routing import NO_SNAPSHOT
-from coordd.errors import CoorddError, DeniedError
-from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
+from coordd.errors import DeniedError
+from coordd.messages.client import Consistency
+from coordd.messages.query import Keys, KvGet, KvList, KvPairs
+from coordd_cli import hidden_keys
+from coordd_cli.call import UsageError
 
 if TYPE_CHECKING:
-    from coordd_cli.call import Call
     from coordd_cli.connect import Link
+
+KeepSlash = Annotated[
+    bool, typer.Option("--keep-slash", help="A leading slash is part of the name: /app/a never means app/a.")
+]
 
 
 def stripped(name: str) -> str:
@@ -23,14 +32,9 @@ def stripped(name: str) -> str:
     return name[1:] if name.startswith("/") else ""
 
 
-def read_key(link: "Link", key: str) -> KvPair | None:
+def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs:
     """Return the literal key, or else the stripped one. Raises: DeniedError if neither was found and the token may not
     read one of them, because that key may exist."""
-    return next(iter(read_result(link, key).pairs), None)
-
-
-def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs:
-    """Return the whole result of the read that `read_key` describes."""
     denials = []
     for name in (key, stripped(key)) if stripped(key) else (key,):
         try:
@@ -43,82 +47,83 @@ def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs
     return KvPairs(())
 
 
-def key_to_put(link: "Link", key: str) -> str:
-    """Strip the slash, unless keys in the same top-level directory have one."""
-    return key[1:] if stripped(key) and not any(link.key_pages(_top_directory(key))) else key
-
-
-def prefix_to_list(link: "Link", prefix: str) -> str:
-    """Strip the slash, unless a key begins with the literal prefix."""
-    return prefix[1:] if prefix.startswith("/") and not any(link.key_pages(prefix)) else prefix
-
-
-def prefix_to_sync(link: "Link", prefix: str) -> str:
-    """Apply the rule of `key_to_put` to a prefix. The reads are never stale, because --prune depends on them."""
-    if not prefix.startswith("/") or _has_keys(link, prefix):
+def prefix_to_list(link: "Link", prefix: str, consistency: Consistency) -> str:
+    """Strip the slash, unless a key begins with the literal prefix. If neither prefix has keys, prefer the one that
+    the token may read, so that an empty prefix is not denied."""
+    if not prefix.startswith("/") or has_keys(link, prefix, consistency):
         return prefix
-    with suppress(DeniedError):  # the token may be limited to the prefix
-        if _has_keys(link, _top_directory(prefix)):
-            return prefix
-    return prefix[1:]
+    is_found, is_filtered = _probe(link, prefix[1:], consistency)
+    is_literal = is_filtered and not is_found and hidden_keys.may_read_some(link, prefix, consistency)
+    return prefix if is_literal else prefix[1:]
 
 
 def history_is_stripped(*, exists: bool, is_versioned: bool, stripped_has_changes: Callable[[], bool]) -> bool:
-    """Return whether `kv history` and `kv undo` strip the slash of a name that has no readable changes."""
+    """Return whether `kv history` strips the slash of a name that has no readable changes."""
     return not exists and (not is_versioned or stripped_has_changes())
 
 
-def is_present(link: "Link", name: str, *, recurse: bool) -> bool:
-    """Return whether the literal key or prefix has anything to delete. Use this only for messages, because it
-    races with the deletion."""
-    return any(link.key_pages(name)) if recurse else bool(link.read(KvGet(name), KvPairs).pairs)
+def check_write(link: "Link", name: str, *, is_prefix: bool) -> None:
+    """Raise UsageError if a new key or prefix would begin a top-level directory, or hide the stripped name from reads."""
+    if not name.startswith("/") or (name == "/" and not is_prefix) or _exists(link, name, is_prefix=is_prefix):
+        return
+    if not has_keys(link, directory := _top_directory(name)):
+        raise refusal(name, f"no key begins with {directory!r}")
+    if _exists(link, name[1:], is_prefix=is_prefix):
+        raise refusal(name, f"only {name[1:]!r} exists")
 
 
-def deletion_hint(link: "Link", name: str, *, recurse: bool) -> str:
-    """Return a hint if the stripped name exists, for a deletion that found nothing. Errors are ignored."""
-    with suppress(CoorddError):
-        if (other := stripped(name)) and is_present(link, other, recurse=recurse):
-            return f"; {other} is a different key"
-    return ""
+def check_deletion(link: "Link", name: str, *, is_prefix: bool) -> None:
+    """Raise UsageError if only the stripped name has anything to delete."""
+    other = stripped(name)
+    if other.strip("/") and _exists(link, other, is_prefix=is_prefix) and not _exists(link, name, is_prefix=is_prefix):
+        raise refusal(name, f"only {other!r} exists")
 
 
-def put_warning(call: "Call", created: str) -> str:
-    """Return a warning if a new key hides the stripped one from `kv get`, or "". Errors are ignored."""
-    from coordd_cli.updates.losses import OptionalReader
-
-    with suppress(CoorddError):
-        if stripped(created) and OptionalReader(call).read(KvGet(created[1:]), KvPairs).pairs:
-            return _kept_slash(created)
-    return ""
+def check_directory(link: "Link", name: str) -> None:
+    """Raise UsageError if the name's top-level directory has keys only without the slash."""
+    directory = _top_directory(name)
+    if name.startswith("/") and has_keys(link, directory[1:]) and not has_keys(link, directory):
+        raise refusal(name, f"keys begin with {directory[1:]!r}, and none with {directory!r}")
 
 
-def txn_warning(call: "Call", keys: Iterable[str]) -> str:
-    """Return a warning if the first key with a slash will begin a directory that so far exists only
-    without the slash, or "". Call this before the write. Errors are ignored."""
-    from coordd_cli.updates.losses import OptionalReader
-
-    if not (key := next(filter(stripped, keys), "")):
-        return ""
-    reader, directory = OptionalReader(call), _top_directory(key)
-
-    def has_keys(prefix: str) -> bool:
-        return bool(reader.read(KvList(prefix, keys_only=True, after=NO_SNAPSHOT), Keys).keys)
-
-    with suppress(CoorddError):
-        if has_keys(directory[1:]) and not has_keys(directory):
-            return _kept_slash(key)
-    return ""
+def check_transaction(link: "Link", written: Collection[str], deleted: Collection[str]) -> None:
+    """Check each key, except those that the transaction changes in both spellings. Raises: UsageError."""
+    changed = {*written, *deleted}
+    doubtful = {key for key in changed if stripped(key) and stripped(key) not in changed}
+    for key in {_top_directory(key): key for key in written if key in doubtful}.values():
+        check_directory(link, key)
+    for key in sorted(doubtful.intersection(deleted)):
+        check_deletion(link, key, is_prefix=False)
 
 
-def _kept_slash(key: str) -> str:
-    return f"warning: {key} keeps its leading slash; {key[1:]}, which Consul's clients use, is a different key"
+def refusal(name: str, reason: str, *, has_option: bool = True) -> UsageError:
+    option = ", or add --keep-slash if the slash is part of the name" if has_option else ""
+    return UsageError(f"nothing was changed: {name!r} has a leading slash, but {reason}; write {name[1:]!r}{option}")
+
+
+def has_keys(link: "Link", prefix: str, consistency: Consistency = "default") -> bool:
+    """Return whether the prefix has a key that the token may read. This does not set `link.filtered`."""
+    return _probe(link, prefix, consistency)[0]
+
+
+def _probe(link: "Link", prefix: str, consistency: Consistency) -> tuple[bool, bool]:
+    """Return the result of `has_keys`, and whether the list is filtered."""
+    cursor = NO_SNAPSHOT
+    while True:
+        query = KvList(prefix, keys_only=True, after=cursor)
+        result = link.client.ask(request_types.read(query, consistency=consistency))
+        page = request_types.expect(result.value, Keys)
+        if page.keys or not (cursor := page.next):
+            return bool(page.keys), result.filtered
+
+
+def _exists(link: "Link", name: str, *, is_prefix: bool) -> bool:
+    if is_prefix:
+        return has_keys(link, name)
+    with suppress(DeniedError):
+        return bool(link.read(KvGet(name), KvPairs, "default").pairs)
+    return False
 
 
 def _top_directory(key: str) -> str:
     return key[: key.find("/", 1) + 1] or key
-
-
-def _has_keys(link: "Link", prefix: str) -> bool:
-    from coordd.client.request_types import expect
-
-    return bool(expect(link.client.read(KvList(prefix, keys_only=True, separator="/")).value, Keys).keys)

@@ -13,7 +13,7 @@ from coordd import limits
 from coordd.limits.nesting import check_json
 from coordd.settings.config import parse_toml
 from coordd.settings.hcl import describe_json_error
-from coordd_cli.sync.tree import Bare, Tree, Warn, ignore_warning, unique_table
+from coordd_cli.sync.tree import Bare, Tree, unique_table
 
 _TOML_TOKEN = re.compile(
     r"""
@@ -30,7 +30,7 @@ class _TomlBare(Bare):
         return self.removeprefix("+").replace("_", "")
 
 
-def _parse_json(text: str, _warn: Warn = ignore_warning) -> Tree:
+def _parse_json(text: str) -> Tree:
     check_json(text, limits.SYNC_FILE)
     try:
         document = json.loads(
@@ -50,7 +50,7 @@ def _with_bare_constants(value: Any) -> Tree:
     return value if isinstance(value, str) else Bare(json.dumps(value))
 
 
-def _parse_toml(text: str, _warn: Warn = ignore_warning) -> Tree:
+def _parse_toml(text: str) -> Tree:
     parse_toml(text, limits.SYNC_FILE)
     masked, originals = _mask_bare_values(text)
     return tomllib.loads(masked, parse_float=originals.__getitem__)
@@ -81,13 +81,13 @@ def _mask_bare_values(text: str) -> tuple[str, dict[str, Bare]]:
     return _TOML_TOKEN.sub(mask, text), originals
 
 
-def _parse_yaml(text: str, warn: Warn = ignore_warning) -> Tree:
+def _parse_yaml(text: str) -> Tree:
     from coordd_cli.sync.yaml_format import parse_yaml
 
-    return parse_yaml(text, warn)
+    return parse_yaml(text)
 
 
-FORMATS: Mapping[str, tuple[str, Callable[[str, Warn], Tree]]] = {
+FORMATS: Mapping[str, tuple[str, Callable[[str], Tree]]] = {
     ".json": ("JSON", _parse_json),
     ".toml": ("TOML", _parse_toml),
     ".yaml": ("YAML", _parse_yaml),

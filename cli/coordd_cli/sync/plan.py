@@ -4,7 +4,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from coordd import limits
-from coordd.errors import ConfigError, ConflictError
+from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.messages.codec import MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
 from coordd.messages.command import Expect, KvDelete, KvPut, Step
 from coordd.messages.key_bytes import is_own_text
@@ -29,6 +29,8 @@ class Change(NamedTuple):
     """The flags to write. None keeps those of `old`."""
     requires: KvPair | None = None
     """Another key that must be unchanged, such as the source of a copy."""
+    is_blind: bool = False
+    """Whether the key was not read, so that the write is no compare-and-swap."""
 
     @property
     def is_large(self) -> bool:
@@ -44,7 +46,8 @@ class Change(NamedTuple):
         expect = None if self.requires is None else Expect("key", self.requires.key, index=self.requires.modify_index)
         if self.new is None:
             return Step(expect, KvDelete(self.key, cas=index))
-        return Step(expect, KvPut(self.key, self.new, flags if self.flags is None else self.flags, cas=index))
+        cas = None if self.is_blind else index
+        return Step(expect, KvPut(self.key, self.new, flags if self.flags is None else self.flags, cas=cas))
 
 
 class Plan(NamedTuple):
@@ -67,15 +70,20 @@ def with_prefix(prefix: str, values: Mapping[str, bytes]) -> dict[str, bytes]:
 
 
 def make_plan(
-    desired: Mapping[str, bytes], current: Iterable[KvPair], *, prune: bool, keep: Container[str] = ()
+    desired: Mapping[str, bytes],
+    current: Iterable[KvPair],
+    *,
+    prune: bool,
+    keep: Container[str] = (),
+    expiring: Container[str] = (),
 ) -> Plan:
-    """Compare the keys under one prefix. Keys in `keep` are not pruned.
-    Raises: ConflictError if a held key would have to change."""
+    """Compare the keys under one prefix. Keys in `keep` are not pruned. Keys in `expiring` are written even if they
+    have the value, which removes their TTL. Raises: ConflictError if a held key would have to change."""
     pairs = {pair.key: pair for pair in current}
     writes = [
         Change(key, pairs.get(key), value)
         for key, value in sorted(desired.items())
-        if key not in pairs or pairs[key].value != value
+        if key not in pairs or pairs[key].value != value or key in expiring
     ]
     if held := [change.key for change in writes if change.old is not None and is_held(change.old)]:
         raise ConflictError(f"can't change keys that belong to a session, lease or lock: {shortened(', '.join(held))}")
@@ -85,6 +93,17 @@ def make_plan(
     ]
     kept = [key for key in extra if not prune or key in keep or is_held(pairs[key])]
     return Plan(writes + deletions, len(desired) - len(writes), kept)
+
+
+def plan_import(writes: Iterable[KvPut]) -> list[Change]:
+    """Return the last write of each key. Large values come first, because each takes a transaction of its own, and
+    only they need the watch history. Raises: InvalidError for a key that the servers would refuse."""
+    last = {write.key: Change(write.key, None, write.value, write.flags, is_blind=True) for write in writes}
+    try:
+        with_prefix("", dict.fromkeys(last, b""))
+    except ConfigError as error:
+        raise InvalidError(f"nothing was changed: {error}") from error
+    return sorted(last.values(), key=lambda change: not change.is_large)
 
 
 def is_held(pair: KvPair) -> bool:

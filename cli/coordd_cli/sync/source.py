@@ -15,7 +15,7 @@ from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.settings.config import read_bytes, read_text
 from coordd_cli.render import shortened
 from coordd_cli.sync.formats import FORMATS
-from coordd_cli.sync.tree import Warn, ignore_warning, leaves
+from coordd_cli.sync.tree import leaves
 
 
 class Source(NamedTuple):
@@ -40,14 +40,14 @@ class Source(NamedTuple):
         return name
 
 
-def read_source(path: Path, warn: Warn = ignore_warning) -> Source:
+def read_source(path: Path) -> Source:
     """Read and validate a directory or a file. Raises: ConfigError."""
     values: dict[str, bytes] = {}
     size = 0
     try:
         is_directory = stat.S_ISDIR(path.stat().st_mode)
         directory = _Directory(path)
-        for key, value in directory.read() if is_directory else _document(path, warn):
+        for key, value in directory.read() if is_directory else _document(path):
             size += len(key.encode()) + len(value)
             if key in values:
                 raise ValueError(f"duplicate key {key!r}")
@@ -73,12 +73,12 @@ def _require_within(amount: int, limit: Limit) -> None:
         raise ValueError(f"{limit.too_large}; sync it in parts")
 
 
-def _document(path: Path, warn: Warn) -> Iterator[tuple[str, bytes]]:
+def _document(path: Path) -> Iterator[tuple[str, bytes]]:
     if path.suffix.lower() not in FORMATS:
         raise ValueError(f"expected a directory, or a file that ends in one of {', '.join(FORMATS)}")
     name, parse = FORMATS[path.suffix.lower()]
     text = read_text(path, name, limit=limits.SYNC_FILE)
-    tree = parse(text, warn) if text.strip() else {}
+    tree = parse(text) if text.strip() else {}
     if isinstance(tree, list):
         raise ValueError("the top level is a list, not keys with values; `kv import` reads the output of `kv export`")
     if isinstance(tree, str):

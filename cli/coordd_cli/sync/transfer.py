@@ -111,12 +111,6 @@ def fits_one_undo(changes: Sequence[Change]) -> bool:
     return len(split_into_transactions(changes)) == len(split_into_transactions(undo)) == 1
 
 
-def is_reversible(transfer: Transfer, *, destination_is_empty: bool) -> bool:
-    """Return whether the move in the other direction restores both names. That move could drop the
-    leading slash of a source that no longer has keys."""
-    return transfer.is_move and destination_is_empty and not transfer.source.startswith("/")
-
-
 def reverse_is_atomic(transfer: Transfer, sources: Mapping[str, KvPair]) -> bool:
     reverse = Transfer(transfer.destination, transfer.source, is_move=True)
     moved = {pair.key: replace(pair, key=key) for key, pair in sources.items()}

@@ -11,13 +11,13 @@ from coordd_cli.sync import cluster
 from coordd_cli.sync import transfer_reads as reads
 from coordd_cli.sync.diff import change_document, change_lines, summary
 from coordd_cli.sync.plan import Change, Plan, atomicity_obstacle, split_into_transactions
-from coordd_cli.sync.transfer import Transfer, is_reversible, plan_transfer, select_sources
+from coordd_cli.sync.transfer import Transfer, plan_transfer, select_sources
 from coordd_cli.sync.transfer_reads import resolve
 from coordd_cli.updates.losses import connection_options
 
 
-def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bool) -> None:
-    transfer = _resolve(call, requested)
+def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bool, keep_slash: bool) -> None:
+    transfer = _resolve(call, requested, keep_slash=keep_slash)
     link, connection = call.link, _connection_options(call)
     source = reads.source_result(link, transfer)
     expiring = expiring_keys.in_result(call, transfer.source, source, is_prefix=transfer.is_prefix)
@@ -31,7 +31,7 @@ def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bo
     if apply and too_large:
         raise InvalidError(f"nothing was changed: {too_large}")
     has_versions = reads.will_have_versions(link, transfer, plan.changes)
-    can_reverse = is_reversible(transfer, destination_is_empty=not current and not is_filtered)
+    can_reverse = transfer.is_move and not current and not is_filtered
     undo = ""
     if apply and plan.changes:
         index = _apply(call, transactions)
@@ -58,7 +58,7 @@ def _connection_options(call: Call) -> list[str]:
     return list(dict.fromkeys([*options, f"--datacenter={datacenter}"])) if datacenter else options
 
 
-def _resolve(call: Call, requested: Transfer) -> Transfer:
+def _resolve(call: Call, requested: Transfer, *, keep_slash: bool) -> Transfer:
     """Validate the names, and return them as the keyspace spells them. Raises: UsageError."""
     # An empty argument is usually an unset shell variable.
     if not requested.source.strip("/") or not requested.destination.strip("/"):
@@ -67,15 +67,13 @@ def _resolve(call: Call, requested: Transfer) -> Transfer:
         raise UsageError("SOURCE and DEST must be two keys, or two prefixes that both end with /")
     if requested.prune and not requested.is_prefix:
         raise UsageError("--prune requires two prefixes that end with /")
-    transfer = resolve(call.link, requested)
+    transfer = requested if keep_slash else resolve(call.link, requested)
     if transfer.overlaps:
         raise UsageError(
             f"{transfer.source!r} and {transfer.destination!r} overlap; neither may equal or contain the other"
         )
     if transfer.source != requested.source:
         call.render.note(f"the source is {transfer.source}, without the first slash")
-    if transfer.destination != requested.destination:
-        call.render.note(f"the destination is {transfer.destination}, without the first slash")
     return transfer
 
 
@@ -86,7 +84,6 @@ def _apply(call: Call, transactions: list[list[Change]]) -> int:
         cluster.apply(call.link, transactions, indexes.append)
     except CoorddError as error:
         if not isinstance(error, ConflictError | DeniedError | InvalidError):
-            # Once /a/ has been moved, the same arguments name a/.
             advice = "a transaction may still take effect; to see what is left, repeat the command without --apply"
             raise reworded(error, f"{error}; {advice}") from error
         if indexes:

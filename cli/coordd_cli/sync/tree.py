@@ -5,7 +5,7 @@
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 from coordd import limits
@@ -23,11 +23,6 @@ class Bare(str):
 
 
 Tree: TypeAlias = "str | list[Tree] | dict[str, Tree]"
-Warn: TypeAlias = Callable[[str], None]
-
-
-def ignore_warning(_warning: str) -> None:
-    pass
 
 
 def unique_table(pairs: Iterable[tuple[str, Tree]]) -> dict[str, Tree]:

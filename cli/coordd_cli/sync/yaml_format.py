@@ -11,7 +11,7 @@ import yaml
 from coordd import limits
 from coordd.settings.confusables import explain_character
 from coordd_cli.render import shortened
-from coordd_cli.sync.tree import Bare, Tree, Warn, as_text, ignore_warning
+from coordd_cli.sync.tree import Bare, Tree, as_text, leaves
 
 _NODE_SIZE = 16
 """What each node adds to the size of an alias, besides its characters."""
@@ -33,7 +33,6 @@ _HINTS = (
 )
 """Common mistakes in the line of a syntax error, and their fixes."""
 _MAX_HINTED_COLUMNS = 500
-_MAX_WARNINGS = 20
 _LOADER = yaml.CBaseLoader if yaml.__with_libyaml__ else yaml.BaseLoader
 _CONSTANTS = {
     **dict.fromkeys(("True", "TRUE"), "true"),
@@ -51,14 +50,14 @@ class _YamlBare(Bare):
         return _CONSTANTS.get(self, self)
 
 
-def parse_yaml(text: str, warn: Warn = ignore_warning) -> Tree:
+def parse_yaml(text: str) -> Tree:
     """Parse the only document that is not empty. Raises: ValueError."""
     # Concatenated files have a byte order mark in the middle, which libyaml counts as indentation.
     if position := text.find("\n\ufeff") + 1:
         line = text.count("\n", 0, position) + 1
         raise ValueError(f"line {line}: {explain_character(text, position)}")
     try:
-        return _Builder(yaml.parse(text, _LOADER), warn).document()
+        return _Builder(yaml.parse(text, _LOADER)).document()
     except yaml.MarkedYAMLError as error:
         raise ValueError(_describe(error, text)) from error
     except OverflowError as error:  # only without libyaml
@@ -115,18 +114,16 @@ def _merge(event: yaml.Event, value: Tree) -> dict[str, Tree]:
     return merged
 
 
-def _describe_value(value: Tree) -> str:
-    try:
-        return as_text(value)
-    except ValueError:  # too deep, which is an error only if the value is used
-        return "…"
+def _require_agreement(event: yaml.Event, key: str, first: Tree, last: Tree) -> None:
+    """Raise ValueError if a mapping's first and last `<<` disagree on a key, because parsers differ in which they use."""
+    if dict(leaves({key: first})) != dict(leaves({key: last})):
+        values = f"'{shortened(as_text(first))}' and '{shortened(as_text(last))}'"
+        raise _error(event, f"two << merges set '{shortened(key)}' to {values}; write `<<: [*preferred, *fallback]`")
 
 
 class _Builder:
-    def __init__(self, events: Iterator[yaml.Event], warn: Warn) -> None:
+    def __init__(self, events: Iterator[yaml.Event]) -> None:
         self._events = events
-        self._warn = warn
-        self._warnings = 0
         self._anchors: dict[str, tuple[Tree, int]] = {}
         """The value and expanded size of each anchor."""
         self._size = 0
@@ -179,7 +176,7 @@ class _Builder:
         return value
 
     def _mapping(self, depth: int) -> dict[str, Tree]:
-        """Build a mapping. Its own keys override merged ones, and an earlier merge overrides a later one."""
+        """Build a mapping. Its own keys override merged ones."""
         own: dict[str, Tree] = {}
         merged: dict[str, Tree] = {}
         overridden: dict[str, tuple[yaml.Event, Tree]] = {}
@@ -201,13 +198,5 @@ class _Builder:
                 own[name] = value
         for key, (event, item) in overridden.items():
             if key not in own:
-                self._warn_of_conflict(event, key, merged[key], item)
+                _require_agreement(event, key, merged[key], item)
         return merged | own
-
-    def _warn_of_conflict(self, event: yaml.Event, key: str, first: Tree, last: Tree) -> None:
-        """Warn if a mapping's first and last `<<` disagree on a key, because PyYAML's loaders use the last."""
-        if self._warnings < _MAX_WARNINGS and (used := _describe_value(first)) != (ignored := _describe_value(last)):
-            self._warnings += 1
-            conflict = f"two << merges set '{shortened(key)}' to '{shortened(used)}' and '{shortened(ignored)}'"
-            advice = "kv sync uses the first, but other programs may use the last; write `<<: [*preferred, *fallback]`"
-            self._warn(_with_line(event, f"{conflict}; {advice}"))

@@ -29,7 +29,7 @@ def rule_warnings(text: str, native: str) -> Iterator[str]:
         if name := next((name for name in restricted if name.startswith("/") and name[1:] not in names), ""):
             yield (
                 f'warning: {resource} "{name}" applies only to keys with a leading slash, not to "{name[1:]}"; '
-                "`coordctl kv put` and Consul's clients drop that slash, so their keys need a rule without it"
+                "Consul's clients drop that slash, so their keys need a rule without it"
             )
 
 

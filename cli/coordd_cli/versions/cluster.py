@@ -24,7 +24,7 @@ from coordd.messages.key_versions import (
 )
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, Query
 from coordd.processes.advice import shell_command
-from coordd_cli import leading_slash, progress
+from coordd_cli import hidden_keys, leading_slash, progress
 from coordd_cli.connect import Link
 
 T = TypeVar("T")
@@ -33,6 +33,8 @@ _ADVICE_TIMEOUT_S = 2.0
 
 
 class History(NamedTuple):
+    name: str
+    """The key or prefix that was read, which may lack the requested leading slash."""
     versions: list[KeyVersion]
     has_more: bool
     is_enabled: bool
@@ -41,8 +43,9 @@ class History(NamedTuple):
 
 
 def read(link: Link, query: ListVersions, limit: float = math.inf, consistency: Consistency = "default") -> History:
-    """Return at least one version, of the name that `leading_slash` chooses. Raises: NotFoundError."""
-    stripped, hint = replace(query, key=leading_slash.stripped(query.key)), ""
+    """Return at least one version, of the name that `leading_slash` chooses.
+    Raises: NotFoundError, or DeniedError if the token may read nothing of that name."""
+    requested, stripped, hint = query.key, replace(query, key=leading_slash.stripped(query.key)), ""
     try:
         history = _pages(link, query, limit, consistency)
     except DeniedError:
@@ -60,6 +63,8 @@ def read(link: Link, query: ListVersions, limit: float = math.inf, consistency: 
             hint = f" ({stripped.key} is a different {'prefix' if query.recurse else 'key'})"
     if history.versions:
         return history
+    if query.recurse and history.is_filtered and not hidden_keys.may_read_some(link, requested, consistency):
+        hidden_keys.require_some(link, query.key, consistency)
     subject = f"keys under {query.key!r}{hint} have" if query.recurse else f"the key {query.key!r}{hint} has"
     subject = subject if query.key else "readable keys have"
     raise NotFoundError(_explain_empty(link, query, history, subject, consistency))
@@ -153,5 +158,5 @@ def _pages(link: Link, query: ListVersions, limit: float, consistency: Consisten
         # A cursor promises more versions, so an empty page means that they were dropped meanwhile.
         is_incomplete = is_incomplete or page.is_incomplete or bool(query.after and not page.versions)
         if not page.next or len(versions) >= limit:
-            return History(versions, bool(page.next), page.is_enabled, is_incomplete, result.filtered)
+            return History(query.key, versions, bool(page.next), page.is_enabled, is_incomplete, result.filtered)
         query = replace(query, after=page.next)

@@ -38,3 +38,6 @@ def test_move_into_a_group_is_one_transaction_with_an_exact_undo(tmp_path: Path)
                     assert contents() == before
                 assert run("kv copy app/a/ metrics/a/ --apply")["undo"] is None
                 assert len(contents()) == 256
+                names = [f"{prefix}/new/{n}" for n in range(150) for prefix in ("app", "metrics")]
+                run("kv import " + shlex.quote(json.dumps([{"key": name, "value": "MQ=="} for name in names])))
+                assert contents().keys() >= set(names)

@@ -135,23 +135,24 @@ def test_short_or_lowered_max_age_warns_and_can_be_cancelled(t: Setup) -> None:
     assert re.match(r"warning: .* 30 seconds", done.stderr)
 
 
-def test_leading_slash_names_the_key_that_get_shows(t: Setup) -> None:
+def test_undo_takes_a_leading_slash_literally(t: Setup) -> None:
     t.write(a=b"1", b=b"1")
     t.root.write(c.KvPut(f"/{t.prefix}a", b"literal"))
     assert "is a different key" in t.operator("kv", "undo", f"/{t.prefix}a", status=3)
     t.operator("kv", "history", f"/{t.prefix}", status=3)
     t.operator("kv", "versions", "on", f"/{t.prefix}")
-    t.operator("kv", "undo", f"/{t.prefix}b")
+    t.operator("kv", "undo", f"/{t.prefix}b", status=2)
+    t.operator("kv", "undo", f"{t.prefix}b")
     assert t.values() == {"a": b"1"}
 
 
 def test_empty_history_names_the_likely_cause(t: Setup) -> None:
     t.write(a=b"1")
     assert f"coordctl kv history {t.prefix}\n" in t.user("kv", "history", t.prefix[:-1], status=3)
-    assert "versions on" not in t.user("kv", "history", "hidden/", status=3)
+    assert "versions on" not in t.user("kv", "history", "hidden/", status=4)
     anonymous = Cli({name: value for name, value in t.user.environment.items() if name != "COORD_TOKEN"})
     for prefix in ("", t.prefix):
-        assert "token: none given" in anonymous("kv", "history", prefix, status=3)
+        assert "token: none given" in anonymous("kv", "history", prefix, status=4)
 
 
 def test_group_for_versioned_keys_is_refused_before_it_is_added(t: Setup) -> None:
@@ -210,7 +211,7 @@ def test_hidden_keys_are_not_shown_counted_or_undone(t: Setup) -> None:
     assert [row["others"] for row in t.history()] == [0]
     assert "hidden" not in t.user("kv", "history")
     t.user("kv", "history", "hidden/a", status=4)
-    assert "that the token may read" in t.user("kv", "history", "hidden/", status=3)
+    assert "may not read" in t.user("kv", "history", "hidden/", status=4)
     assert "and that the token may read" in t.user("kv", "undo", "--index", t.last_index())
     assert (t.values(), t.root.kv_keys("hidden/")) == ({}, ("hidden/a",))
 

@@ -112,24 +112,6 @@ def test_kv_put_get_list_and_delete(cli: Cli) -> None:
     assert run("list", "--output", "json")[1].strip() == "[]"
 
 
-def test_leading_slash_is_stripped_as_by_consuls_cli(cli: Cli, server: SmallCluster) -> None:
-    def run(*arguments: str) -> tuple[int, str]:
-        done = cli.run("kv", *arguments)
-        return done.returncode, done.stdout
-
-    assert run("put", "/app/a", "1")[0] == 0
-    assert run("get", "app/a") == run("get", "/app/a") == (0, "1")
-    assert run("list", "/app/", "--keys")[1].split() == ["KEY", "app/a"]
-    assert [row["key"] for row in json.loads(run("export", "/app")[1])] == ["app/a"]
-    assert "app/a is a different key" in run("delete", "/app/a")[1]
-    assert "app/ is a different key" in run("delete", "/app/", "--recurse")[1]
-    assert "nothing to delete" in run("delete", "/", "--recurse")[1]
-    assert run("get", "app/a") == (0, "1")
-    server.seed(KvPut("/app/x", b"of etcd"))  # etcd's clients use such keys
-    assert run("put", "/app/b", "2")[0] == 0
-    assert run("list", "/", "--keys")[1].split() == ["KEY", "/app/b", "/app/x"]
-
-
 def test_txn_splits_standard_input_only_at_cr_and_lf(cli: Cli) -> None:
     value = "a\u2028b\x85c\x0cd"
     cli("txn", stdin=f"put a '{value}'\r\nput b 1\rput c 2\n".encode())
@@ -650,8 +632,8 @@ def test_acl_commands(cli: Cli, tmp_path: Path) -> None:
     again = cli.run("acl", "bootstrap")
     assert (again.returncode, "(reset index: " in again.stderr) == (4, True), "a reset of the bootstrap needs the index"
     run("kv", "put", "a", "b", status=4)
-    for command in (["kv", "list"], ["lock", "info", "unseen"]):
-        assert "filtered by ACLs (token: none given)" in cli.run(*command).stderr
+    assert "(token: none given)" in cli("kv", "list", status=4)
+    assert "filtered by ACLs (token: none given)" in cli.run("lock", "info", "unseen").stderr
     as_root = ["--token-file", str(root)]
     run(*as_root, "acl", "policy", "put", "p", '{"key": {"a": "write"}}')
     run(*as_root, "acl", "token", "create", "--policy", "p", "--out", str(narrow))

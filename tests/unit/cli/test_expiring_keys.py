@@ -3,15 +3,17 @@
 import json
 from datetime import datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from coordd.client import request_types
-from coordd.errors import DeniedError
+from coordd.errors import DeniedError, NoPathError
 from coordd.messages.client import Read
 from coordd.messages.command import CreateSession, KvPut
 from coordd.messages.query import KvGet, KvList
+from coordd_cli import expiring_keys
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -110,9 +112,13 @@ def test_copy_and_move_leave_such_keys_alone(mixed: Cli, monkeypatch: pytest.Mon
     assert mixed.stdout("kv", "list", "a/", "--keys").split() == ["KEY", "a/moved", "a/ttl", "a/ttl2"]
 
 
-def test_failed_check_through_an_old_agent_only_warns(mixed: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    drop_new_fields(monkeypatch, denies_lasting=True)
-    assert "can't check for keys with a TTL" in mixed("kv", "copy", "a/kept", "b", "--apply")
+def test_failed_check_for_ttls_stops_a_copy_but_no_export(mixed: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        drop_new_fields(patch, denies_lasting=True)
+        assert "can't check for keys with a TTL" in mixed("kv", "copy", "a/ttl", "b", "--apply", status=4)
+    mixed("kv", "get", "b", status=3)
+    monkeypatch.setattr(expiring_keys, "in_result", Mock(side_effect=NoPathError("injected")))
+    assert [pair["key"] for pair in json.loads(mixed.stdout("kv", "export", "a/"))] == ["a/kept"]
 
 
 def test_export_counts_omitted_keys_in_its_one_read(mixed: Cli, server: SmallCluster) -> None:
@@ -124,12 +130,18 @@ def test_export_counts_omitted_keys_in_its_one_read(mixed: Cli, server: SmallClu
     assert not mixed.run("kv", "export", "a/kept").stderr
 
 
-def test_sync_makes_only_written_keys_permanent(mixed: Cli, tmp_path: Path) -> None:
-    (source := tmp_path / "a.json").write_text('{"ttl": "v", "ttl2": "new"}')
-    assert "will become permanent (1): a/ttl2" in mixed("kv", "sync", str(source), "a/", status=8)
-    assert "still expire (1): a/ttl\n" in mixed("kv", "sync", str(source), "a/", "--apply")
-    assert expiry(mixed, "a/ttl")
-    assert not expiry(mixed, "a/ttl2")
+@pytest.mark.parametrize("is_agent_old", [False, True])
+def test_sync_makes_its_keys_permanent(
+    mixed: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_agent_old: bool
+) -> None:
+    (source := tmp_path / "a.json").write_text('{"kept": "v", "ttl": "v", "ttl2": "new"}')
+    mixed("kv", "put", "a/other", "v", "--ttl", "1h")
+    with monkeypatch.context() as patch:
+        if is_agent_old:
+            drop_new_fields(patch)
+        assert "will become permanent (2): a/ttl, a/ttl2" in mixed("kv", "sync", str(source), "a/", status=8)
+        assert "2 updated, 0 deleted, 1 unchanged" in mixed("kv", "sync", str(source), "a/", "--apply")
+    assert [bool(expiry(mixed, key)) for key in ("a/ttl", "a/ttl2", "a/other")] == [False, False, True]
 
 
 def test_restore_of_a_prefix_skips_such_keys(mixed: Cli, tmp_path: Path) -> None:

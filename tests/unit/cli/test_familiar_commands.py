@@ -257,6 +257,6 @@ def test_kv_put_reads_a_value_from_a_file(cluster: SmallCluster, environment: di
 
     assert put(f"@{file}") == "\udcff from a file"
     assert put("@-") == "from stdin"
-    assert put("@alice") == "@alice"
+    assert put("--literal", "@alice") == "@alice"
     assert put("--literal", f"@{file}") == f"@{file}"
     assert put("--literal", "-") == "-"

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.client import Error, Ok, Read
-from coordd.messages.command import KvPut
 from coordd.messages.local import RegisterService
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster
@@ -48,16 +47,11 @@ def test_doubtful_value_of_an_option_gets_a_warning(
     assert "secret" not in done.stderr
 
 
-@pytest.mark.parametrize("line", ["kv list", "kv list --keys", "kv export", "kv delete --recurse", "lock list"])
-def test_star_in_a_prefix_gets_a_note_if_nothing_matches(cli: Cli, server: SmallCluster, line: str) -> None:
-    server.seed(KvPut("app/limit", b"10"))
-    server.seed(KvPut("odd/*", b"1"))
-    done = cli.run(*line.split(), "app/*")
-    assert (done.returncode, "limit" in done.stdout, "is not a wildcard" in done.stderr) == (0, False, True)
-    assert cli.run(*line.split(), "app/*", "-o", "json").stderr == ""
-    assert cli.run(*line.split(), "none/").stderr == ""
-    if line.startswith("kv"):
-        assert cli.run(*line.split(), "odd/*").stderr == ""
+def test_star_in_a_prefix_of_locks_gets_a_note_if_nothing_matches(cli: Cli) -> None:
+    done = cli.run("lock", "list", "app/*")
+    assert (done.returncode, "is not a wildcard" in done.stderr) == (0, True)
+    assert cli.run("lock", "list", "app/*", "-o", "json").stderr == ""
+    assert cli.run("lock", "list", "none/").stderr == ""
 
 
 @pytest.mark.parametrize(
@@ -86,19 +80,6 @@ def test_new_token_gets_a_note_while_access_control_is_off(
     server.errors.clear()
     cli("acl", "bootstrap", "--out", str(tmp_path / "root"))
     assert "access control" not in cli(*line.split(), "--token-file", str(tmp_path / "root"))
-
-
-def test_new_key_with_a_leading_slash_gets_a_warning(cli: Cli) -> None:
-    def warns(*arguments: str) -> bool:
-        return "is a different key" in cli(*arguments)
-
-    assert not warns("kv", "put", "/app/a", "1")
-    assert not warns("txn", "put app/t 1", "get app/a")
-    assert warns("txn", "put /app/t 1")
-    assert warns("kv", "put", "/app/a", "2")
-    assert not warns("kv", "put", "/app/a", "3")
-    assert not warns("txn", "put /app/t 2", "put /app/u 1")
-    assert (cli("kv", "get", "app/a"), cli("kv", "get", "/app/a")) == ("1", "3")
 
 
 def test_script_for_etcds_keys_gets_no_warning_about_slashes(cli: Cli) -> None:

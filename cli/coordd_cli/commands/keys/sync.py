@@ -8,6 +8,7 @@ import typer
 
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, reworded
 from coordd.processes.advice import shell_command
+from coordd_cli import expiring_keys, leading_slash
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.keys import mirror, versions  # noqa: F401  they add their commands to `app`
 from coordd_cli.commands.keys.kv import app
@@ -31,6 +32,7 @@ def sync(
     non_atomic: Annotated[
         bool, typer.Option("--non-atomic", help="Use several transactions if the changes don't fit in one.")
     ] = False,
+    keep_slash: leading_slash.KeepSlash = False,
 ) -> None:
     """Make the keys under a prefix match a directory or a JSON, TOML or YAML file.
 
@@ -46,18 +48,20 @@ def sync(
         raise UsageError("PATH is empty; use . for the current directory")
     if prune and not prefix.strip("/"):
         raise UsageError("--prune requires a prefix, or it would delete every other key")
-    source = read_source(Path(path), lambda warning: call.render.note(f"warning: {path}: {warning}"))
+    source = read_source(Path(path))
     if prune and not source.values:
         raise UsageError(f"{path} has no keys, so --prune would delete everything; use `kv delete --recurse` for that")
     if not source.values:
         call.render.note(f"{path} has no keys")
-    requested, prefix = prefix, cluster.resolve_prefix(call.link, prefix)
-    if prefix and not prefix.startswith(requested):
-        call.render.note(f"the prefix is {prefix}, without the first slash")
+    if prefix and not prefix.endswith("/"):
+        prefix += "/"  # so that `app` never matches `apple/`
+    if not keep_slash:
+        leading_slash.check_write(call.link, prefix, is_prefix=True)
     desired = with_prefix(prefix, source.values)
     current, _ = cluster.read_listing(call.link, prefix, desired, prune=prune)
     hidden = {pair.key for pair in current.pairs if source.skips(pair.key.removeprefix(prefix))}
-    plan = make_plan(desired, current.pairs, prune=prune, keep=hidden)
+    expiring = desired.keys() & expiring_keys.in_result(call, prefix, current, is_prefix=True)
+    plan = make_plan(desired, current.pairs, prune=prune, keep=hidden, expiring=expiring)
     _refuse_pruning_empty_directories(path, source, prefix, plan)
     transactions = split_into_transactions(plan.changes)
     too_large = "" if non_atomic else atomicity_obstacle(transactions)
@@ -67,7 +71,7 @@ def sync(
     _show(call, prefix, plan, len(transactions), applied=apply)
     call.render.note(_undo_advice(call, prefix, transactions, indexes))
     _note_kept(call, path, plan, hidden, prune=prune)
-    _note_expiring(call, plan, desired.keys() & (current.expiring or ()), applied=apply)
+    expiring_keys.note(call, "are now permanent" if apply else "will become permanent", expiring)
     call.render.note(too_large)
     if plan.changes and not apply:
         raise typer.Exit(ExitCode.DIFFERENT)
@@ -119,14 +123,6 @@ def _note_kept(call: Call, path: str, plan: "Plan", hidden: set[str], *, prune: 
         )
 
 
-def _note_expiring(call: Call, plan: "Plan", expiring: set[str], *, applied: bool) -> None:
-    from coordd_cli.expiring_keys import note
-
-    written = expiring.intersection(change.key for change in plan.changes)
-    note(call, "are now permanent" if applied else "will become permanent", written)
-    note(call, "are unchanged, and still expire", expiring - written)
-
-
 def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: bool) -> None:
     from coordd_cli.sync.diff import change_document, change_lines, summary
 
@@ -161,6 +157,7 @@ def copy(
     overwrite: Overwrite = False,
     prune: Annotated[bool, typer.Option("--prune", help="Also delete keys under DEST that SOURCE lacks.")] = False,
     non_atomic: NonAtomic = False,
+    keep_slash: leading_slash.KeepSlash = False,
 ) -> None:
     """Copy a key, or the keys under a prefix, with values and flags.
 
@@ -170,7 +167,8 @@ def copy(
     from coordd_cli.sync.transfer import Transfer
     from coordd_cli.sync.transfer_command import run_transfer
 
-    run_transfer(call, Transfer(source, dest, False, overwrite, prune), apply=apply, non_atomic=non_atomic)
+    transfer = Transfer(source, dest, False, overwrite, prune)
+    run_transfer(call, transfer, apply=apply, non_atomic=non_atomic, keep_slash=keep_slash)
 
 
 @app.command("move")
@@ -182,6 +180,7 @@ def move(
     apply: Apply = False,
     overwrite: Overwrite = False,
     non_atomic: NonAtomic = False,
+    keep_slash: leading_slash.KeepSlash = False,
 ) -> None:
     """Rename a key, or the keys under a prefix.
 
@@ -190,4 +189,5 @@ def move(
     from coordd_cli.sync.transfer import Transfer
     from coordd_cli.sync.transfer_command import run_transfer
 
-    run_transfer(call, Transfer(source, dest, True, overwrite), apply=apply, non_atomic=non_atomic)
+    transfer = Transfer(source, dest, True, overwrite)
+    run_transfer(call, transfer, apply=apply, non_atomic=non_atomic, keep_slash=keep_slash)

@@ -10,7 +10,7 @@ from coordd.messages import key_versions as m
 from coordd.messages.client import Consistency
 from coordd.messages.command import Done
 from coordd.messages.query import KvGet, KvPairs
-from coordd_cli import grace_period
+from coordd_cli import grace_period, hidden_keys, leading_slash
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.keys.kv import Key, app
 from coordd_cli.parsing import completion
@@ -56,6 +56,7 @@ def on(
         ),
     ] = None,
     yes: grace_period.Yes = False,
+    keep_slash: leading_slash.KeepSlash = False,
 ) -> None:
     """Record the value, time and author of each change under a prefix. Run it again to change a limit.
 
@@ -63,6 +64,8 @@ def on(
     """
     from coordd_cli.versions.cluster import known_prefixes
 
+    if prefix.startswith("/") and not keep_slash and all(row.prefix != prefix for row in known_prefixes(call.link)):
+        leading_slash.check_directory(call.link, prefix)
     enable = m.EnableVersions(prefix, keep, max_age, None if max_mib is None else max_mib << 20)
     loss = describe_loss(enable, known_prefixes(call.link)) if max_age or max_mib else ""
     if loss and grace_period.applies(yes=yes):
@@ -71,8 +74,6 @@ def on(
     call.render.done(f"versions are on for {prefix or 'all keys'}", prefix=prefix, index=done.index)
     if loss:
         call.render.note(f"warning: {loss} are erased, now and from now on")
-    if prefix.startswith("/"):
-        call.render.note("the first slash is part of the prefix; keys of `kv put` and Consul's API usually have none")
 
 
 @versions.command("off")
@@ -92,6 +93,8 @@ def off(call: Call, prefix: Prefix) -> None:
 def list_(call: Call) -> None:
     """List the prefixes that have versions, with their limits and size."""
     prefixes = call.link.read(m.ListVersionedPrefixes(), m.VersionedPrefixes).prefixes
+    if call.link.filtered and not prefixes:
+        hidden_keys.require_some(call.link, "", cast(Consistency, call.settings.consistency))
     rows = map(as_object if call.render.json else _prefix_cells, prefixes)
     call.render.rows(rows, ["prefix", "enabled", "keep", "max_age", "versions", "size"])
 
@@ -196,6 +199,8 @@ def undo(
     recurse = index is not None and _is_prefix(key or "")
     query = m.ListVersions(key or "", recurse, index or 0, previous=True)
     result = cluster.read(call.link, query) if recurse else cluster.read(call.link, query, limit=1)
+    if result.name != query.key:
+        raise leading_slash.refusal(query.key, f"only {result.name!r} has such versions", has_option=False)
     if recurse and result.is_incomplete:
         raise ConflictError(f"nothing was changed: some versions of index {index} are gone; undo single keys instead")
     planned = make_plan(result.versions, cluster.read_replaced(call.link, result.versions), is_one_key=not recurse)

@@ -40,7 +40,7 @@ def test_difference_is_printed_then_applied(cli: Cli, server: SmallCluster, file
     ]
     assert writes(server) == 0
     assert "(no --prune): app/old" in cli(*sync, "--apply")
-    assert json.loads(cli.stdout("kv", "sync", str(file), "/app/", "--apply", "--prune", "-o", "json")) == {
+    assert json.loads(cli.stdout("kv", "sync", str(file), "app/", "--apply", "--prune", "-o", "json")) == {
         "prefix": "app/",
         "applied": True,
         "changes": [{"key": "app/old", "action": "delete", "old": "10", "new": None}],
@@ -74,21 +74,18 @@ def test_several_transactions_need_a_flag(cli: Cli, server: SmallCluster, file: 
     cli(*sync)
 
 
-def test_leading_slash_is_kept_or_dropped_as_in_kv_put(cli: Cli, server: SmallCluster, file: Path) -> None:
+def test_preview_checks_a_leading_slash_as_kv_put_does(cli: Cli, server: SmallCluster, file: Path) -> None:
     sync = ("kv", "sync", str(file), "/app/web")
-    assert "the prefix is app/web/, without the first slash" in cli(*sync, status=8)
+    assert "write 'app/web/'" in cli(*sync, status=2)
     server.seed(KvPut("/app/db/host", b"db1"))
-    output = cli(*sync, status=8)
-    assert "+ /app/web/limit" in output
-    assert "first slash" not in output
+    assert "+ /app/web/limit" in cli(*sync, status=8)
 
 
 @pytest.mark.parametrize("error", [AgentUnreachableError("refused"), KeyboardInterrupt()])
 def test_interrupted_sync_reports_its_changes_and_their_undo(error: BaseException) -> None:
     call = Mock()
     call.settings.datacenter = "dc2"
-    call.link.client.transact.side_effect = [Done(7), error]
-    call.link.client.ask.side_effect = AgentUnreachableError("refused")
+    call.link.client.ask.side_effect = [Done(7), error, AgentUnreachableError("refused")]
     with pytest.raises(type(error)) as raised:
         _apply(call, "p/", [[Change("p/a", None, b"")], [Change("p/b", None, b"")]])
     output = f"{raised.value} {call.render.note.call_args_list}"
@@ -137,8 +134,8 @@ def test_prune_keeps_hidden_names_only_for_a_directory(cli: Cli, server: SmallCl
     assert json.loads(cli.stdout(*sync, str(tmp_path / "repo/a.json"), ".app"))["kept"] == completed_runs
 
 
-def test_conflicting_yaml_merges_get_a_warning(cli: Cli, tmp_path: Path) -> None:
+def test_conflicting_yaml_merges_are_refused(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     (file := tmp_path / "app.yaml").write_text("live:\n  <<: {host: localhost}\n  <<: {host: db.internal}\n")
-    done = cli.run("kv", "sync", str(file), "app", "--apply", "-o", "json")
-    assert (done.returncode, json.loads(done.stdout)["changes"][0]["new"]) == (0, "localhost")
-    assert f"warning: {file}: line 3: two << merges set 'host' to 'localhost' and 'db.internal'" in done.stderr
+    output = cli("kv", "sync", str(file), "app", "--apply", status=2)
+    assert f"{file}: line 3: two << merges set 'host' to 'localhost' and 'db.internal'" in output
+    assert writes(server) == 0

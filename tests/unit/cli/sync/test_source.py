@@ -248,20 +248,20 @@ def test_other_toml_errors_do_not_blame_the_version(tmp_path: Path, value: str) 
 
 
 @pytest.mark.parametrize(
-    ("text", "count"),
+    "text",
     [
-        ("<<: {a: 1, b: 1}\n<<: {a: '1', c: 2}", 0),
-        ("<<: {a: 1}\n<<: {a: 2}\na: 3", 0),
-        ("<<: {b: 1}\n<<: [{a: 1}, {a: 2}]", 0),
-        ("<<: {a: 1}\n<<: [{a: 1}, {a: 2}]", 0),
-        ("<<: {a: [1]}\n<<: {a: ['1']}", 1),
-        ("<<: {a: {b: 1}, c: 1}\n<<: {a: {b: 2}, c: {}}", 2),
-        pytest.param(f"a: [{'{<<: {a: 1}, <<: {a: 2}},' * 30}]", 20, id="many"),
-        pytest.param(f"a: &a {'[' * 40}{']' * 40}\n<<: {{b: 1}}\n<<: {{b: {'[' * 40}*a{']' * 40}}}", 1, id="deep"),
+        "<<: {a: 1, b: 1}\n<<: {a: '1', c: 2}",
+        "<<: {a: 1}\n<<: {a: 2}\na: 3",
+        "<<: {b: 1}\n<<: [{a: 1}, {a: 2}]",
+        "<<: {a: 1}\n<<: [{a: 1}, {a: 2}]",
+        "<<: {a: {b: 1, c: 2}}\n<<: {a: {c: 2, b: 1}}",
     ],
 )
-def test_yaml_merges_warn_only_if_their_order_matters(tmp_path: Path, text: str, count: int) -> None:
-    (path := tmp_path / "a.yaml").write_text(text)
-    warnings: list[str] = []
-    read_source(path, warnings.append)
-    assert len(warnings) == count
+def test_yaml_merges_are_accepted_if_their_order_is_irrelevant(tmp_path: Path, text: str) -> None:
+    assert read(tmp_path / "a.yaml", text)
+
+
+@pytest.mark.parametrize("text", ["<<: {a: [1]}\n<<: {a: ['1']}", "<<: {a: {b: 1}}\n<<: {a: {b: 2}}"])
+def test_yaml_merges_are_refused_if_their_order_matters(tmp_path: Path, text: str) -> None:
+    with pytest.raises(ConfigError, match="line 2: two << merges set 'a'"):
+        read(tmp_path / "a.yaml", text)

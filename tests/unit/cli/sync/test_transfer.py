@@ -127,11 +127,12 @@ def test_invalid_names_change_nothing(cli: Cli, server: SmallCluster) -> None:
     assert not any(isinstance(body, Write) for body in server.seen)
 
 
-def test_reverse_move_is_not_offered_if_it_would_drop_a_slash(cli: Cli, server: SmallCluster) -> None:
+def test_reverse_move_keeps_a_slash(cli: Cli, server: SmallCluster) -> None:
     put(server, "/a/x")
-    assert "no exact undo" in cli("kv", "move", "/a/", "/b/", status=8)
-    assert applied(cli, "move", "/a/", "/b/")["undo"] is None
+    undo = applied(cli, "move", "/a/", "b/")["undo"]
     assert list(contents(cli)) == ["b/x"]
+    run_printed(cli, undo)
+    assert list(contents(cli)) == ["/a/x"]
 
 
 def test_held_keys_are_skipped_or_refused(cli: Cli, server: SmallCluster) -> None:
@@ -157,8 +158,7 @@ def test_large_value_is_no_source_and_has_no_undo(cli: Cli, server: SmallCluster
 
 
 def test_unknown_outcome_advises_a_preview(cli: Cli, server: SmallCluster) -> None:
-    """Once /a/ is empty, the same command would move a/."""
-    put(server, "/a/x", "a/y")
+    put(server, "a/x")
     commit = cluster.commit
 
     def lose_reply(link: Link, changes: Sequence[plan.Change]) -> int:
@@ -166,8 +166,8 @@ def test_unknown_outcome_advises_a_preview(cli: Cli, server: SmallCluster) -> No
         raise AgentUnreachableError("disconnected")
 
     with mock.patch.object(cluster, "commit", lose_reply):
-        assert "repeat the command without --apply" in cli.run("kv", "move", "/a/", "b/", "--apply").stderr
-    assert "- a/y" in cli("kv", "move", "/a/", "b/", status=8)
+        assert "repeat the command without --apply" in cli.run("kv", "move", "a/", "b/", "--apply").stderr
+    cli("kv", "move", "a/", "b/", status=3)
 
 
 def test_interrupted_move_resumes_and_is_reversed(cli: Cli, server: SmallCluster) -> None:
