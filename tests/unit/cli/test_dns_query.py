@@ -273,13 +273,16 @@ def test_resolve_reports_that_it_had_to_assume_the_domain(
         assert "agent:read" not in cli("resolve", "web.service.consul", status=status)
 
 
-def test_resolve_warns_that_it_ignores_the_datacenter(agent: SmallCluster, environment: dict[str, str]) -> None:
+def test_resolve_refuses_a_datacenter_that_it_would_ignore(agent: SmallCluster, environment: dict[str, str]) -> None:
     agent.replies[InfoRequest] = Info({"dns_domain": "consul"})
     with (
         name_server(lambda question, tcp: [reply(question, "10.0.0.1").to_wire()]) as port,
         mock.patch("coordd_cli.commands.services.resolve._INFO_S", 60.0),
     ):
         cli = Cli(environment | {"COORD_DNS_ADDRESS": f"127.0.0.1:{port}"}, agent.option)
-        done = cli.run("resolve", "web", "--datacenter", "dc2")
-        assert ("web.service.consul." in done.stdout, "web.service.dc2.consul" in done.stderr) == (True, True)
+        for name in ("web", "web.service.consul"):
+            assert "web.service.dc2.consul" in cli("resolve", name, "--datacenter", "dc2", status=2)
+        in_dc2 = Cli({**cli.environment, "COORD_DATACENTER": "dc2"}, agent.option)
+        assert "COORD_DATACENTER" in in_dc2("resolve", "web", status=2)
+        assert "warning" not in in_dc2("resolve", "web.service.consul")
         assert cli.run("resolve", "web.service.dc2.consul", "--datacenter", "dc2").stderr == ""

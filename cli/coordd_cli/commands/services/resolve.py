@@ -53,11 +53,7 @@ def resolve(
     host, port = split_address(address)
     full = name if "." in name else f"{name}.service.{domain}"
     hint = _ASSUMED_DOMAIN if is_denied and full != name else ""
-    if (datacenter := call.settings.datacenter) and datacenter.lower() not in full.lower().split(".")[1:]:
-        call.render.note(
-            f"warning: DNS queries ignore {call.resolved.source('datacenter')}; "
-            f"put the datacenter before the domain, as in web.service.{datacenter}.{domain}"
-        )
+    _refuse_other_datacenter(call, name, domain)
     if trace:
         _trace(call, dns_query.question(full, record_type.upper()))
         return
@@ -77,6 +73,19 @@ def resolve(
     else:
         rows = [asdict(record) for record in (*answer.answers, *answer.additional)]
         call.render.rows(rows, ["name", "ttl", "type", "data"])
+
+
+def _refuse_other_datacenter(call: Call, name: str, domain: str) -> None:
+    """Raise UsageError if the settings select a datacenter that the query would ignore. A full name outranks a
+    variable or a file, but must agree with the option."""
+    datacenter, source = call.settings.datacenter, call.resolved.source("datacenter")
+    if not datacenter or datacenter.lower() in name.lower().split(".")[1:]:
+        return
+    if "." not in name or source == "option --datacenter":
+        raise UsageError(
+            f"DNS queries can't use {source}; give a full name instead, such as "
+            f"web.service.{datacenter}.{domain}, or web.service.{domain} for the local datacenter"
+        )
 
 
 def _trace(call: Call, question: bytes) -> None:
