@@ -4,6 +4,7 @@
 - `help` and `version` may follow any noun. The options that all commands share may follow any word.
 - A long option may begin with one dash, as in Consul's commands: `-recurse`.
 - In `coordctl lock NAME COMMAND …`, all options after COMMAND are those of that program.
+- An empty value, a repeated option and an option without its value are errors.
 - For an unknown command, the error names the one that is meant, if `suggestions.py` knows it.
 """
 
@@ -21,7 +22,8 @@ from coordd.processes.advice import command_line, shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions, typer_compat
-from coordd_cli.parsing.repeated_options import record_options
+from coordd_cli.parsing.empty_values import refuse_empty_value
+from coordd_cli.parsing.repeated_options import refuse_repeated_options
 from coordd_cli.parsing.values import in_range
 
 _MAXIMA = ("rows", "limit", "keep")
@@ -192,11 +194,13 @@ def _accept_all_spellings(option: TyperOption) -> None:
 
 
 def explain_options(command: typer_compat.Command) -> None:
-    """Accept long options with one dash, record repeated ones, and suggest another one for an unknown option."""
+    """Accept long options with one dash, refuse likely mistakes, and suggest another option for an unknown one."""
     for parameter in command.params:
+        refuse_empty_value(parameter)
         if isinstance(parameter, TyperOption):
             _accept_all_spellings(parameter)
-    record_options(command)
+    refuse_repeated_options(command)
+    _refuse_missing_values(command)
     parse = command.parse_args
     takes_index = any(param.name == "cas" for param in command.params)
 
@@ -260,8 +264,9 @@ def is_separator_omitted() -> bool:
     return bool(typer_compat.get_current_context().meta[_SEPARATOR_OMITTED])
 
 
-def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[int]:
-    """Yield the positions of the words before `--` that are neither options nor values of options."""
+def _tokens(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[tuple[int, bool]]:
+    """Yield the positions of the words before `--` that are no options, each with whether it is the value of the
+    preceding option."""
     options = [option for option in ctx.command.params if isinstance(option, TyperOption)]
     with_value = {
         name for option in options if not (option.is_flag or option.count) for name in _spellings(option, ctx)
@@ -271,9 +276,50 @@ def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Itera
         if word == "--":
             return
         if word in with_value:
-            next(words, None)
+            if next(words, None):
+                yield position + 1, True
         elif word == "-" or not word.startswith("-"):
-            yield position
+            yield position, False
+
+
+def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[int]:
+    """Yield the positions of the words before `--` that are neither options nor values of options."""
+    return (position for position, is_value in _tokens(ctx, args) if not is_value)
+
+
+def _refuse_missing_values(command: typer_compat.Command) -> None:
+    """Fail if an option would take `--` or another option as its value, as in `--purpose $UNSET --shared`. The check
+    is in the parser, because a command's class may first add the value of an option that also works as a flag."""
+    make = command.make_parser
+
+    def make_parser(ctx: typer_compat.Context) -> Any:
+        parser: Any = make(ctx)
+        parse = parser.parse_args
+
+        def parse_args(args: list[str]) -> Any:
+            if not ctx.resilient_parsing:
+                _require_values(ctx, args)
+            return parse(args)
+
+        parser.parse_args = parse_args
+        return parser
+
+    command.make_parser = make_parser  # type: ignore[method-assign]
+
+
+def _require_values(ctx: typer_compat.Context, args: Sequence[str]) -> None:
+    options = [option for option in ctx.command.params if isinstance(option, TyperOption)]
+    names = {*ctx.help_option_names, *(name for option in options for name in _spellings(option, ctx))}
+    for position, is_value in _tokens(ctx, args):
+        if not is_value and isinstance(ctx.command, TyperGroup):
+            return  # the subcommand's parser reads the rest
+        taken = args[position].partition("=")[0]  # the rest may be a secret
+        if is_value and (args[position] == "--" or taken in names):
+            option = args[position - 1]
+            ctx.fail(
+                f"{option} has no value before {taken}: is a variable not set? "
+                f"For a value that looks like an option, write {option}=VALUE."
+            )
 
 
 def _with_program_apart(ctx: typer_compat.Context, args: list[str]) -> list[str]:

@@ -1,44 +1,20 @@
-"""Warn when a later option overrides the value of an earlier one, which click does silently.
+"""Refuse an option that is repeated with another value, of which click would silently use the last.
 
-The parser of each word of the command, such as `coordctl`, `kv` and `get`, records its options in
-the context. The warnings name no value, because any value may contain a secret.
+Each word of a command, such as `coordctl`, `kv` and `get`, has its own parser. An option after a
+later word therefore still overrides one after an earlier word, as a shell alias needs. The errors
+name no value, because any value may contain a secret.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from typer.core import TyperOption
 
 from coordd_cli.parsing import typer_compat
-from coordd_cli.render import Renderer
-
-_GIVEN = "coordd.given_options"
 
 
-@dataclass
-class Given:
-    """An option on the command line. `values` has one list for each word of the command that it follows."""
-
-    option: TyperOption
-    values: list[Sequence[str]] = field(default_factory=list)
-
-    @property
-    def warning(self) -> str:
-        """Return a sentence about overridden values, or "" if every value is used."""
-        name = self.option.opts[0]
-        distinct = {value for values in self.values for value in values}
-        if not self.option.multiple:
-            return f"{name} is repeated with different values; only the last one is used" if len(distinct) > 1 else ""
-        if distinct != set(self.values[-1]):
-            return f"{name} after the command replaces {name} before it; give all values in one place"
-        if self.option.metavar == "KEY=VALUE" and len({pair.partition("=")[0] for pair in distinct}) < len(distinct):
-            return f"{name} repeats a key with different values; only the last one is used"
-        return ""
-
-
-def record_options(command: typer_compat.Command) -> None:
-    """Make a command's parser record every value of its options. The parser's result stays the same."""
+def refuse_repeated_options(command: typer_compat.Command) -> None:
+    """Make a command's parser collect every value of its options, and fail if it would drop one."""
     make = command.make_parser
     options = [
         param for param in command.params if isinstance(param, TyperOption) and not (param.is_flag or param.count)
@@ -59,8 +35,8 @@ def record_options(command: typer_compat.Command) -> None:
             parsed, rest, order = parse(args)
             for option in options:
                 if values := parsed.get(option.name):
-                    key = option.name, option.help  # a command's own option may have the name of a shared one
-                    ctx.meta.setdefault(_GIVEN, {}).setdefault(key, Given(option)).values.append(values)
+                    if (error := _find_error(option, values)) and not ctx.resilient_parsing:
+                        ctx.fail(error)
                     parsed[option.name] = values if option.multiple else values[-1]
             return parsed, rest, order
 
@@ -70,12 +46,18 @@ def record_options(command: typer_compat.Command) -> None:
     command.make_parser = make_parser  # type: ignore[method-assign]
 
 
-def given_options(ctx: typer_compat.Context) -> list[Given]:
-    """Return the options with a value that the command line has, before or after the command's name."""
-    return list(ctx.meta.get(_GIVEN, {}).values())
+def _find_error(option: TyperOption, values: Sequence[str]) -> str:
+    name, distinct = option.opts[0], set(values)
+    if not option.multiple and len(distinct) > 1:
+        return f"{name} is repeated with different values, but takes only one. {_advice(option)}"
+    if option.metavar == "KEY=VALUE" and len({pair.partition("=")[0] for pair in distinct}) < len(distinct):
+        return f"{name} repeats a key with different values. Give each key once."
+    return ""
 
 
-def warn_of_overridden_options(ctx: typer_compat.Context, render: Renderer | None = None) -> None:
-    for given in given_options(ctx):
-        if given.warning:
-            (render or Renderer("table")).note(f"warning: {given.warning}")
+def _advice(option: TyperOption) -> str:
+    if option.name == "fence":
+        return "To check several locks, use `coordctl txn`, with a step `if lock` and a write for each."
+    if (option.name or "").startswith("check_"):
+        return "For several checks, define the service in a file in the agent's services_dir."
+    return "Give it once."

@@ -275,12 +275,14 @@ def with_index(words: Sequence[str]) -> list[str]:
     end = words.index("--") if "--" in words else len(words)
     return [
         "--cas=0" if place < end and _is_alone(word, after) else word
-        for place, (word, after) in enumerate(pairwise([*words, ""]))
+        for place, (word, after) in enumerate(pairwise([*words, "--"]))
     ]
 
 
 def _is_alone(word: str, after: str) -> bool:
-    return (word == "-cas" and not after.isdecimal()) or (word == "--cas" and after[:1] in ("", "-"))
+    if not after:  # an empty value, as from a variable that is not set
+        return False
+    return (word == "-cas" and not after.isdecimal()) or (word == "--cas" and after.startswith("-"))
 
 
 def option_for(typed: str, command: Sequence[str]) -> str:
@@ -297,7 +299,9 @@ def option_for(typed: str, command: Sequence[str]) -> str:
 def about_server(words: Sequence[str], command: Sequence[str]) -> str:
     """Return a hint if `-server` has no value, as in `consul tls cert create -server`, or ""."""
     words = words[: words.index("--")] if "--" in words else words
-    is_alone = any(word in ("-server", "--server") and after[:1] in ("", "-") for word, after in pairwise([*words, ""]))
+    is_alone = any(
+        word in ("-server", "--server") and after[:1] in ("", "-") for word, after in pairwise([*words, "--"])
+    )
     return f"--server takes ADDRESS@KEY. {option_for('server', command)}".rstrip() if is_alone else ""
 
 

@@ -7,6 +7,7 @@
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
 from copy import copy
 from functools import cache, partial
 from importlib import import_module
@@ -32,15 +33,15 @@ class CommandTree(Noun):
         _set_subcommands(self, {name: partial(_load, name) for name in COMMANDS})
         explain_options(self)
 
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: typer_compat.Context | None = None, **extra: Any
+    ) -> typer_compat.Context:
+        with _usage_errors_as_json():
+            return super().make_context(info_name, args, parent, **extra)
+
     def invoke(self, ctx: typer_compat.Context) -> Any:
-        """Run the command. Errors that click finds are printed as JSON if that was asked for."""
-        try:
+        with _usage_errors_as_json():
             return super().invoke(ctx)
-        except typer_compat.UsageError as error:
-            if not _wants_json(sys.argv[1:], os.environ):
-                raise
-            Renderer("json").error(error.format_message(), "usage", ExitCode.USAGE)
-            raise typer.Exit(ExitCode.USAGE) from error
 
     def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
         return GROUPS
@@ -58,6 +59,18 @@ class CommandTree(Noun):
             if name.startswith(incomplete)
         ]
         return [*names, *typer_compat.Command.shell_complete(self, ctx, incomplete)]
+
+
+@contextmanager
+def _usage_errors_as_json() -> Iterator[None]:
+    """Print the errors that click finds as JSON if that was asked for. Without arguments, the error is the help."""
+    try:
+        yield
+    except typer_compat.UsageError as error:
+        if not sys.argv[1:] or not _wants_json(sys.argv[1:], os.environ):
+            raise
+        Renderer("json").error(error.format_message(), "usage", ExitCode.USAGE)
+        raise typer.Exit(ExitCode.USAGE) from error
 
 
 def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:

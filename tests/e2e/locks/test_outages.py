@@ -130,7 +130,7 @@ def test_wait_that_starts_without_the_agent(host: Host, start: Start, over: str)
 
 def test_empty_run_id_is_refused(start: Start) -> None:
     status, output = start("lock", "job", "--once", "", "--", "echo", "worked").result()
-    assert (status, "--once needs a RUN_ID" in output, "worked" in output) == (2, True, False)
+    assert (status, "--once is empty" in output, "worked" in output) == (2, True, False)
 
 
 @pytest.mark.usefixtures("start")

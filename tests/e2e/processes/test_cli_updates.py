@@ -214,7 +214,7 @@ def test_token_update_waits_in_a_terminal_before_an_unnamed_loss(site: Site, opt
         ("policy put q missing.json", 1, "@FILE"),
         ("""policy write q 'key "app/*" { policy = "read" }'""", 0, 'write key_prefix "app/"'),
         ("""policy put q '{"key_prefix": {"*": "read"}}'""", 0, 'write key_prefix ""'),
-        ("policy write q ''", 0, ""),
+        ("policy write q ''", 2, "write {}"),
     ],
 )
 def test_acl_mistake_is_explained(site: Site, line: str, status: int, message: str) -> None:

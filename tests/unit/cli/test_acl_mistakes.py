@@ -69,13 +69,13 @@ def test_restriction_with_a_leading_slash_gets_a_warning(server: SmallCluster, r
 def test_doubtful_policy_gets_a_warning(cli: Cli, verb: str) -> None:
     cli("acl", "policy", verb, "nosec", '{"key": {"a": "deny"}}')
     assert "policy nosec is a different policy" in cli("acl", "policy", verb, "NoSec", "{}")
-    assert "warning: the rules are empty" in cli("acl", "policy", "write", "nosec", "")
+    assert "write {}" in cli("acl", "policy", verb, "nosec", "", status=2)
 
 
-def test_empty_name_matches_nothing(root: Cli) -> None:
+def test_empty_name_is_refused(root: Cli) -> None:
     root("acl", "policy", "write", "p", "{}")
-    root("acl", "why", "", "operator", "read", status=3)
-    root("acl", "policy", "delete", "", status=3)
+    root("acl", "why", "", "operator", "read", status=2)
+    root("acl", "policy", "delete", "", status=2)
 
 
 @pytest.mark.parametrize("verb", ["delete", "update"])

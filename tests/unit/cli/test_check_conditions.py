@@ -23,7 +23,7 @@ def test_conditions_need_an_agent_that_reads_them(agent: SmallCluster, agent_cli
     assert f"{option} needs an agent of version 0.9" in agent_cli(*REGISTER, option, "401", status=1)
     assert not sent_checks(agent)
 
-    assert f"warning: {option} is empty" in agent_cli.run(*REGISTER, option, "").stderr
+    assert f"{option} is empty" in agent_cli(*REGISTER, option, "", status=2)
     agent.replies[ListLocalServices] = ReadResult(1, Registered((), features=(CHECK_CONDITIONS,)))
     agent_cli(*REGISTER, option, "401")
-    assert [getattr(check, option[2:].replace("-", "_")) for check in sent_checks(agent)] == ["", "401"]
+    assert [getattr(check, option[2:].replace("-", "_")) for check in sent_checks(agent)] == ["401"]

@@ -1,7 +1,7 @@
-"""An option whose value is overridden gets a warning, which never shows a value."""
+"""An option after the command overrides one before it, but two after one word must agree."""
 
 import json
-import re
+from pathlib import Path
 
 import pytest
 
@@ -20,68 +20,74 @@ def agent(agent: SmallCluster) -> SmallCluster:
 
 
 @pytest.mark.parametrize(
-    ("line", "options"),
+    ("line", "error"),
     [
-        ("kv put a b --flags 1 --flags=2 -flags 1", ["--flags"]),
-        ("-o json kv --output table list", ["--output"]),
-        ("-ojson kv list -otable", ["--output"]),
-        ("kv put a b --cas 5 --modify-index 0", ["--cas"]),
-        ("--timeout 50 --timeout 60 kv", ["--timeout"]),
-        ("--timeout 50 lock --timeout 60 a --places 2 --limit 3 true", ["--timeout", "--limit"]),
-        ("services register web --meta a=secret1 --meta a=secret2", ["--meta"]),
-        ("services register web --http http://u:secret@127.0.0.1/a --http http://u:secret@127.0.0.1/b", ["--http"]),
-        ("services register web --tag a --tag b --meta a=1 --meta b=2 --meta a=1", []),
-        ("-o json kv list --output json --keys --keys", []),
-        ("lock a --limit 2 true --limit 3", []),
-        ("kv put --flags 1 -- --flags 2", []),
+        ("kv put a b --flags 1 --flags=2 -flags 1", "--flags is repeated"),
+        ("kv put a b --fence a:1 --fence b:2", "use `coordctl txn`"),
+        ("-otable -o json kv list", "--output is repeated"),
+        ("--timeout 50 --timeout 60 kv", "--timeout is repeated"),
+        ("lock a --places 2 --limit 3 true", "--limit is repeated"),
+        ("services register web --meta a=secret1 --meta a=secret2", "--meta repeats a key"),
+        ("services register web --http http://u:secret@127.0.0.1/a --http http://127.0.0.1/b", "services_dir"),
+        ("lock a --purpose -- true", "--purpose has no value before --"),
+        ("lock a --also --shared -- true", "--also has no value before --shared"),
+        ("elect a --value -wait=1h -- true", "--value has no value before -wait"),
+        ("services register web --tag --meta=a=secret", "--tag has no value before --meta"),
+        ("services register web --interval 5s", "--interval describes a check"),
     ],
 )
-def test_overridden_option_is_reported_once(agent_cli: Cli, line: str, options: list[str]) -> None:
+def test_mistake_is_refused_before_any_request(agent_cli: Cli, agent: SmallCluster, line: str, error: str) -> None:
+    output = agent_cli(*line.split(), status=2)
+    assert (error in output, "secret" in output, agent.seen) == (True, False, [])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "services register web --tag a --tag b --meta a=1 --meta b=2 --meta a=1",
+        "-o json kv list --output json --keys --keys",
+        "--timeout 50 lock --timeout 60 a true",
+        "lock a --limit 2 true --limit 3",
+        "kv put --flags 1 -- --flags 2",
+        "lock a --purpose=-- -- true --purpose --",
+        "lock a --purpose=--shared -- true",
+        "lock a --purpose --no-option -- true",
+    ],
+)
+def test_unambiguous_options_are_accepted(agent_cli: Cli, line: str) -> None:
     done = agent_cli.run(*line.split())
-    assert done.returncode == 0, done.stderr
-    assert re.findall(r"warning: (--\S+)", done.stderr) == options
-    assert "secret" not in done.stderr
+    assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_last_value_wins(cli: Cli) -> None:
-    cli("kv", "put", "a", "b", "--flags", "invalid", "--flags", "2")
-    assert json.loads(cli.stdout("-o", "table", "kv", "get", "a", "-o", "json"))["flags"] == 2
+def test_option_after_the_command_overrides_one_before_it(cli: Cli) -> None:
+    cli("kv", "put", "a", "b")
+    assert json.loads(cli("-o", "table", "kv", "get", "a", "-o", "json"))["value"] == "b"
+    assert cli("--server", "other", "kv", "get", "a", *cli.options) == "b"
 
 
-def test_servers_after_the_command_replace_those_before_it(cli: Cli) -> None:
-    assert "warning" not in cli("kv", "list", *cli.options)
-    assert "warning: --server" in cli("--server", "other", "kv", "list", *cli.options)
+@pytest.mark.parametrize("line", ["--timeout 50 --timeout 60 kv list", "kv list --timeout 50 --timeout 60"])
+def test_refusal_is_json_if_the_output_is(cli: Cli, line: str) -> None:
+    assert json.loads(cli("-o", "json", *line.split(), status=2))["text"].startswith("--timeout is repeated")
 
 
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ("--http http://127.0.0.1/a --http http://127.0.0.1/b", 'checks = [{http = "FIRST"}, {http = "SECOND"}]'),
-        ("--ttl 1m --ttl 2m", "checks = [{ttl_ms = FIRST}, {ttl_ms = SECOND}]"),
         ("--tcp 127.0.0.1:1 --timeout 60s", "--check-timeout"),
-        ("--tcp 127.0.0.1:1 --timeout 60s --check-timeout 10s", ""),
+        ("--tcp 127.0.0.1:1 --timeout 60s --check-timeout 5s", ""),
         ("--tcp 127.0.0.1:1", ""),
         ("--ttl 1m --timeout 60s", ""),
         ("--timeout 60s", ""),
     ],
 )
-def test_registration_advises_on_options_that_miss_the_check(agent_cli: Cli, options: str, advice: str) -> None:
+def test_registration_advises_on_a_timeout_that_misses_the_check(agent_cli: Cli, options: str, advice: str) -> None:
     stderr = agent_cli.run("services", "register", "web", *options.split()).stderr
     assert advice in stderr if advice else not stderr
 
 
-@pytest.mark.parametrize(
-    ("line", "warning"),
-    [
-        ("kv get missing --timeout 50 --timeout 60", "--timeout is repeated"),
-        ("kv put missing v --cas 5 --modify-index 6", "--cas and --modify-index"),
-        ("services register web --http http://127.0.0.1/a --http http://127.0.0.1/b", "--http is repeated"),
-    ],
-)
-def test_json_error_contains_the_warnings(cli: Cli, line: str, warning: str) -> None:
-    (reported,) = json.loads(cli.run("-o", "json", *line.split()).stderr)["warnings"]
-    assert reported.startswith(warning)
-
-
-def test_successful_command_with_json_output_still_warns(cli: Cli) -> None:
-    assert cli.run("-o", "json", "--timeout", "50", "--timeout", "60", "kv").stderr.count("warning: --timeout") == 1
+def test_warning_with_json_output_is_in_the_error_or_follows_the_result(cli: Cli, tmp_path: Path) -> None:
+    variables = {"CONSUL_HTTP_TOKEN": "secret", "CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
+    warned = Cli({**cli.environment, **variables}, (*cli.options, "-o", "json"))
+    (reported,) = json.loads(warned.run("kv", "get", "missing").stderr)["warnings"]
+    assert reported.startswith("CONSUL_HTTP_TOKEN_FILE is ignored")
+    assert warned.run("kv").stderr.count("warning: ") == 1

@@ -113,4 +113,4 @@ def test_only_a_small_root_cluster_is_final() -> None:
 
 @pytest.mark.processes
 def test_empty_name_does_not_mean_this_host(cli: Cli) -> None:
-    assert "name is empty" in cli("operator", "raft", "can-stop", "", status=2)
+    assert "SERVER is empty" in cli("operator", "raft", "can-stop", "", status=2)

@@ -12,7 +12,7 @@ from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload
 from coordd.messages.query import Checks
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.services import drains
-from coordd_cli.commands.services.services import Note, is_given_empty, set_maintenance, warn_of_empty_id
+from coordd_cli.commands.services.services import Note, set_maintenance
 from coordd_cli.parsing import completion
 from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
@@ -44,8 +44,6 @@ def maint(
     if enable and disable:
         raise UsageError("--enable and --disable are mutually exclusive")
     if node is not None:
-        if not node or is_given_empty("service"):
-            raise UsageError(f"{'--service' if node else '--node'} is empty: is a variable not set?")
         if reason and not enable:
             raise UsageError("--reason requires --enable")
         if enable or disable:
@@ -54,7 +52,6 @@ def maint(
             drains.list_node(call, node, service)
         return
     if enable or disable:
-        warn_of_empty_id(call, "service")
         set_maintenance(call, service, reason if enable else None)
         return
     if reason:

@@ -51,8 +51,6 @@ def can_stop(
 
     Exit codes: 0 yes; 9 not now; 10 never, because the cluster has only one or two voters; 124 not within --wait.
     """
-    if server == "":  # probably an unset variable, and the answer would be about another server
-        raise UsageError("the server's name is empty: name one, or leave it out for this host's server")
     deadline = time.monotonic() + wait / 1000
     name, verdict = _wait_for_verdict(call, server or "", deadline)
     phrase, code = _OUTCOMES[verdict.result]

@@ -6,7 +6,7 @@ import typer
 
 from coordd.errors import ConflictError
 from coordd.messages.client import HealthRequest, Ok, PromoteServerRequest
-from coordd_cli.call import Call, UsageError, command
+from coordd_cli.call import Call, command
 from coordd_cli.parsing import completion
 
 
@@ -25,8 +25,6 @@ def promote(
 ) -> None:
     """Make a learner or a standby a voter, and wait until it is one. With --replaces, a standby and a voter swap
     their roles."""
-    if "" in (name, replaces):
-        raise UsageError("a server's name is empty: check that the variable with the name is set")
     if not isinstance(call.link.request(HealthRequest(probes_promotion=True), object), Ok):
         raise ConflictError(
             "this command needs version 0.9 or later on the leader, and on any agent or server that forwards it,"

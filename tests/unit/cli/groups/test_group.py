@@ -11,7 +11,7 @@ pytestmark = pytest.mark.processes
     ("arguments", "status", "message"),
     [
         ("add metrics --prefix a/ --prefix a/b", 1, "overlap"),
-        ("add metrics --prefix=", 1, "not all keys"),
+        ("add metrics --prefix=", 2, "--prefix is empty"),
         ("add metrics --leader s9", 3, "no voter is named s9"),
         ("move app/ --to metrics", 3, "there is no group metrics"),
         ("merge metrics", 3, "there is no group metrics"),
