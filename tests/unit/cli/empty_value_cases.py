@@ -24,7 +24,7 @@ def _registration(option: str) -> Case:
 
 def _restore(noun: str) -> Case:
     before = ("backup save DIR/backup", "kv put a/key changed", "kv put newer value")
-    return Case(f"{noun} restore DIR/backup --prefix ''", ("key a/key",), before=before)
+    return Case(f"{noun} restore DIR/backup --prefix '' --yes", ("key a/key",), before=before)
 
 
 def _token_update(option: str) -> Case:
@@ -61,7 +61,7 @@ CASES = {
     "timeline --key": Case("timeline --key ''", before=("operator history on",)),
     "kv delete KEY": Case("kv delete ''", status=None),
     "kv sync PREFIX": Case("kv sync DIR/keys.json '' --apply", ("key synced",)),
-    "kv follow PREFIX": Case("kv follow '' --from dc2", status=1),  # dc2 can't be reached
+    "kv follow PREFIX": Case("kv follow '' --from dc2 --yes", status=1),  # dc2 can't be reached
     "kv promote PREFIX": Case("kv promote '' --incomplete", status=3),
     "kv unfollow PREFIX": Case("kv unfollow ''", status=None),
     "kv versions on PREFIX": Case("kv versions on ''", ("versions ",)),

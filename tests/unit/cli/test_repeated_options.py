@@ -1,7 +1,6 @@
 """An option after the command overrides one before it, but two after one word must agree."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -85,9 +84,8 @@ def test_registration_advises_on_a_timeout_that_misses_the_check(agent_cli: Cli,
     assert advice in stderr if advice else not stderr
 
 
-def test_warning_with_json_output_is_in_the_error_or_follows_the_result(cli: Cli, tmp_path: Path) -> None:
-    variables = {"CONSUL_HTTP_TOKEN": "secret", "CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
-    warned = Cli({**cli.environment, **variables}, (*cli.options, "-o", "json"))
-    (reported,) = json.loads(warned.run("kv", "get", "missing").stderr)["warnings"]
-    assert reported.startswith("CONSUL_HTTP_TOKEN_FILE is ignored")
-    assert warned.run("kv").stderr.count("warning: ") == 1
+def test_warning_with_json_output_is_in_the_error_or_follows_the_result(cli: Cli, agent_cli: Cli) -> None:
+    words = ("-o", "json", "services", "register", "web", "--tcp", "127.0.0.1:1", "--timeout", "60")
+    (reported,) = json.loads(cli.run(*words).stderr)["warnings"]  # a server can't register a service
+    assert reported.startswith("--timeout limits")
+    assert agent_cli.run(*words).stderr.count("warning: --timeout") == 1
