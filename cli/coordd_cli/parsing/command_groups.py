@@ -10,7 +10,6 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from functools import partial
 from inspect import signature
 from typing import Any
 
@@ -118,7 +117,7 @@ def _as_listing_option(ctx: typer_compat.Context, typed: str) -> str:
     return f"Use: {command_line(['coordctl', *_words(ctx), listing.name or '', name])}"
 
 
-@partial(command, warns=False)
+@command
 def without_verb(call: Call) -> None:
     context = typer_compat.get_current_context()
     listing = _listing(context)
