@@ -38,6 +38,7 @@ from coordd_cli.consul.go_values import (
 )
 from coordd_cli.consul.go_yaml import to_yaml
 from coordd_cli.consul.sprig_functions import SPRIG, merged, pattern
+from coordd_cli.template_errors import UnsetVariableError
 
 K = TypeVar("K")
 
@@ -320,7 +321,7 @@ def _timestamp(form: str = "") -> str:
 
 def _must_env(name: str) -> str:
     if not os.environ.get(name):
-        raise ValueError(f"the environment has no {name}")
+        raise UnsetVariableError(f"the environment variable {name} is empty or not set")
     return os.environ[name]
 
 
