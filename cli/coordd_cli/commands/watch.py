@@ -25,9 +25,7 @@ from coordd.limits.reader import read_file
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, own_descriptor
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.explanations import explain
 from coordd_cli.files import is_output, replace_file, require_writable
-from coordd_cli.likely_mistakes import literal_star
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.parsing.values import duration
@@ -51,7 +49,7 @@ def watch(
     name: Annotated[
         str,
         typer.Argument(
-            help="A key (a prefix if it ends in *), service, node or lock; for checks, a service.",
+            help="A key (a prefix if it ends in / or *), service, node or lock; for checks, a service.",
             autocompletion=completion.watched,
         ),
     ] = "",
@@ -92,7 +90,11 @@ def watch(
     arguments = arguments or []
     if name and arguments_before_separator() < 2:
         name, arguments = _name_and_command(kind, [name, *arguments], call.render.note)
-    explain(call, _prefix_notes(kind, name))
+    if kind == "kv" and name.endswith("/"):
+        name += "*"
+    elif kind != "kv" and name.endswith("*"):
+        example = shell_command("coordctl watch {} ''", kind)
+        raise UsageError(f"the * in {name!r} is a wildcard only for keys: give one name, or watch all with: {example}")
     exit_on_sigterm()
     reload = reload_on_sighup()
     watched = _Watch(call, arguments, as_json or call.render.json, state, command_timeout / 1000)
@@ -102,25 +104,17 @@ def watch(
         watched.run(kind, name, reload)
 
 
-def _prefix_notes(kind: str, name: str) -> list[str]:
-    """Return a note if the name looks like a prefix, but is watched as a single name."""
-    if kind != "kv":
-        return literal_star(name)
-    if not name.endswith("/"):
-        return []
-    example = shell_command("coordctl watch kv {}", f"{name}*")
-    return [f"watching only the key {name!r}; to watch all keys with this prefix, use: {example}"]
-
-
 def _name_and_command(kind: str, words: list[str], note: Callable[[str], None]) -> tuple[str, list[str]]:
     """Split the words after `--` if no name precedes it. The first word may still be the name, as in
     `watch kv -- -x`, so it starts the command only if it looks like a program."""
     first, *rest = words
-    is_program = shutil.which(first) is not None or first.startswith(("./", "../"))
-    is_bare_key = kind in ("kv", "lock") and not rest and "/" not in first
+    is_key = kind in ("kv", "lock")
+    is_path = first.startswith(("./", "../")) or (first.startswith("/") and not is_key)
+    is_program = is_path or shutil.which(first) is not None
+    is_bare_key = is_key and not rest and "/" not in first
     if is_program and not is_bare_key:
         return "", words
-    if is_program or (kind not in ("kv", "lock") and not first.startswith("-")):
+    if is_program or (not is_key and not first.startswith("-")):
         example = shell_command("coordctl watch {} '' -- COMMAND", kind)
         note(f"watching {kind} {first!r}; to run it as a command for all, use: {example}")
     return first, rest
@@ -137,6 +131,7 @@ class _Watch:
         """What the file of `--state` holds."""
 
     def run(self, kind: str, name: str, reload: Reload) -> None:
+        from coordd.client.protocol.visibility import hidden_error
         from coordd_cli.watching.changes import QUERIES, Seen, changes_since, fingerprints, items_of, with_unconfirmed
         from coordd_cli.watching.schedule import Schedule
         from coordd_cli.watching.subscriber import Subscriber
@@ -159,8 +154,10 @@ class _Watch:
                 continue
             version, retry_at = latest.version, math.inf
             result = latest.results.get(query)
-            if result is None or ((seen.items or seen.unconfirmed) and result.is_hidden):
+            if result is None:
                 continue
+            if result.is_hidden:  # only a first result can be hidden: `Latest` keeps an earlier one
+                raise hidden_error(query)
             items = items_of(result.value)
             changes = changes_since(seen, items)
             if schedule.should_run(changed=bool(changes)):
@@ -231,7 +228,7 @@ class _Watch:
         if is_output(self._state):
             raise ConfigError(f"{self._state} is standard output: --state needs a regular file, to read it again")
         if stat.S_ISFIFO(self._state.stat().st_mode) and own_descriptor(self._state) is None:
-            self._call.render.note(f"warning: waiting for the pipe {self._state}; --state needs a regular file")
+            raise ConfigError(f"{self._state} is a pipe: --state needs a regular file, to read it again")
         try:
             check_json(content := read_file(self._state, limits.WATCH_STATE), limits.WATCH_STATE)
             self._kept = msgspec.json.decode(content, type=Seen)

@@ -72,3 +72,24 @@ def test_first_word_after_the_separator_is_a_command_or_a_name(
         server.seed(command)
     with running(environment, tmp_path, *server.option, "watch", *words):
         wait_for(lambda: output in (tmp_path / "out").read_text(), output)
+
+
+@pytest.mark.parametrize("options", [(), ("--changes",)])
+def test_trailing_slash_means_a_prefix(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    seen = tmp_path / "seen"
+    watch = (*server.option, "watch", "kv", "config/", "--state", str(seen), *options)
+    with running(environment, tmp_path, *watch) as (stderr, _):
+        wait_for(seen.exists, "the start")
+        server.seed(KvPut("configure", b"1"))
+        server.seed(KvPut("config/a", b"1"))
+        wait_for(lambda: "added config/a" in (tmp_path / "out").read_text(), "the change")
+    assert ("configure" in (tmp_path / "out").read_text(), stderr.read_text()) == (False, "")
+
+
+def test_absolute_path_of_a_missing_program_is_no_service(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    with running(environment, tmp_path, *server.option, "watch", "service", "--", f"{tmp_path}/missing") as (stderr, _):
+        wait_for(lambda: "missing can't be run" in stderr.read_text(), "the error")
