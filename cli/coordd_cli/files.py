@@ -6,7 +6,7 @@ import grp
 import os
 import pwd
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from io import BytesIO
 from pathlib import Path
@@ -70,32 +70,43 @@ def _keeps_inode(path: Path) -> bool:
     return not is_replaceable(path) or (path.absolute().is_relative_to("/dev") and os.access(path, os.W_OK))
 
 
-def replace_files(contents: Mapping[Path, bytes]) -> None:
+def replace_files(contents: Mapping[Path, bytes], *, renames_in_shm: bool = False) -> None:
     """Replace all of these regular files, or none. Raises: CoorddError.
 
     The new contents and copies of the old ones are written first, so a rollback needs no disk space.
+    A file in /dev/shm keeps its inode, unless `renames_in_shm` is set.
     """
+    if len(contents) == 1 and not renames_in_shm:  # needs no copy, and so no permission to read the old file
+        replace_file(*next(iter(contents.items())))
+        return
     with ExitStack() as temporaries, ExitStack() as rollback:
         new, old = {}, {}
         for path, content in contents.items():
             with _reported(path):
                 new[path] = temporaries.enter_context(_staged(path, BytesIO(content)))
+            with _reported(path, "copied for a rollback"):
                 if exists(path):
                     with path.open("rb") as file:
                         old[path] = temporaries.enter_context(_staged(path, file))
         for path, temporary in new.items():
-            rollback.callback(_restore, path, old.get(path))  # first, since a write in place can fail halfway
+            replace = _overwrite_with if _keeps_inode(path) and not renames_in_shm else replace_with
+            rollback.callback(_restore, path, old.get(path), replace)  # first, since a write in place can fail halfway
             with _reported(path):
-                replace_with(temporary, path)
+                replace(temporary, path)
         rollback.pop_all()
 
 
-def _restore(path: Path, copy: Path | None) -> None:
+def _overwrite_with(temporary: Path, path: Path) -> None:
+    with temporary.open("rb") as source:
+        write_in_place(source, path)
+
+
+def _restore(path: Path, copy: Path | None, replace: Callable[[Path, Path], None]) -> None:
     with _reported(path, "restored after a failed write"):
         if copy is None:
             path.resolve().unlink(missing_ok=True)
         elif not filecmp.cmp(copy, path, shallow=False):
-            replace_with(copy, path)
+            replace(copy, path)
 
 
 @contextmanager

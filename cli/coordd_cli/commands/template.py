@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from coordd_cli.connect import Link
-    from coordd_cli.watching.template_core import File
 
 
 @command
@@ -47,7 +46,7 @@ def template(
         list[str] | None, typer.Option("--also", metavar="IN:OUT", help="An additional template. May be repeated.")
     ] = None,
     atomic: Annotated[
-        bool, typer.Option("--atomic", help="Write no file unless all can be rendered and written.")
+        bool, typer.Option("--atomic", help="Replace a file in /dev/shm by a rename, like any other file.")
     ] = False,
     consul: Annotated[bool, typer.Option("--consul", help="Use consul-template's syntax (Go templates).")] = False,
     once: Annotated[bool, typer.Option("--once", help="Render the files, run the command, and exit.")] = False,
@@ -57,19 +56,23 @@ def template(
     ] = 0,
 ) -> None:
     """Templates use Jinja2, or consul-template's syntax with --consul. If no file changes, nothing is written and the
-    command does not run. A command that fails is retried. If a template can't be rendered from the current data,
-    its file is left unchanged. SIGHUP reloads the templates.
+    command does not run. A command that fails is retried. No file changes unless all can be rendered and written.
+    With --once, the data comes from the leader, or from the agent's cache if no leader answers. SIGHUP reloads the
+    templates.
     """
     exit_on_sigterm()
     reload = reload_on_sighup()
     about_agent = cache(partial(_about_agent, call, once)) if consul else None
     targets = [_Target(each, about_agent) for each in (files, *(more or ()))]
+    outputs = [target.regular_file.resolve() for target in targets if target.regular_file]
+    if repeated := next((path for path in outputs if outputs.count(path) > 1), None):
+        raise UsageError(f"{repeated} is the output of two templates: give each template its own file")
     _Run(
         call,
         targets,
         arguments or [],
         once=once,
-        atomic=atomic,
+        renames_in_shm=atomic,
         settle_s=settle / 1000,
         timeout_s=command_timeout / 1000,
     ).run(reload)
@@ -154,12 +157,8 @@ class _Target:
             with suppress(OSError):
                 self._due.unlink()
 
-    def write(self, content: bytes, show: "Callable[[bytes], None]", hidden: str = "") -> bool:
-        """Write the content, unless the output has it already. Return whether it was written."""
-        if self.regular_file:
-            if is_changed := self.prepare(content, hidden):
-                replace_file(self.regular_file, content)
-            return is_changed
+    def write_stream(self, content: bytes, show: "Callable[[bytes], None]") -> bool:
+        """Write to an output that is no regular file, unless it got this content last. Return whether it was written."""
         if content == self._written:
             return False
         self._written = None  # a failed write may have had its effect
@@ -170,14 +169,11 @@ class _Target:
         self._written = content
         return True
 
-    def prepare(self, content: bytes, hidden: str = "") -> bool:
-        """Return whether the regular file must be replaced, and if so mark the command as due.
-        Raises: DeniedError for an existing file if the token may see nothing of what `hidden` names."""
+    def prepare(self, content: bytes) -> bool:
+        """Return whether the regular file must be replaced, and if so mark the command as due."""
         with suppress(OSError):
             if self.regular_file and has_content(self.regular_file, content):
                 return False
-            if hidden:
-                raise DeniedError(f"the token may not read all of {hidden}, so {self.path} stays as it is")
         if self._due is not None:
             try:
                 self._due.touch()
@@ -200,7 +196,7 @@ class _Run:
         arguments: list[str],
         *,
         once: bool,
-        atomic: bool,
+        renames_in_shm: bool,
         settle_s: float,
         timeout_s: float,
     ) -> None:
@@ -211,14 +207,13 @@ class _Run:
         self._targets = targets
         self._arguments = arguments
         self._once = once
-        self._atomic = atomic
+        self._renames_in_shm = renames_in_shm
         self._timeout_s = timeout_s
         self._subscriber = Subscriber(call, lasting=not once)
         self._core = TemplateCore(
             [target.template.render for target in targets],
             self._subscriber.latest,
             once=once,
-            atomic=atomic,
             settle_s=settle_s,
             is_due=any(target.due for target in targets),
             command=next(iter(arguments), ""),
@@ -243,7 +238,7 @@ class _Run:
 
         for action in self._core.step(self._subscriber.deliver()):
             if isinstance(action, WriteFiles):
-                (self._write_all if self._atomic else self._write_each)(action.files)
+                self._write(action.contents)
             elif isinstance(action, RunCommand):
                 self._run_command()
             else:
@@ -259,48 +254,28 @@ class _Run:
         self._subscriber.reload()
         self._core.reload([target.template.render for target in self._targets])
 
-    def _write_all(self, files: "Sequence[File]") -> None:
+    def _write(self, contents: "Sequence[bytes]") -> None:
         """Replace all regular files or none. Pipes and devices come last, since they have no rollback."""
-        outputs = [(self._targets[file.template], file.content) for file in files]
-        contents = {
+        outputs = list(zip(self._targets, contents, strict=True))
+        files = {
             target.regular_file: content
             for target, content in outputs
             if target.regular_file and target.prepare(content)
         }
         changed = failed = False
         try:
-            replace_files(contents)
-            changed = bool(contents)
+            replace_files(files, renames_in_shm=self._renames_in_shm)
+            changed = bool(files)
             for target, content in outputs:
                 if not target.regular_file:
-                    changed |= target.write(content, self._show)
+                    changed |= target.write_stream(content, self._show)
         except CoorddError as error:
-            failed = self._report(error)
+            if self._once:
+                raise
+            failed = True
+            waits = ", and the command does not run until the write succeeds" if self._arguments else ""
+            self._call.render.note(f"{error}; this will be tried again{waits}")
         self._core.files_written(self._subscriber.now(), changed=changed, failed=failed)
-
-    def _write_each(self, files: "Sequence[File]") -> None:
-        changed = failed = False
-        current = 0
-        try:
-            for file in files:
-                try:
-                    changed |= self._targets[file.template].write(file.content, self._show, file.hidden)
-                    current += not file.is_outdated
-                except CoorddError as error:
-                    failed |= self._report(error)
-        finally:
-            if changed and 0 < current < len(self._targets):
-                self._call.render.note("warning: only some of the files were updated; --atomic writes all or none")
-        self._core.files_written(self._subscriber.now(), changed=changed, failed=failed)
-
-    def _report(self, error: CoorddError) -> bool:
-        """Report a failed write, and return whether it is retried. Raises: `error`, with --once."""
-        if self._once:
-            raise error
-        is_retried = not isinstance(error, DeniedError)
-        waits = ", and the command does not run until the write succeeds" if self._arguments else ""
-        self._call.render.note(f"{error}; this will be tried again{waits}" if is_retried else str(error))
-        return is_retried
 
     def _show(self, content: bytes) -> None:
         if self._once:

@@ -137,8 +137,9 @@ class Latest:
     """The newest result of each query. Call `step` after each event, and at `next_deadline`.
 
     With `lasting`, an unreachable datacenter is not an error, because it may come back.
-    `about_token` names the token in messages. With `is_consistent`, the caller must call
-    `begin_consistent_reads` before it acts on the results.
+    `about_token` names the token in messages. Unless `consistency` is "stale", the caller must call
+    `begin_consistent_reads` before it acts on the results. If such a read fails, "consistent" makes
+    that an error, and "default" falls back to subscriptions in that datacenter.
     """
 
     def __init__(
@@ -147,7 +148,7 @@ class Latest:
         lasting: bool = True,
         about_token: str = "",
         max_subscriptions: int = MAX_HTTP_SUBSCRIPTIONS,
-        is_consistent: bool = False,
+        consistency: Consistency = "stale",
     ) -> None:
         self.results: dict[AnyQuery, Result] = {}
         self.errors: dict[AnyQuery, CoorddError] = {}
@@ -157,7 +158,9 @@ class Latest:
         self.is_filtered = False
         """Whether ACLs have filtered any result."""
         self._lasting, self._about_token, self._max_subscriptions = lasting, about_token, max_subscriptions
-        self._is_consistent, self._reads_consistently = is_consistent, False
+        self._consistency, self._reads_consistently = consistency, False
+        self._fallback_datacenters: set[str] = set()
+        """Where a linearizable read has failed, so that subscriptions serve the results."""
         self._planner = Planner()
         self._wanted: frozenset[AnyQuery] = frozenset()
         self._suspended: dict[AnyQuery, Result] = {}
@@ -185,6 +188,10 @@ class Latest:
         """Return whether each query has a result or an error from its present source, or an
         earlier result while that source is unreachable."""
         return not self._unanswered and not self._must_plan
+
+    @property
+    def _awaits_consistent_reads(self) -> bool:
+        return self._consistency != "stale" and not self._reads_consistently
 
     @property
     def next_deadline(self) -> float:
@@ -220,12 +227,12 @@ class Latest:
         self._restart(now)
 
     def begin_consistent_reads(self, now: float) -> bool:
-        """Drop all results and use linearizable reads from now on, if `is_consistent` still requires
+        """Drop all results and use linearizable reads from now on, if `consistency` still requires
         that. Return whether the results were dropped.
 
-        A failed linearizable read is final. Until this call, the subscriptions wait for data
+        A failed linearizable read is not repeated. Until this call, the subscriptions wait for data
         without a deadline, as a host that boots needs."""
-        if not self._is_consistent or self._reads_consistently:
+        if not self._awaits_consistent_reads:
             return False
         self._reads_consistently, self.results, self._suspended = True, {}, {}
         self._restart(now)
@@ -287,14 +294,14 @@ class Latest:
         self._must_plan = False
         plan = self._planner.plan(self._wanted)
         for source in [source for source in self._feeds if source not in plan]:
-            self._close(feed := self._feeds.pop(source))
-            self._unanswered.discard(feed)
+            self._remove(source)
         free = self._max_subscriptions - sum(not feed.is_polled for feed in self._feeds.values())
         for source, queries in plan.items():
-            is_polled = (free <= 0 or self._reads_consistently) and not isinstance(source, TopologyQuery)
+            is_consistent = self._reads_consistently and datacenter_of(source) not in self._fallback_datacenters
+            is_polled = (free <= 0 or is_consistent) and not isinstance(source, TopologyQuery)
             if source not in self._feeds:
                 usual: Consistency = "stale" if datacenter_of(source) else "default"
-                consistency: Consistency = "consistent" if self._reads_consistently else usual
+                consistency: Consistency = "consistent" if is_consistent and is_polled else usual
                 feed = self._feeds[source] = _Feed(source, queries, is_polled, consistency)
                 self._unanswered.add(feed)
                 self._open(feed, now)
@@ -309,6 +316,10 @@ class Latest:
                 f"{len(plan):,} queries exceed the limit of {self._max_subscriptions} subscriptions for one command; "
                 f"the others are polled every {self._poll_s:.0f} s",
             )
+
+    def _remove(self, source: AnyQuery) -> None:
+        self._close(feed := self._feeds.pop(source))
+        self._unanswered.discard(feed)
 
     def _change_queries(self, feed: _Feed, queries: tuple[AnyQuery, ...], now: float) -> None:
         feed.queries = queries
@@ -351,19 +362,17 @@ class Latest:
         return error.retryable
 
     def _on_error(self, feed: _Feed, error: CoorddError, now: float) -> None:
-        if self._reads_consistently and error.retryable:
-            for pending in {feed, *self._unanswered}:  # each would take another timeout
-                self._fail(pending, error)
-        elif feed.consistency == "consistent" and isinstance(error, ConflictError) and not is_batch(feed.source):
-            feed.consistency = "default"  # a list that is read in pages and keeps changing has no snapshot
+        is_refused_batch = (
+            is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError)
+        )
+        if feed.consistency == "consistent" and (error.retryable or not is_refused_batch):
+            self._on_failed_consistent_read(feed, error, now)
         elif self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
             self._last_error = error
             feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
             if all(query in self.results for query in feed.queries):  # from the source that this one replaces
                 self._unanswered.discard(feed)
-        elif (
-            is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError)
-        ):
+        elif is_refused_batch:
             self._planner.refuse(feed.source)
             self._must_plan = True
         elif isinstance(local_part(feed.source), KvList) and isinstance(error, ConflictError) and not feed.is_polled:
@@ -371,6 +380,20 @@ class Latest:
             self._poll_instead(feed, error, now)
         else:
             self._fail(feed, error)
+
+    def _on_failed_consistent_read(self, feed: _Feed, error: CoorddError, now: float) -> None:
+        """Give up all pending reads along with this one, because each could take another timeout."""
+        if isinstance(error, DeniedError):
+            self._fail(feed, error)
+        elif self._consistency == "consistent":
+            for pending in {feed, *self._unanswered}:
+                self._fail(pending, error)
+        else:
+            self._fallback_datacenters.add(datacenter := datacenter_of(feed.source))
+            self._report("fallback", f"warning: using cached data, because a read from the leader failed: {error}")
+            for source in [source for source in self._feeds if datacenter_of(source) == datacenter]:
+                self._remove(source)
+            self._plan(now)
 
     def _fail(self, feed: _Feed, error: CoorddError) -> None:
         self._close(feed)
@@ -497,7 +520,7 @@ class Latest:
 
     def awaits_age(self, now: float) -> bool:
         """Return whether the age of a view is still due. An agent sends it after the first view."""
-        return any(age <= STALE_S for age in self._unconfirmed_ages(now))
+        return not self._awaits_consistent_reads and any(age <= STALE_S for age in self._unconfirmed_ages(now))
 
     def check_age(self, now: float, *, is_final: bool = False) -> list[Note]:
         """Return a note if the results have become outdated, or current again. `step` does this every `CHECK_S`.

@@ -4,11 +4,13 @@ belongs to the main thread."""
 import threading
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 from coordd.client import Client, request_types, settings
 from coordd.client.any_client import AnySubscribed
 from coordd.client.background import subscription_log
 from coordd.errors import ConfigError, CoorddError, TransportError
+from coordd.messages.client import Consistency
 from coordd_cli.call import Call
 from coordd_cli.connect import tls_of
 from coordd_cli.watching.latest import (
@@ -45,7 +47,7 @@ class Subscriber:
             lasting=lasting,
             about_token=call.about_token,
             max_subscriptions=self._max_subscriptions,
-            is_consistent=not lasting and call.settings.consistency == "consistent",
+            consistency="stale" if lasting else cast(Consistency, call.settings.consistency),
         )
         self._is_filtering_reported = not lasting
         """A one-shot command reports it on exit."""

@@ -7,8 +7,8 @@ The contract, beyond that of `latest.py`:
   transaction can't read them, that is reported once.
 - The command runs after a file has changed, and is retried until it succeeds. No file is written
   while it runs. A command that runs for more than `WARN_S` is reported.
-- With `atomic`, no file is written and the command does not run while any template fails, or uses
-  data that is hidden from the token.
+- No file is written while any template fails, or uses data that is hidden from the token. Hidden
+  data ends the run if no file has been written yet. A fatal fault always ends it.
 - With `once`, outdated data is reported before it is written.
 - A query's error ends the run only if a template needs the query. While results are missing, a
   template may ask for names that it has built from empty values.
@@ -28,8 +28,8 @@ The contract, beyond that of `latest.py`:
                         open.pop(number).close()
                     case Read(number, query, consistency):
                         ...  # later: latest.received(number, result_or_error, now)
-                    case WriteFiles(files):
-                        core.files_written(now, changed=write(files))
+                    case WriteFiles(contents):
+                        core.files_written(now, changed=write(contents))
                     case RunCommand():
                         ...  # later: core.command_ended(None or error, now)
                     case Note(text):
@@ -38,12 +38,12 @@ The contract, beyond that of `latest.py`:
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from coordd import limits
 from coordd.client.protocol import visibility
-from coordd.errors import CoorddError, DeniedError
+from coordd.errors import ConfigError, CoorddError, DeniedError
 from coordd.messages.query import QueryResult
 from coordd_cli.watching.batches import local_part, reads_keys
 from coordd_cli.watching.handler import CommandTimer
@@ -61,20 +61,11 @@ _MIXED = (
 )
 
 
-class File(NamedTuple):
-    template: int
-    """The template's position."""
-    content: bytes
-    hidden: str = ""
-    """Describes data of which the token may read nothing. An existing file must then be kept."""
-    is_outdated: bool = False
-    """Whether the content has data from before the token lost a permission."""
-
-
 class WriteFiles(NamedTuple):
-    """Write the files whose content differs, and call `files_written` before the next step."""
+    """Write all files whose content differs, or none, and call `files_written` before the next step."""
 
-    files: tuple[File, ...]
+    contents: tuple[bytes, ...]
+    """The output of each template."""
 
 
 class RunCommand(NamedTuple):
@@ -99,7 +90,6 @@ class TemplateCore:
         latest: Latest,
         *,
         once: bool = False,
-        atomic: bool = False,
         settle_s: float = 0.0,
         is_due: bool = False,
         command: str = "the command",
@@ -108,8 +98,10 @@ class TemplateCore:
         """Whether `once` is set, and everything has succeeded."""
         self.renderings: list[Rendering] = []
         self._templates, self._latest, self._once, self._settle_s = templates, latest, once, settle_s
-        self._command, self._atomic = command, atomic
-        self._warnings: set[str] = set()
+        self._command = command
+        self._has_rendered = False
+        self._files_match = len(templates) == 1
+        """Whether the files are known to be from one round. A crash or a failed write can leave a mix."""
         self._timer: CommandTimer | None = None
         """Set while the command runs."""
         self._schedule = Schedule(is_due=is_due)
@@ -151,7 +143,8 @@ class TemplateCore:
             return actions
         if self.is_done:
             return []
-        self._actions += self._latest.step(now)
+        if not (self._once and self._timer):  # a single run has no more use for data
+            self._actions += self._latest.step(now)
         if self._timer is not None:
             self._actions += [Note(text)] if (text := self._timer.warning(now)) else []
         elif self._latest.is_complete:
@@ -167,6 +160,7 @@ class TemplateCore:
 
     def files_written(self, now: float, *, changed: bool, failed: bool = False) -> None:
         """Take the outcome of `WriteFiles`. If a file has `failed`, all are tried again later."""
+        self._files_match = not failed
         if self._schedule.should_run(changed=changed) and not failed:
             self._timer = CommandTimer(self._command, now)
             self._actions.append(RunCommand(self._schedule.attempts + 1))
@@ -222,27 +216,27 @@ class TemplateCore:
             self._actions.append(Note(_MIXED))
         if self._once:
             self._actions += latest.check_age(now, is_final=True)
-        self._write(results)
+        if errors := self._errors(results):
+            self._withhold_files(errors, now)
+        else:
+            self._has_rendered = True
+            contents = (rendering.text.encode(errors="surrogateescape") for rendering in self.renderings)
+            self._actions.append(WriteFiles(tuple(contents)))
 
-    def _write(self, results: dict[AnyQuery, Result]) -> None:
-        warnings = {warning for rendering in self.renderings for warning in rendering.warnings}
-        self._actions += map(Note, sorted(warnings - self._warnings))
-        self._warnings = warnings
-        files = []
-        consequence = "; no file is written (--atomic)" if self._atomic else ""
-        for number, rendering in enumerate(self.renderings):
-            hidden = _describe(query for query in rendering.queries if results[query].is_hidden)
-            outdated = _describe(query for query in rendering.queries if results[query].is_outdated)
-            if rendering.fault:
-                self._fail(CoorddError(rendering.fault), consequence)
-            elif self._atomic and (hidden or outdated):
-                self._fail(DeniedError(f"the token may not read all of {hidden or outdated}"), consequence)
-            else:
-                files.append(File(number, rendering.text.encode(errors="surrogateescape"), hidden, bool(outdated)))
-        if not self._atomic or len(files) == len(self.renderings):
-            self._actions.append(WriteFiles(tuple(files)))
+    def _errors(self, results: dict[AnyQuery, Result]) -> list[CoorddError]:
+        """Return the reasons to write no file. A missing permission comes first, because it can cause a fault."""
+        queries = [query for rendering in self.renderings for query in rendering.queries]
+        if hidden := [local_part(query) for query in queries if results[query].is_hidden]:
+            return [visibility.hidden_error(min(hidden, key=repr))]
+        if lost := [local_part(query) for query in queries if results[query].is_outdated]:
+            return [DeniedError(f"the token may not read all of {visibility.describe(min(lost, key=repr))}")]
+        faulty = (rendering for rendering in self.renderings if rendering.fault)
+        return [(ConfigError if rendering.is_fatal else CoorddError)(rendering.fault) for rendering in faulty]
 
-
-def _describe(queries: Iterable[AnyQuery]) -> str:
-    """Describe one of the queries, or return "" if there is none."""
-    return min((visibility.describe(local_part(query)) for query in queries), default="")
+    def _withhold_files(self, errors: list[CoorddError], now: float) -> None:
+        for error in errors:
+            if isinstance(error, ConfigError) or (isinstance(error, DeniedError) and not self._has_rendered):
+                raise error
+            self._fail(error, "; no file is written")
+        if self.is_due and self._files_match:  # the command has failed for the files as they are
+            self.files_written(now, changed=False)

@@ -70,7 +70,8 @@ def test_reloads_get_whole_transactions_and_empty_lists(site: Site, tmp_path: Pa
         wait_for(lambda: content(made) == ".", "the empty list")
 
 
-def test_atomic_writes_all_files_or_none_and_its_absence_warns(site: Site, tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", [(), ("--atomic",)])
+def test_all_files_are_written_or_none(site: Site, tmp_path: Path, options: tuple[str, ...]) -> None:
     (tmp_path / "key.j2").write_text('{{key("app/version")}}')
     (tmp_path / "cert.j2").write_text('{{key("app/version")}}{{key("app/chain")}}')
 
@@ -78,27 +79,21 @@ def test_atomic_writes_all_files_or_none_and_its_absence_warns(site: Site, tmp_p
         chain = c.KvPut("app/chain", b";") if has_chain else c.KvDelete("app/chain")
         site.root.write(c.Transaction((c.Step(change=c.KvPut("app/version", version)), c.Step(change=chain))))
 
-    atomic, plain = tmp_path / "atomic", tmp_path / "plain"
     rotate(b"1")
-    with ExitStack() as stack:
-        for directory, options in ((atomic, ["--atomic"]), (plain, [])):
-            (directory / "certs").mkdir(parents=True)
-            key, cert = f"{directory}/key", f"{directory}/certs/cert"
-            files = (f"{tmp_path}/key.j2:{key}", "--also", f"{tmp_path}/cert.j2:{cert}")
-            stack.enter_context(running(site.http, directory, "template", *files, *options, "--", "cat", key, cert))
-        wait_for(lambda: content(atomic / "out") == content(plain / "out") == "11;", "the first pair")
-        assert "--atomic" not in content(plain / "stderr")
+    (tmp_path / "certs").mkdir()
+    key, cert, out = tmp_path / "key", tmp_path / "certs" / "cert", tmp_path / "out"
+    files = (f"{tmp_path}/key.j2:{key}", "--also", f"{tmp_path}/cert.j2:{cert}")
+    with running(site.http, tmp_path, "template", *files, *options, "--", "cat", str(key), str(cert)) as (stderr, _):
+        wait_for(lambda: content(out) == "11;", "the first pair")
         rotate(b"2", has_chain=False)
-        wait_for(lambda: content(plain / "out") == "11;21;", "the mixed pair")
-        assert "--atomic" in content(plain / "stderr")
-        wait_for(lambda: "no file is written" in content(atomic / "stderr"), "the failed rendering")
-        (atomic / "certs").rename(atomic / "moved")
+        wait_for(lambda: "there is no key 'app/chain'" in content(stderr), "the failed rendering")
+        (tmp_path / "certs").rename(tmp_path / "moved")
         rotate(b"3")
-        wait_for(lambda: "cert can't be written" in content(atomic / "stderr"), "the failed write")
-        assert content(atomic / "key") == "1"
-        assert "the command does not run until the write succeeds" in content(atomic / "stderr")
-        (atomic / "moved").rename(atomic / "certs")
-        wait_for(lambda: content(atomic / "out") == "11;33;", "the next complete pair")
+        wait_for(lambda: "cert can't be written" in content(stderr), "the failed write")
+        assert content(key) == "1"
+        assert "the command does not run until the write succeeds" in content(stderr)
+        (tmp_path / "moved").rename(tmp_path / "certs")
+        wait_for(lambda: content(out) == "11;33;", "the next complete pair")
 
 
 @pytest.mark.extended
@@ -312,3 +307,21 @@ def test_warning_about_unused_tls_files_keeps_json_parseable(site: Site, tmp_pat
     for arguments in (("kv", "get", "secret"), ("template", f"{source}:-", "--once")):
         error = json.loads(coordctl(*arguments, "-o", "json", environment=environment).stderr)
         assert (error["error"], "not encrypted" in error["warnings"][0]) == ("denied", True)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("transport", ["http", "socket"])
+def test_single_run_uses_the_cache_if_the_leader_is_frozen(site: Site, tmp_path: Path, transport: str) -> None:
+    (source := tmp_path / "in").write_text('{{key("app/x")}}')
+    site.root.write(c.KvPut("app/x", b"1"))
+    environment, once = getattr(site, transport), ("template", f"{source}:-", "--once")
+    with running(environment, tmp_path, "template", f"{source}:-"):  # keeps the agent's view
+        wait_for(lambda: content(tmp_path / "out") == "1", "the output")
+        site.cluster.servers[0].pause()
+        try:
+            done = coordctl(*once, "--timeout", "1", environment=environment)
+            stale = coordctl(*once, "--consistency", "stale", environment=environment)
+        finally:
+            site.cluster.servers[0].resume()
+    assert (done.returncode, done.stdout, "using cached data" in done.stderr) == (0, "1", True)
+    assert (stale.returncode, stale.stdout, "using cached data" in stale.stderr) == (0, "1", False)

@@ -145,6 +145,14 @@ def test_output_reaches_the_target(host: Host, line: str, kind: str) -> None:
     assert not list(target.real.parent.glob(".*"))
 
 
+@pytest.mark.parametrize("line", TEMPLATES)
+def test_several_files_in_shm_keep_their_inodes_unless_atomic(host: Host, line: str) -> None:
+    target = host.target("shm")
+    inode = target.real.stat().st_ino
+    host.run(f"{line} --also {{tmp}}/in:{{tmp}}/second", target)
+    assert (target.content(), target.real.stat().st_ino == inode) == (b"new", line == TEMPLATES[0])
+
+
 @pytest.mark.parametrize("kind", FILES)
 @pytest.mark.parametrize("line", TEMPLATES)
 def test_template_keeps_its_file_and_runs_its_command_only_when_due(host: Host, line: str, kind: str) -> None:

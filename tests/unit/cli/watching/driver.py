@@ -10,7 +10,7 @@ from coordd.messages import client as wire
 from coordd.messages import command as c
 from coordd_cli.watching.latest import Latest, Note, Read, Subscribe, Unsubscribe
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery
-from coordd_cli.watching.template_core import File, RunCommand, TemplateCore, WriteFiles
+from coordd_cli.watching.template_core import RunCommand, TemplateCore, WriteFiles
 from coordd_cli.watching.templates import ConsulTemplate, Template
 from tests.support.server.harness import RequestHarness
 from tests.unit.server.requests.subscriber import grant, run
@@ -38,7 +38,7 @@ class Driver:
         self.server, self.directory, self.now = server, directory, 0.0
         self.subscriptions: dict[int, FakeSubscription] = {}
         self.reads: list[Read] = []
-        self.written: list[tuple[File, ...]] = []
+        self.written: list[tuple[bytes, ...]] = []
         self.notes: list[str] = []
         self.runs = self.renderings = 0
         self.command_hangs = False
@@ -59,7 +59,7 @@ class Driver:
         *texts: str,
         consul: bool = True,
         max_subscriptions: int = 64,
-        is_consistent: bool = False,
+        consistency: wire.Consistency = "stale",
         **options: object,
     ) -> None:
         def load(number: int, text: str):
@@ -72,14 +72,14 @@ class Driver:
 
             return render
 
-        self.latest = Latest(max_subscriptions=max_subscriptions, is_consistent=is_consistent)
+        self.latest = Latest(max_subscriptions=max_subscriptions, consistency=consistency)
         self.core = TemplateCore([load(*item) for item in enumerate(texts)], self.latest, **options)
         self.settle()
 
     @property
     def outputs(self) -> list[str]:
         """Return each round's files, joined by a space."""
-        return [" ".join(file.content.decode() for file in files) for files in self.written]
+        return [b" ".join(files).decode() for files in self.written]
 
     def ask(self, query: AnyQuery) -> Reply | None:
         local = query.query if isinstance(query, RemoteQuery) else query

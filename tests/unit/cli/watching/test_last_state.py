@@ -72,7 +72,9 @@ class Simulation:
                     watch._Watch(call, ["reload"], False, self.directory / "seen", 0).run("kv", "", self._reload)
                 else:
                     targets = [template._Target(f"{self.directory}/in:{self.directory}/out", None)]
-                    run = template._Run(call, targets, ["reload"], once=False, atomic=False, settle_s=0, timeout_s=0)
+                    run = template._Run(
+                        call, targets, ["reload"], once=False, renames_in_shm=False, settle_s=0, timeout_s=0
+                    )
                     run.run(self._reload)
 
     def subscribe(self, query: q.Query, callback: Callable[[ReadResult], None]) -> SimpleNamespace:

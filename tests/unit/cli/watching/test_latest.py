@@ -8,9 +8,10 @@ import pytest
 from coordd.access.authorizer import Authorizer
 from coordd.access.rules import parse_rules
 from coordd.client.protocol.visibility import classify
-from coordd.errors import BusyError, ConflictError, DeniedError, NoLeaderError, NoPathError
+from coordd.errors import BusyError, ConflictError, DeniedError, NoLeaderError, NoPathError, TimedOutError
 from coordd.messages import command as c
 from coordd.messages import query as q
+from coordd.messages.client import Consistency
 from coordd_cli.watching.remote import RemoteQuery
 from tests.unit.cli.watching.driver import Driver
 
@@ -39,7 +40,6 @@ def test_partly_visible_lists_may_become_empty(driver: Driver, also: str) -> Non
         driver.write(command)
         driver.settle()
     assert (driver.outputs, driver.notes) == (["guest;a;", "a;", ""], [])
-    assert not any(file.hidden for files in driver.written for file in files)
 
 
 @pytest.mark.parametrize("before", [("",), ("a", "b")])
@@ -54,7 +54,7 @@ def test_result_is_kept_while_the_token_lacks_permissions(driver: Driver, before
     driver.write(c.Deregister("b"))
     driver.advance(1)
     assert driver.outputs == ["a;b;"]
-    assert [LOST in note for note in driver.notes] == [True]
+    assert sum(LOST in note for note in driver.notes) == 1
     driver.allow(rules(*before))
     driver.advance(6)
     assert driver.outputs == ["a;b;", "a;"]
@@ -85,21 +85,33 @@ def test_deletion_shows_although_other_tokens_keep_changing(driver: Driver) -> N
     assert driver.outputs == ["a;", ""]
 
 
-def test_lost_prefix_does_not_freeze_the_other_keys(driver: Driver) -> None:
+def test_lost_prefix_holds_up_the_file_until_access_is_restored(driver: Driver) -> None:
     driver.allow(rules(keys=("lb/", "app/")))
     driver.put({"lb/allow/guest": "guest", "app/next": "a", "app/a": 1, "app/b": 2})
     driver.start('{{key (print "app/" (key "app/next")) | parseJSON | add 0}}' + ALLOWED)
     driver.allow(rules(keys=("app/",)))
     driver.put({"app/next": "b"})
     driver.settle()
+    assert driver.outputs == ["1guest;"]
+    driver.allow(rules(keys=("lb/", "app/")))
+    driver.advance(6)
     assert driver.outputs == ["1guest;", "2guest;"]
 
 
-def test_data_without_any_permission_is_marked_until_one_is_granted(driver: Driver) -> None:
-    driver.start(ALLOWED)
-    driver.allow(rules(keys=("lb/allow/",)))
+def test_data_without_any_permission_is_an_error_at_the_start(driver: Driver) -> None:
+    with pytest.raises(DeniedError, match="the keys below 'lb/allow'"):
+        driver.start(ALLOWED)
+    assert not driver.written
+
+
+def test_hidden_data_that_is_needed_later_holds_up_the_file(driver: Driver) -> None:
+    driver.start('{{if keyExists "app/on"}}on' + ALLOWED + "{{end}}")
+    driver.put({"app/on": 1})
     driver.advance(6)
-    assert [files[0].hidden for files in driver.written] == ["the keys below 'lb/allow'", ""]
+    assert (driver.outputs, "may not read the keys below 'lb/allow'" in driver.notes[0]) == ([""], True)
+    driver.allow(rules(keys=("lb/allow/", "app/")))
+    driver.advance(6)
+    assert driver.outputs == ["", "on"]
 
 
 @pytest.mark.parametrize("also", ["", '{{keyOrDefault "app/x" ""}}', '{{ls "secret"}}'])
@@ -253,39 +265,63 @@ def test_partition_does_not_freeze_a_template_that_drops_a_remote_key(driver: Dr
     assert driver.outputs == ["both 12", "failover 1", "local 1"]
 
 
-def start_consistent_run(driver: Driver, failure: Exception | None) -> None:
-    """Start a run that has a view of its keys but none of its service. Consistent reads return `failure`."""
+def start_single_run(driver: Driver, consistency: Consistency, failure: Exception | None) -> None:
+    """Start a run whose view of its keys lags, and which has none of its service. Consistent reads return `failure`."""
 
     def intercept(query, reply):
-        if failure and any(read.query == query and read.consistency == "consistent" for read in driver.reads):
-            return failure
+        if any(read.query == query and read.consistency == "consistent" for read in driver.reads):
+            return failure or reply
+        if isinstance(query, q.KvList):
+            return cached
         return None if isinstance(query, q.ServiceHealth) and driver.now < 30 else reply
 
     driver.put({"app/x": "old"})
+    cached = driver.ask(q.KvList("app/"))
+    driver.put({"app/x": "new"})
     driver.intercept = intercept
-    driver.start('{{range ls "app"}}{{.Value}}{{end}}' + WEB, is_consistent=True, once=True)
+    driver.start('{{range ls "app/"}}{{.Value}}{{end}}' + WEB, consistency=consistency, once=True)
     driver.advance(29)
     assert not driver.written
 
 
-def test_consistent_run_waits_for_all_data_and_reads_it_again(driver: Driver) -> None:
-    start_consistent_run(driver, None)
-    driver.put({"app/x": "new"})
-    for subscription in driver.subscriptions.values():
-        if isinstance(subscription.query, q.KvList):
-            subscription.last = driver.ask(subscription.query)  # the view lags
+@pytest.mark.parametrize(("consistency", "output"), [("default", "new"), ("consistent", "new"), ("stale", "old")])
+def test_single_run_waits_for_all_data_and_reads_it_from_the_leader(
+    driver: Driver, consistency: Consistency, output: str
+) -> None:
+    start_single_run(driver, consistency, None)
     driver.advance(1)
-    assert (driver.outputs, driver.core.is_done) == (["new"], True)
+    assert (driver.outputs, driver.core.is_done) == ([output], True)
 
 
-def test_consistent_run_fails_instead_of_writing_old_data(driver: Driver) -> None:
-    start_consistent_run(driver, NoLeaderError())
-    with pytest.raises(NoLeaderError):
+@pytest.mark.parametrize("failure", [NoLeaderError(), ConflictError("the keys keep changing")])
+def test_consistent_run_fails_instead_of_writing_old_data(driver: Driver, failure: Exception) -> None:
+    start_single_run(driver, "consistent", failure)
+    with pytest.raises(type(failure)):
         driver.advance(1)
     assert not driver.written
 
 
-def test_consistent_run_reads_a_list_without_a_snapshot_from_the_leader(driver: Driver) -> None:
-    start_consistent_run(driver, ConflictError("the keys keep changing"))
-    driver.advance(3)
-    assert driver.outputs == ["old"]
+@pytest.mark.parametrize("failure", [NoLeaderError(), TimedOutError("late"), ConflictError("the keys keep changing")])
+def test_single_run_falls_back_to_the_cache(driver: Driver, failure: Exception) -> None:
+    start_single_run(driver, "default", failure)
+    driver.advance(1)
+    assert (driver.outputs, driver.core.is_done) == (["old"], True)
+    assert sum("using cached data" in note for note in driver.notes) == 1
+
+
+def test_single_run_does_not_fall_back_after_a_denial(driver: Driver) -> None:
+    start_single_run(driver, "default", DeniedError("the token was deleted"))
+    with pytest.raises(DeniedError):
+        driver.advance(1)
+
+
+def test_single_run_falls_back_only_in_the_datacenter_without_a_leader(driver: Driver) -> None:
+    driver.put({"app/a": 1, "app/b": 2})
+    driver.intercept = lambda query, reply: (
+        NoLeaderError()
+        if isinstance(query, RemoteQuery) and any(read.query == query for read in driver.reads)
+        else reply
+    )
+    driver.start('{{key "app/a"}}{{key "app/b@dc2"}}', consistency="default", once=True)
+    assert driver.outputs == ["12"]
+    assert [each.query for each in driver.subscriptions.values()] == [RemoteQuery("dc2", q.KvGet("app/b"))]

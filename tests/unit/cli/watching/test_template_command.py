@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.client import Subscribe
-from coordd.messages.command import AclBootstrap, KvPut, Register, ServiceDefinition
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, KvPut, Register, ServiceDefinition
 from tests.support.small_disk import fill, small_disk
+from tests.support.state.harness import hashed
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli, running
@@ -112,12 +113,16 @@ def test_rows_hidden_by_the_token_are_reported(
 ) -> None:
     """The rendered file alone does not show that rows are missing."""
     server.seed(KvPut("app/a", b"1"))
+    server.seed(KvPut("app/b", b"1"))
+    server.seed(AclPutPolicy("reader", '{"key": {"app/a": "read"}}'))
+    server.seed(AclPutToken("reader", hashed("reader"), ("reader",)))
     server.seed(AclBootstrap("root", bytes(32)))
-    source = tmp_path / "in.j2"
+    source, made = tmp_path / "in.j2", tmp_path / "made"
     source.write_text('{{ keys("app/")|length }}')
-    arguments = (*server.option, "template", f"{source}:{tmp_path / 'made'}")
+    arguments = (*server.option, "template", f"{source}:{made}")
+    environment |= {"COORD_TOKEN": "reader"}
     done = coordctl(*arguments, "--once", environment=environment)
-    assert (done.returncode, done.stderr.count("results are filtered by ACLs")) == (0, 1)
+    assert (done.returncode, made.read_text(), done.stderr.count("results are filtered by ACLs")) == (0, "1", 1)
     with running(environment, tmp_path, *arguments) as (stderr, _):
         wait_for(lambda: "results are filtered by ACLs" in stderr.read_text(), "the remark")
 
@@ -145,7 +150,7 @@ def test_token_without_permissions_empties_no_file_after_a_restart(
     server.seed(AclBootstrap("root", bytes(32)))
     done = coordctl(*template, environment=environment)
     assert (done.returncode, made.read_text()) == (4, content)
-    assert f"may not read all of {hidden}, so" in done.stderr
+    assert f"may not read {hidden}" in done.stderr
 
 
 def test_token_without_permissions_removes_nothing(
@@ -157,9 +162,9 @@ def test_token_without_permissions_removes_nothing(
     with running(environment, tmp_path, *watch):
         wait_for(seen.exists, "the state file")
     server.seed(AclBootstrap("root", bytes(32)))
-    with running(environment, tmp_path, *watch) as (stderr, _):
-        wait_for(lambda: "results are filtered by ACLs" in stderr.read_text(), "the remark")
-        assert (tmp_path / "out").read_text() == ""
+    state = seen.read_text()
+    done = coordctl(*watch, environment=environment)
+    assert (done.returncode, done.stdout, seen.read_text()) == (4, "", state)
 
 
 def test_closing_the_terminal_stops_a_template(

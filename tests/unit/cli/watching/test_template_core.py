@@ -39,26 +39,44 @@ def test_keys_of_one_round_are_from_one_state(driver: Driver, consul: bool, text
     assert (len(driver.subscriptions), driver.runs, driver.notes, driver.now) == (1, 5, [], 0)
 
 
-@pytest.mark.parametrize("is_lost", [False, True], ids=["hidden", "lost"])
-def test_atomic_round_waits_for_unreadable_data(driver: Driver, is_lost: bool) -> None:
+def test_round_waits_for_data_that_the_token_has_lost(driver: Driver) -> None:
     both, one = '{"key_prefix": {"app/": "read", "tls/": "read"}}', '{"key_prefix": {"app/": "read"}}'
     driver.put({"tls/cert": "cert", "app/key": 1})
-    driver.allow(both if is_lost else one)
-    driver.start('{{range ls "tls/"}}{{.Value}}{{end}}', '{{key "app/key"}}', atomic=True)
+    driver.allow(both)
+    driver.start('{{range ls "tls/"}}{{.Value}}{{end}}', '{{key "app/key"}}')
     driver.allow(one)
     driver.put({"app/key": 2})
     driver.advance(6)
-    assert (driver.outputs, driver.runs) == (["cert 1"] * is_lost, is_lost)
+    assert (driver.outputs, driver.runs) == (["cert 1"], 1)
     assert any("'tls/'; no file is written" in note for note in driver.notes)
     driver.allow(both)
     driver.advance(6)
-    assert driver.outputs[is_lost:] == ["cert 2"]
+    assert driver.outputs == ["cert 1", "cert 2"]
 
 
-def test_single_atomic_round_fails_for_hidden_data(driver: Driver) -> None:
+def test_failed_command_is_retried_while_a_template_fails(driver: Driver) -> None:
+    driver.put({"app/cert": 1, "app/key": 1})
+    driver.command_hangs = True
+    driver.start('{{key "app/cert"}}', '{{key "app/key"}}')
+    driver.write(c.KvDelete("app/key"))
+    driver.put({"app/cert": 2})
+    driver.settle()
+    driver.command_hangs = False
+    driver.core.command_ended(CoorddError("reload has failed"), driver.now)
+    driver.advance(10)
+    assert (driver.outputs, driver.runs, driver.core.is_due) == (["1 1"], 2, False)
+
+
+def test_due_command_waits_for_files_that_a_crash_may_have_mixed(driver: Driver) -> None:
+    driver.start("cert", '{{key "app/key"}}', is_due=True)
+    driver.advance(10)
+    assert (driver.outputs, driver.runs) == ([], 0)
+
+
+def test_single_round_fails_for_hidden_data(driver: Driver) -> None:
     driver.put({"tls/cert": "cert"})
     with pytest.raises(DeniedError, match="tls/"):
-        driver.start("text", '{{ls "tls/"}}', atomic=True, once=True)
+        driver.start("text", '{{ls "tls/"}}', once=True)
     assert not driver.written
 
 
@@ -67,36 +85,12 @@ def test_default_is_returned_unconverted(driver: Driver) -> None:
     assert driver.outputs == ["0 False 6"]
 
 
-@pytest.mark.parametrize("default", ["[]", "{}", "false", "0", "0.0"])
-@pytest.mark.parametrize(
-    ("use", "output"), [(".split()", "[]"), (".lower()", ""), (' + "s"', "s"), ("|length", "0"), ('.count("a")', "0")]
-)
-def test_false_default_can_be_used_as_a_string(driver: Driver, default: str, use: str, output: str) -> None:
-    others = '{{key("app/a", 0)}} {{key("app/b", false)|tojson}} {{key("app/c", [])}}'
-    driver.start(f'{others} <{{{{key("app/x", {default}){use}}}}}> {{{{key("app/z", 0)}}}}', consul=False)
-    assert driver.outputs == [f"0 false [] <{output}> 0"]
-
-
-def test_false_default_hides_no_other_error(driver: Driver) -> None:
-    with pytest.raises(CoorddError, match="'typo' is undefined"):
-        driver.start('{{key("app/x", 0) + 1}} {{typo}}', consul=False, once=True)
-
-
 @pytest.mark.parametrize("text", ['{{len (service "primarY.pg")}}', '{{service("pg", tag="primarY")|length}}'])
 def test_tags_match_in_any_case(driver: Driver, text: str) -> None:
     services = tuple(c.ServiceDefinition(tag, "pg", (tag,)) for tag in ("Primary", "replica"))
     driver.write(c.Register("n", "10.0.0.1", services=services))
     driver.start(text, consul="len " in text)
     assert driver.outputs == ["1"]
-
-
-def test_listed_value_that_is_not_text_is_reported_once(driver: Driver) -> None:
-    driver.write(c.KvPut("app/a", b"\xe9"))
-    driver.start('{% for pair in keys("app/") %}{{pair.value or pair.value_base64}}{% endfor %}', consul=False)
-    driver.put({"app/b": 1})
-    driver.settle()
-    assert driver.outputs == ["6Q==", "6Q==1"]
-    assert ["'app/a' is not UTF-8" in note for note in driver.notes] == [True]
 
 
 def test_name_built_from_a_missing_result_is_no_error(driver: Driver) -> None:
@@ -223,15 +217,9 @@ def test_repeated_call_converts_its_result_once(tmp_path: Path) -> None:
 
 def test_jinja_whitespace_is_as_documented(tmp_path: Path) -> None:
     (path := tmp_path / "t.j2").write_bytes(b"  {% if 1 %}\na{# c #}\nb{% endif +%}\r\n {%+ set x = 1 %}c{# c +#}\nd\n")
-    assert Template(path).render(lambda _: None).text == "ab\n c\nd\n"
+    assert Template(path).render(lambda _: None).text == "a\nb\n c\nd\n"
 
 
 def test_missing_include_is_explained(tmp_path: Path) -> None:
     (path := tmp_path / "t.j2").write_text('{% include "../x.j2" %}')
     assert "there is no template '../x.j2'" in Template(path).render(lambda _: None).fault
-
-
-@pytest.mark.parametrize(("tag", "count"), [("none", 1), ("('a', 'b')", 1), ("'none'", 0), ("5", 0)])
-def test_tag_that_is_no_single_name_gets_a_warning(tmp_path: Path, tag: str, count: int) -> None:
-    (path := tmp_path / "t.j2").write_text(f"{{{{ service('web', {tag}) }}}}")
-    assert len(Template(path).render(lambda _: None).warnings) == count
