@@ -156,7 +156,7 @@ def _concat(context: nodes.EvalContext, *parts: object) -> str:
 
 
 class _Context(Context):
-    def call(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:  # type: ignore[override]
+    def call(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Call a function. A method of a string passes the taint on."""
         if not isinstance(receiver := getattr(function, "__self__", None), str):
             return super().call(function, *arguments, **options)

@@ -9,6 +9,8 @@ The contract, beyond that of `latest.py`:
   while it runs. A command that runs for more than `WARN_S` is reported.
 - No file is written while any template fails, or uses data that is hidden from the token. Hidden
   data ends the run if no file has been written yet. A fatal fault always ends it.
+- Keys that the token may no longer read also hold up all files, which would mix two states.
+  Services and nodes don't: their last results are used, so that a load balancer follows the others.
 - With `once`, outdated data is reported before it is written.
 - A query's error ends the run only if a template needs the query. While results are missing, a
   template may ask for names that it has built from empty values.
@@ -228,7 +230,7 @@ class TemplateCore:
         queries = [query for rendering in self.renderings for query in rendering.queries]
         if hidden := [local_part(query) for query in queries if results[query].is_hidden]:
             return [visibility.hidden_error(min(hidden, key=repr))]
-        if lost := [local_part(query) for query in queries if results[query].is_outdated]:
+        if lost := [local_part(query) for query in queries if results[query].is_outdated and reads_keys(query)]:
             return [DeniedError(f"the token may not read all of {visibility.describe(min(lost, key=repr))}")]
         faulty = (rendering for rendering in self.renderings if rendering.fault)
         return [(ConfigError if rendering.is_fatal else CoorddError)(rendering.fault) for rendering in faulty]

@@ -164,7 +164,7 @@ def test_single_run_in_an_outage_warns_or_fails(site: Site, tmp_path: Path) -> N
         site.cluster.servers[0].kill()
         wait_for(lambda: "may be outdated" in stderr.read_text(), "the outage")
         for environment in (site.http, site.socket):
-            done = coordctl(*once, environment=environment)
+            done = coordctl(*once, "--timeout", "1", environment=environment)
             assert (done.returncode, done.stdout, done.stderr.count("may be outdated")) == (0, "old0", 1)
             done = coordctl(*consistent, "--timeout", "1", environment=environment)
             assert (bool(done.returncode), done.stdout) == (True, "")

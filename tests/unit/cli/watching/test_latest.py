@@ -54,7 +54,7 @@ def test_result_is_kept_while_the_token_lacks_permissions(driver: Driver, before
     driver.write(c.Deregister("b"))
     driver.advance(1)
     assert driver.outputs == ["a;b;"]
-    assert sum(LOST in note for note in driver.notes) == 1
+    assert [LOST in note for note in driver.notes] == [True]
     driver.allow(rules(*before))
     driver.advance(6)
     assert driver.outputs == ["a;b;", "a;"]
@@ -83,6 +83,17 @@ def test_deletion_shows_although_other_tokens_keep_changing(driver: Driver) -> N
         driver.write(c.AclPutPolicy(f"other{number}", "{}"))
         driver.answer_reads()
     assert driver.outputs == ["a;", ""]
+
+
+def test_lost_node_does_not_hold_up_the_file(driver: Driver) -> None:
+    driver.allow(rules("a", keys=("app/",)))
+    register(driver, "a", "web")
+    driver.start('{{keyOrDefault "app/x" "0"}}' + WEB)
+    driver.allow(rules(keys=("app/",)))
+    driver.advance(1)
+    driver.put({"app/x": 1})
+    driver.advance(1)
+    assert driver.outputs == ["0a;", "1a;"]
 
 
 def test_lost_prefix_holds_up_the_file_until_access_is_restored(driver: Driver) -> None:
