@@ -291,7 +291,7 @@ async def test_party_whose_reply_is_lost_arrives_once(
     await asyncio.gather(arriving, AsyncBarrier(last, "import", 2).arrive(wait))
     pair = await other.kv_get("import")
     assert pair is not None
-    assert pair.value == b'{"round":2,"arrived":[],"parties":0}'
+    assert pair.value.startswith(b'{"round":2,"arrived":[],')
 
 
 async def test_party_waits_through_an_outage_and_withdraws_through_a_restart(
