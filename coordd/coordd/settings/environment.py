@@ -13,11 +13,13 @@ A setting's variable is its dotted key in upper case, prefixed with `COORDD_` fo
 
 - With the suffix `_FILE`, a variable names a file that contains the value, which is how container
   engines mount secrets: `COORDD_SECRET_FILE`.
-- A list's items may be on separate lines. A map needs commas, because its values may span lines.
+- A list's items may be on separate lines. So may a map's pairs, if every line has a name and `=`.
 - An empty variable is ignored. Use `""` for an empty string.
 - Quotes around a whole value are stripped, because container engines keep the quotes in env files.
 - Relative paths are resolved against the working directory at startup.
 - No config file is needed if variables provide all required settings.
+- A variable that is almost a setting's is an error. Others may belong to another program, or to a
+  later release after a rollback, so they only get a warning.
 - If a Kubernetes service is called coordd, containers get variables such as `COORDD_PORT_8311_TCP`.
   These are ignored.
 """
@@ -29,6 +31,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
 
+from coordd import limits
 from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
 from coordd.settings.config import Override, Row, build, describe, from_string, is_table, load, read_text
@@ -40,6 +43,9 @@ SERVER, AGENT = "COORDD_", "COORDD_AGENT_"
 T = TypeVar("T")
 
 _FROM_FILE = "_FILE"
+_MAX_TYPOS = 2
+_SHORT_NAME = 4
+"""Names up to this length allow only one typo, because two would turn NAME into HOME."""
 _KUBERNETES_VARIABLE = re.compile(
     r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
@@ -47,6 +53,8 @@ _KUBERNETES_VARIABLE = re.compile(
 
 def load_settings(cls: type[T], path: Path | None, prefix: str, environ: Mapping[str, str] = os.environ) -> T:
     """Read the settings from the file `path`, if given, and from variables. Raises: ConfigError."""
+    if mistyped := mistyped_variables(cls, prefix, environ):
+        raise ConfigError("; ".join(_describe_typo(name, meant) for name, meant in mistyped.items()))
     overrides = dict(_read(cls, prefix, environ))
     if path is not None:
         return load(cls, path, overrides)
@@ -64,18 +72,61 @@ def has_variables(prefix: str, environ: Mapping[str, str] = os.environ) -> bool:
 
 
 def unknown_variables(cls: type, prefix: str, environ: Mapping[str, str] = os.environ) -> list[str]:
-    """Return a warning for each variable that has this prefix but matches no setting. It may belong
-    to another program."""
-    known = _variables(cls, prefix)
-    warnings = []
-    for name in sorted(environ):
-        own = name.startswith(prefix) and not (prefix == SERVER and name.startswith(AGENT))
-        if not own or name in known or name.removesuffix(_FROM_FILE) in known:
-            continue
-        if not _KUBERNETES_VARIABLE.fullmatch(name.removeprefix(prefix)):
-            (near,) = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
-            warnings.append(f"{name} is not a known setting; the nearest is {near}")
-    return warnings
+    """Return a warning for each variable that has this prefix, matches no setting, and is not refused
+    by `load_settings`."""
+    known, mistyped = _variables(cls, prefix), mistyped_variables(cls, prefix, environ)
+    return [
+        f"{name} is not a known setting; the nearest is {difflib.get_close_matches(name, known, n=1, cutoff=0.0)[0]}"
+        for name in _unknown_names(known, prefix, environ)
+        if name.startswith(prefix) and name not in mistyped
+    ]
+
+
+def _unknown_names(known: Mapping[str, Row], prefix: str, environ: Mapping[str, str]) -> list[str]:
+    """Return the variables that are neither settings nor Kubernetes'. For the agent, that includes the
+    server's variables, because the typo may be in the word AGENT."""
+    return [
+        name
+        for name in sorted(environ)
+        if name.startswith((prefix, SERVER))
+        and not (prefix == SERVER and name.startswith(AGENT))
+        and name not in known
+        and name.removesuffix(_FROM_FILE) not in known
+        and not _KUBERNETES_VARIABLE.fullmatch(name.removeprefix(prefix))
+    ]
+
+
+def mistyped_variables(cls: type, prefix: str, environ: Mapping[str, str]) -> dict[str, str]:
+    """Map each variable that is almost a setting's to the variable that was probably meant."""
+    known, mistyped = _variables(cls, prefix), {}
+    for name in filter(environ.get, _unknown_names(known, prefix, environ)):
+        matches = [(0, name + _FROM_FILE)] if name + _FROM_FILE in known else []
+        for variable in known:
+            allowed = _MAX_TYPOS if len(variable.removeprefix(prefix)) > _SHORT_NAME else 1
+            for form in (variable, variable + _FROM_FILE):
+                if abs(len(name) - len(form)) <= allowed and (typos := _edit_distance(name.upper(), form)) <= allowed:
+                    matches.append((typos, form))
+        if matches:
+            mistyped[name] = min(matches)[1]
+    return mistyped
+
+
+def _describe_typo(name: str, meant: str) -> str:
+    advice = f"put its value into a file, and name that in {meant}" if meant == name + _FROM_FILE else f"use {meant}"
+    return f"{name} is not a known setting: {advice}, or unset it"
+
+
+def _edit_distance(first: str, second: str) -> int:
+    """Count the insertions, deletions, substitutions and swaps of neighbours between two strings."""
+    rows = [list(range(len(second) + 1))]
+    for i, left in enumerate(first, 1):
+        row = [i]
+        for j, right in enumerate(second, 1):
+            cost = min(rows[-1][j] + 1, row[-1] + 1, rows[-1][j - 1] + (left != right))
+            is_swap = i > 1 and j > 1 and (left, right) == (second[j - 2], first[i - 2])
+            row.append(min(cost, rows[-2][j - 2] + 1) if is_swap else cost)
+        rows.append(row)
+    return rows[-1][-1]
 
 
 def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[str, Override]]:
@@ -99,9 +150,11 @@ def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[
 
 
 def _lines_as_items(cls: type, row: Row, text: str) -> str:
-    """Put commas between the lines of a list, where each line is a complete item."""
+    """Put commas between the lines of a list or a map, where each line is a complete item."""
     if "\n" not in text:
         return text
+    if row.kind == dict[str, str]:
+        return _lines_as_pairs(text)
     prefix = f"{row.key}[]."
     required = {r.key.removeprefix(prefix) for r in describe(cls) if r.key.startswith(prefix) and r.setting.required}
 
@@ -111,6 +164,13 @@ def _lines_as_items(cls: type, row: Row, text: str) -> str:
 
     parts = (part.split("\n") for part in text.split(","))
     return ",".join(("," if all(map(is_item, lines)) else "\n").join(lines) for lines in parts)
+
+
+def _lines_as_pairs(text: str) -> str:
+    """Put commas between the lines of a map, unless a line can only be the continuation of a value."""
+    pairs = [pair.strip() for pair in re.split("[,\n]", text) if pair.strip()]
+    # The servers would refuse a node whose metadata has a longer name.
+    return ",".join(pairs) if all(0 < pair.find("=") <= limits.METADATA_KEY.size for pair in pairs) else text
 
 
 def _read_value(variable: str, path: Path) -> str:

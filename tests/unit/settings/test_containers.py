@@ -7,7 +7,7 @@ import pytest
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
-from coordd.settings.environment import AGENT, SERVER, unknown_variables
+from coordd.settings.environment import AGENT, SERVER, mistyped_variables, unknown_variables
 from coordd_agent.settings import AgentSettings
 from package_version import PACKAGED
 from release import deb
@@ -29,10 +29,12 @@ def test_every_variable_is_a_setting(file: Path) -> None:
     environ = variables(file.read_text(encoding="utf-8"))
     assert unknown_variables(ServerSettings, SERVER, environ) == []
     assert unknown_variables(AgentSettings, AGENT, environ) == []
+    assert mistyped_variables(ServerSettings, SERVER, environ) == {}
+    assert mistyped_variables(AgentSettings, AGENT, environ) == {}
 
 
 def test_misspelt_variable_is_detected() -> None:
-    assert unknown_variables(ServerSettings, SERVER, variables("- COORDD_JOINS: s1"))
+    assert mistyped_variables(ServerSettings, SERVER, variables("- COORDD_JOINS: s1"))
 
 
 def settings_in_kubernetes() -> dict[str, object]:

@@ -151,7 +151,7 @@ def test_variable_in_a_table_overrides_only_one_invalid_line(tmp_path: Path) -> 
 
 def test_unknown_variables_are_reported_with_the_nearest_known_one() -> None:
     environ = {
-        "COORDD_RAFT_ADRESS": "s1:8310",
+        "COORDD_RAFT_ADDR": "s1:8310",
         "COORDD_AGENT_NODE": "h1",
         "COORDD_NAME_FILE": "x",
         # set by Kubernetes for services called coordd and coordd-clients
@@ -167,7 +167,7 @@ def test_unknown_variables_are_reported_with_the_nearest_known_one() -> None:
         "COORDD_CLIENTS_PORT_8311_TCP": "tcp://10.96.0.9:8311",
     }
     assert unknown_variables(ServerSettings, SERVER, environ) == [
-        "COORDD_RAFT_ADRESS is not a known setting; the nearest is COORDD_RAFT_ADDRESS"
+        "COORDD_RAFT_ADDR is not a known setting; the nearest is COORDD_RAFT_ADDRESS"
     ]
     assert unknown_variables(AgentSettings, AGENT, environ) == []
 
@@ -206,12 +206,22 @@ def test_items_may_be_on_separate_lines(tmp_path: Path, separator: str) -> None:
 def test_item_may_span_lines() -> None:
     environ = {
         f"{AGENT}SERVERS": f"address=s1:8311\npublic_key={'a' * 40}",
-        f"{AGENT}META": "env=A=1\nB=2,\nrack=7",
+        f"{AGENT}META": "env=A=1\nand more,\nrack=7",
         f"{AGENT}DNS_SERVICE_TTL": "name=web\nttl_s=5,\nname=db\nttl_s=10",
     }
     settings = load_settings(AgentSettings, None, AGENT, environ)
     assert (len(settings.servers), len(settings.dns.service_ttl)) == (1, 2)
-    assert settings.meta == {"env": "A=1\nB=2", "rack": "7"}
+    assert settings.meta == {"env": "A=1\nand more", "rack": "7"}
+
+
+@pytest.mark.parametrize("separator", [",", ",\n", "\n", "\r\n", " \n\n"])
+def test_pairs_may_be_on_separate_lines(separator: str) -> None:
+    settings = agent(
+        COORDD_AGENT_META=separator.join(["rack=7", "owner=web,env=A=1", ""]),
+        COORDD_AGENT_TAGGED_ADDRESSES=separator.join(["lan=10.0.0.1", "wan=192.0.2.1"]),
+    )
+    assert settings.meta == {"rack": "7", "owner": "web", "env": "A=1"}
+    assert settings.tagged_addresses == {"lan": "10.0.0.1", "wan": "192.0.2.1"}
 
 
 def check_server(*options: str, **variables: str) -> tuple[int, str]:

@@ -11,7 +11,7 @@ import yaml
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
-from coordd.settings.environment import AGENT, SERVER, load_settings, unknown_variables
+from coordd.settings.environment import AGENT, SERVER, load_settings, mistyped_variables, unknown_variables
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
 from coordd_agent.settings import AgentSettings
 from tests.support.helm import CHART, objects, pods, render, server_settings, variables
@@ -162,6 +162,7 @@ def test_services_have_exactly_the_ports_that_agents_open(values: tuple[str, ...
     (pod,) = (pod for key, pod in pods(rendered).items() if key.endswith("/coordd-agent"))
     environment = {"COORDD_AGENT_HTTP_ADDRESS": "0.0.0.0:8500"} | variables(pod)  # the image's
     assert unknown_variables(AgentSettings, AGENT, environment) == []
+    assert mistyped_variables(AgentSettings, AGENT, environment) == {}
     assert {int(value[8:]) for value in environment.values() if value.startswith("0.0.0.0:")} == ports
     assert ("COORDD_AGENT_ETCD_TLS" in environment) == (TLS in values)
     declared = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
