@@ -36,7 +36,8 @@ app = typer.Typer(
     Settings are taken from the first place that names them: an option, the environment (COORD_AGENT, COORD_HTTP,
     COORD_SERVERS, COORD_TOKEN, COORD_TOKEN_FILE, COORD_OUTPUT, COORD_TIMEOUT_S, COORD_CONSISTENCY, COORD_DATACENTER,
     COORD_DNS_ADDRESS, COORD_DATA_DIR), ~/.config/coordd/coordctl.toml, /etc/coordd/coordctl.toml. If none names a
-    token, the one that `coordctl login` has saved for the destination is used.""",
+    token, the one that `coordctl login` has saved for the destination is used. With COORD_IGNORE_FILES=true, neither
+    file is read.""",
 )
 
 

@@ -129,11 +129,11 @@ class AsyncClient(AsyncRequests):
         cleanup_timeout: float = 2.0,
     ) -> Self:
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
-        (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""
+        (`ipc:///path`), COORD_TOKEN or else COORD_TOKEN_FILE, and COORD_DATACENTER."""
         environ = os.environ if environ is None else environ
         servers, agent = settings.endpoints(environ)
         return cls(
-            servers, agent=agent, timeout=timeout, cleanup_timeout=cleanup_timeout, **settings.token_arguments(environ)
+            servers, agent=agent, timeout=timeout, cleanup_timeout=cleanup_timeout, **settings.shared_arguments(environ)
         )
 
     async def __aenter__(self) -> Self:

@@ -1,11 +1,13 @@
 """coordctl's settings: precedence of options, variables and files, and errors that name the source."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from coordd.errors import ConfigError
 from coordd.settings.config import load
+from coordd_cli.connect import Link
 from coordd_cli.settings import CliSettings, Resolved, Server, default_agent_socket, resolve, user_file
 from tests.unit.settings.examples import CONFIGS, check_strict
 
@@ -60,16 +62,38 @@ def test_consul_variables_apply_when_nothing_else_is_set(
     ("environ", "source"),
     [
         ({"COORD_HTTP": "h1:8501", "COORD_HTTP_CA_FILE": "/ca.pem"}, "COORD_HTTP_CA_FILE"),
-        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CLIENT_CERT": "/ann.pem"}, "CONSUL_CLIENT_CERT"),
-        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CACERT": "/ca.pem", "CONSUL_HTTP_SSL": "true"}, ""),
+        ({"CONSUL_HTTP_ADDR": "h1:8501", "COORD_HTTP_CERT_FILE": "/ann.pem"}, "COORD_HTTP_CERT_FILE"),
+        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CLIENT_CERT": "/ann.pem"}, ""),
+        ({"COORD_HTTP": "h1:8500", "CONSUL_CACERT": "/ca.pem"}, ""),
         ({"COORD_HTTP": "http://h1:8500", "COORD_HTTP_CA_FILE": "/ca.pem"}, ""),
-        ({"CONSUL_HTTP_ADDR": "h1:8501", "CONSUL_CACERT": "/ca.pem", "COORD_AGENT": "/a"}, ""),
+        ({"COORD_HTTP": "localhost:8500", "COORD_HTTP_CA_FILE": "/ca.pem"}, ""),
         ({"COORD_HTTP": "h1:8500"}, ""),
     ],
 )
-def test_tls_setting_for_an_address_without_a_scheme_warns(environ: dict[str, str], source: str) -> None:
-    warning = resolve({}, environ, NOWHERE, NOWHERE).tls_warning
-    assert warning.startswith("warning: ") and source in warning if source else not warning
+def test_tls_setting_requires_a_scheme(environ: dict[str, str], source: str) -> None:
+    """No request is sent."""
+    resolved = resolve({}, environ, NOWHERE, NOWHERE)
+    with pytest.raises(ConfigError, match=f"{source}.*https://") if source else nullcontext():
+        Link(resolved).close()
+
+
+@pytest.mark.parametrize(
+    ("content", "own", "is_refused"), [("other", "", True), ("theirs\n", "", False), ("other", "ours", False)]
+)
+def test_consul_token_variables_must_agree(tmp_path: Path, content: str, own: str, is_refused: bool) -> None:
+    """No request is sent."""
+    consul = {"CONSUL_HTTP_TOKEN": "theirs", "CONSUL_HTTP_TOKEN_FILE": str(write(tmp_path / "token", content))}
+    resolved = resolve({}, consul | {"COORD_HTTP": "h1.invalid:1", "COORD_TOKEN": own}, NOWHERE, NOWHERE)
+    with pytest.raises(ConfigError, match="unset one of them") if is_refused else nullcontext():
+        Link(resolved).close()
+
+
+def test_variable_turns_both_files_off(tmp_path: Path) -> None:
+    user, system = write(tmp_path / "user", 'token = "a"'), write(tmp_path / "system", 'datacenter = "east"')
+    assert resolve({}, {"COORD_IGNORE_FILES": "true"}, user, system).settings == CliSettings()
+    assert resolve({}, {"COORD_IGNORE_FILES": "0"}, user, system).settings == CliSettings(token="a", datacenter="east")
+    with pytest.raises(ConfigError, match="COORD_IGNORE_FILES"):
+        resolve({}, {"COORD_IGNORE_FILES": "yes"}, user, system)
 
 
 def test_consul_https_variables() -> None:

@@ -1,6 +1,7 @@
 """Tests how a program finds its agent, and the errors that it gets if it can't."""
 
 import asyncio
+import inspect
 import os
 import socket
 import subprocess
@@ -21,6 +22,7 @@ from coordd.client import (
     KvGet,
     KvPairs,
     Service,
+    Tls,
     connect,
     connect_async,
     request_types,
@@ -36,6 +38,7 @@ from coordd.errors import (
     InvalidError,
     NoAnswerError,
     NoLeaderError,
+    NoPathError,
     OutcomeUnknownError,
     TransportError,
 )
@@ -111,27 +114,41 @@ def test_environment_chooses_the_client(tmp_path: Path) -> None:
             Client.from_environment(environ)
 
 
-@pytest.mark.parametrize(
-    ("environ", "ignored"),
-    [
-        ({"COORD_HTTP": "127.0.0.1:1", "COORD_HTTP_CA_FILE": "ca.pem"}, "COORD_HTTP_CA_FILE"),
-        ({"COORD_HTTP": "127.0.0.1:1", "COORD_HTTP_CERT_FILE": "own.pem"}, "COORD_HTTP_CERT_FILE"),
-        ({"COORD_HTTP_CA_DIR": "authorities"}, "COORD_HTTP_CA_DIR"),
-        ({"COORD_HTTP": "http://127.0.0.1:1", "COORD_HTTP_CA_FILE": "ca.pem"}, ""),
-        ({"COORD_HTTP": "https://127.0.0.1:1", "COORD_HTTP_SERVER_NAME": "h1"}, ""),
-        ({"COORD_HTTP": "127.0.0.1:1", "COORD_HTTP_AUTH": "a:b", "COORD_DATACENTER": ""}, ""),
-        ({"COORD_HTTP": "127.0.0.1:1", "COORD_DATACENTER": "east"}, "COORD_DATACENTER"),
-        ({"COORD_AGENT": "/none/agent.sock", "COORD_DATACENTER": "east"}, "COORD_DATACENTER"),
-    ],
-)
-def test_ignored_variable_gets_a_warning(
-    environ: dict[str, str], ignored: str, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("suffix", ["CA_FILE", "CA_DIR", "CERT_FILE", "KEY_FILE", "SERVER_NAME"])
+@pytest.mark.parametrize("create", [connect, connect_async])
+def test_tls_variable_requires_a_scheme(create: Any, suffix: str) -> None:
+    with pytest.raises(ConfigError, match=r"https://h1\.invalid:8501") as refusal:
+        create({"COORD_HTTP": "ann:s3cret@h1.invalid:8501", f"COORD_HTTP_{suffix}": "a"})
+    assert "s3cret" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("kind", [HttpClient, AsyncHttpClient])
+def test_tls_argument_requires_a_scheme(kind: Any) -> None:
+    with pytest.raises(ConfigError, match="no scheme"):
+        kind("h1.invalid:8501", tls=Tls(Path("ca.pem")))
+
+
+@pytest.mark.parametrize("address", ["", "127.0.0.2:1", "localhost:1", "[::1]:1", "http://h1.invalid:1"])
+def test_tls_variable_is_unused_for_loopback_or_explicit_http(address: str, caplog: pytest.LogCaptureFixture) -> None:
     """No request is sent."""
-    with closing(connect_async(environ)) as client:
-        assert not client._datacenter
-        assert client.agent.startswith("https:") == environ.get("COORD_HTTP", "").startswith("https:")
-    assert [message.split()[0] for message in caplog.messages] == ([ignored] if ignored else [])
+    with closing(connect_async({"COORD_HTTP": address, "COORD_HTTP_CA_FILE": "ca.pem"})) as client:
+        assert client.agent.startswith("http://")
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("create", [connect, connect_async, Client.from_environment, AsyncClient.from_environment])
+async def test_datacenter_variable_selects_the_datacenter(create: Any, coordd_server: Cluster) -> None:
+    async def put(environ: dict[str, str]) -> None:
+        with closing(create(environ, timeout=TIMEOUT_S)) as client:
+            if inspect.isawaitable(result := client.kv_put("a", "1")):
+                await result
+
+    with coordd_server.agent() as agent:
+        destinations = [{"COORD_AGENT": str(agent.socket)}, {"COORD_SERVERS": coordd_server.addresses[0]}]
+        for environ in destinations + [{"COORD_HTTP": agent.http}] * (create in (connect, connect_async)):
+            with pytest.raises(NoPathError):
+                await put(environ | {"COORD_DATACENTER": "east"})
+            await put(environ | {"COORD_DATACENTER": "test"})
 
 
 @pytest.mark.parametrize("over_http", [False, True])

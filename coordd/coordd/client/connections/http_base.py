@@ -10,6 +10,7 @@ the agent's socket, so every request is supported. Unlike on the socket:
 """
 
 import base64
+import ipaddress
 import os
 import re
 import ssl
@@ -47,6 +48,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.versioned_fields import fields_level
 from coordd.processes.file_access import is_directory
+from coordd.settings.formats import is_ip
 
 PATH = "/v1/coordd/request"
 KEEP_ALIVE_HEADER = "X-Coordd-Keep-Alive"
@@ -68,7 +70,8 @@ class _ServerStatusError(OutcomeUnknownError, TransportError):
 
 @dataclass(frozen=True)
 class Tls:
-    """Settings for HTTPS. They apply only to an address that begins with `https://`."""
+    """Settings for HTTPS. They apply only to an address that begins with `https://`. With a file or a
+    name here, an address without a scheme is refused, unless it is a loopback address."""
 
     ca_file: Path | None = None
     ca_dir: Path | None = None
@@ -148,6 +151,8 @@ class HttpAgent:
         self.rotation = settings.token_rotation(token, token_file)
         self.address, self.netloc, self.path, own_auth = _parts(address)
         self.tls = tls or Tls()
+        if replace(self.tls, verify=True) != Tls():
+            require_scheme(address, "TLS is configured")
         self.context = self.tls.context() if self.address.startswith("https:") else None
         url = urlsplit(self.address)
         default_port = 80 if self.context is None else 443
@@ -225,6 +230,17 @@ def _names_grant(body: Body) -> bool:
     except UNREADABLE:
         return False
     return isinstance(command, AcquireLocks | ReleaseLocks) and fields_level(command) > 0
+
+
+def require_scheme(address: str, reason: str) -> None:
+    """Raise ConfigError if an address has no scheme and leads to another host, which would get the token
+    in plain text. `reason` says why the caller expects HTTPS."""
+    url = _parts(address)[0]
+    host, rest = urlsplit(url).hostname or "", url.partition("://")[2]
+    if "://" not in address and not (ipaddress.ip_address(host).is_loopback if is_ip(host) else host == "localhost"):
+        raise ConfigError(
+            f"{reason}, but the address {rest} has no scheme: write https://{rest}, or {url} for no encryption"
+        )
 
 
 def _parts(address: str) -> tuple[str, str, str, str]:
