@@ -6,7 +6,8 @@
         assert client.kv_get("greeting")
 
 With pytest, put `pytest_plugins = ["coordd.testing.fixtures"]` into conftest.py to get the fixtures
-`coordd_server` and `coordd_cluster`. The servers are child processes on free ports of the loopback
+`coordd`, `coordd_server` and `coordd_cluster`. Unlike a plain `Cluster`, they point `connect()` and
+`coordctl` at their cluster. The servers are child processes on free ports of the loopback
 interface. Their data is in a temporary directory. They exit when this process does, even if it is killed.
 """
 

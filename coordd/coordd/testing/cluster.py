@@ -26,6 +26,7 @@ from coordd.processes.children import (
     wait_for,
 )
 from coordd.processes.platforms import require_linux
+from coordd.testing import variables
 from coordd.testing.links import Link, Links
 from coordd.testing.programs import LocalAgent, LocalServer
 from coordd.testing.readiness import Metrics, find_pending
@@ -102,6 +103,8 @@ class Cluster:
         self._ports = ports
         self._agents: dict[str, LocalAgent] = {}
         self._held = contextlib.ExitStack()
+        self._closed_port = 0
+        self._sets_variables = False
         self.servers = [self._make(f"s{number}") for number in range(1, servers + 1)]
         for server in self.servers:
             self._configure(server, settings)
@@ -141,6 +144,11 @@ class Cluster:
         return [server.address for server in self.servers]
 
     @property
+    def agents(self) -> dict[str, LocalAgent]:
+        """The running agents, by the names of their nodes."""
+        return {name: agent for name, agent in self._agents.items() if agent.running}
+
+    @property
     def environment(self) -> dict[str, str]:
         """The environment of this process with COORD_SERVERS added. Use it for `coordctl`, and for
         programs that call `from_environment()`."""
@@ -171,6 +179,8 @@ class Cluster:
             held.callback(agent.stop)
             agent.wait_ready()
             _wait_for_node(agent)
+            if self._sets_variables:
+                held.enter_context(variables.use_agent(agent))
             yield agent
 
     def heal(self) -> None:
@@ -201,6 +211,17 @@ class Cluster:
             nodes = client.read(ListNodes()).value
             for node in nodes.nodes if isinstance(nodes, Nodes) else ():
                 client.write(Deregister(node.node))
+
+    @contextlib.contextmanager
+    def _in_environment(self) -> Iterator[None]:
+        """Point this process's environment at the servers, or at the newest agent while one runs."""
+        self._closed_port = self._closed_port or self._new_port()
+        before, self._sets_variables = self._sets_variables, True
+        try:
+            with variables.use_servers(self.servers, self._closed_port):
+                yield
+        finally:
+            self._sets_variables = before
 
     def _forget_agents(self) -> None:
         """Delete the data of stopped agents, which would register their services again."""

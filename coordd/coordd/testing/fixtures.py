@@ -1,14 +1,24 @@
 """pytest fixtures. Enable them with `pytest_plugins = ["coordd.testing.fixtures"]` in conftest.py.
 
-`coordd_server` is a cluster of one server, `coordd_cluster` a cluster of three. Each starts once
-per session, on first use, and is healed and cleared before every test.
+`coordd` is a cluster of one server with an agent. `coordd_server` is that cluster without the agent,
+and `coordd_cluster` is a cluster of three servers. Each cluster starts once per session, on first
+use, and is healed and cleared before every test.
+
+The environment names the cluster during such a test, and during the setup and teardown of each
+fixture that the test uses, whatever its scope.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack
+from typing import Any
 
 import pytest
 
 from coordd.testing.cluster import Cluster
+
+_SHARED = {"coordd_server": "_shared_server", "coordd_cluster": "_shared_cluster"}
+_CLUSTERS_OF_FIXTURES = pytest.StashKey[dict[str, str]]()
+"""For each fixture that a test uses together with a cluster, the name of that cluster's shared fixture."""
 
 
 @pytest.fixture(scope="session")
@@ -24,15 +34,59 @@ def _shared_cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def coordd_server(_shared_server: Cluster) -> Cluster:
-    """A cluster of one server."""
-    return _reset(_shared_server)
+def coordd(coordd_server: Cluster) -> Iterator[Cluster]:
+    """A cluster of one server, with an agent for the node `local`."""
+    with coordd_server.agent("local"):
+        yield coordd_server
 
 
 @pytest.fixture
-def coordd_cluster(_shared_cluster: Cluster) -> Cluster:
+def coordd_server(_shared_server: Cluster) -> Iterator[Cluster]:
+    """A cluster of one server."""
+    with _reset(_shared_server)._in_environment():
+        yield _shared_server
+
+
+@pytest.fixture
+def coordd_cluster(_shared_cluster: Cluster) -> Iterator[Cluster]:
     """A cluster of three servers, which tolerates one failure."""
-    return _reset(_shared_cluster)
+    with _reset(_shared_cluster)._in_environment():
+        yield _shared_cluster
+
+
+@pytest.fixture(autouse=True)
+def _coordd_first(request: pytest.FixtureRequest) -> None:
+    """Set up a test's cluster before its other fixtures, which may connect."""
+    for name in request.fixturenames:
+        if name in _SHARED or name == "coordd":
+            request.getfixturevalue(name)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    clusters = session.stash[_CLUSTERS_OF_FIXTURES] = {}
+    for item in session.items:
+        names = getattr(item, "fixturenames", ())
+        if shared := next((_SHARED[name] for name in names if name in _SHARED), None):
+            clusters.update({name: shared for name in names if name not in clusters and name not in _SHARED.values()})
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(
+    fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
+) -> Generator[None, object, object]:
+    """Set the environment for fixtures of a wider scope. They are set up before the cluster's fixture,
+    and may be set up or torn down for a test without a cluster."""
+    shared = request.session.stash.get(_CLUSTERS_OF_FIXTURES, {}).get(fixturedef.argname)
+    if shared is None or fixturedef.scope == "function":
+        return (yield)
+    cluster: Cluster = request.getfixturevalue(shared)
+    teardown = ExitStack()
+    request.addfinalizer(teardown.close)  # finalizers run in reverse order
+    try:
+        with cluster._in_environment():
+            return (yield)
+    finally:
+        request.addfinalizer(lambda: teardown.enter_context(cluster._in_environment()))
 
 
 def _reset(cluster: Cluster) -> Cluster:
