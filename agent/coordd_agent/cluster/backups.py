@@ -54,14 +54,15 @@ def record(send: Send, meta: Meta) -> None:
 
 
 async def restore(send: Send, content: bytes) -> None:
-    """Restore a backup file. Raises: CoorddError."""
+    """Restore a backup file. Consul's clients can't pass an option, and their blocking queries cope with a
+    lower index, so it is refused only if the backup has other clients that depend on it. Raises: CoorddError."""
 
     def work(ask: with_groups.Ask) -> None:
         with ExitStack() as stack:
             backup = with_groups.read_backup(io.BytesIO(content), stack, limits.BACKUP_UPLOAD_UNPACKED)
             if missing := backup.missing():
                 raise with_groups.partial_backup_error(missing)
-            with_groups.restore(ask, backup)
+            with_groups.restore(ask, backup, lower_indexes=not backup.first.has_indexes_in_use())
 
     await _run(send, work)
 

@@ -66,6 +66,8 @@ class StateChunk(Wire, frozen=True, tag="sp"):
     other: bool = False
     """Whether the chunk belongs to a table that is not restored."""
     cluster_id: str = ""
+    indexes_in_use: bool = False
+    """Whether clients get fencing tokens or revisions from this state. False from older servers."""
 
 
 class FollowLog(Wire, frozen=True, tag="fl"):

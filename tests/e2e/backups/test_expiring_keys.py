@@ -88,13 +88,13 @@ def assert_keys_expire_at_their_dates(cluster: ServerCluster, saved: Saved) -> N
 def test_restore_into_a_running_cluster_replaces_the_dates(saved: Saved, tmp_path: Path, kind: str) -> None:
     with GroupCluster(tmp_path) as cluster, cluster.client() as client:
         bootstrap_with_group(cluster)
-        run_coordctl(cluster, "backup", "restore", *saved.arguments[kind], "--prefix", "")
+        run_coordctl(cluster, "backup", "restore", *saved.arguments[kind], "--prefix", "", "--yes")
         assert list(client.kv_keys("", consistency="consistent")) == both("permanent")
         for key in both("permanent") + both("pending") + both("unsaved"):
             put_expiring(client, key, HOUR_MS)
         for key in both("lasting") + both("overdue"):
             put(client, key, b"x")
-        run_coordctl(cluster, "backup", "restore", *saved.arguments[kind])
+        run_coordctl(cluster, "backup", "restore", *saved.arguments[kind], "--lower-indexes")
         assert_keys_expire_at_their_dates(cluster, saved)
 
 

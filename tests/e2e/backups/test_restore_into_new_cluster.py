@@ -24,6 +24,6 @@ def test_restore_includes_the_timeline_although_it_replaces_the_tokens(tmp_path:
         new.bootstrap()
         if secured:
             run(new, roots[1], "acl", "bootstrap", "--out", str(roots[1]))
-        run(new, roots[1], "backup", "restore", str(saved))
+        run(new, roots[1], "backup", "restore", str(saved), "--lower-indexes")
         timeline = run(new, roots[0], "timeline")
         assert timeline.count("leads") == 2, timeline

@@ -228,7 +228,7 @@ class Bank:
 def restorable(fresh: Cluster, bank: Bank, archive: Path, moment: str) -> bool:
     """Restore a point in time and check its sum. Return False if the archive does not have it."""
     environment = fresh.environment | {"COORD_TOKEN": bank.admin, "COORD_TIMEOUT_S": f"{TIMEOUT_S:g}"}
-    arguments = ["backup", "restore", str(archive), "--at", moment]
+    arguments = ["backup", "restore", str(archive), "--at", moment, "--lower-indexes"]
     done = fork_server.run("coordctl", arguments, environment, timeout=10 * TIMEOUT_S)
     if done.returncode:
         assert any(advice in done.stderr for advice in ("choose", "there is no backup")), done.stderr
@@ -268,7 +268,7 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
     with Cluster(1) as fresh:
         for number, backup in enumerate(backups):
             token = bank.admin if number else ""
-            assert coordctl(fresh, token, "backup", "restore", backup) is not None
+            assert coordctl(fresh, token, "backup", "restore", backup, "--lower-indexes") is not None
             with fresh.client(token=bank.teller, timeout=TIMEOUT_S) as client:
                 require_total(client.read(ReadTransaction(EVERYTHING)).value)
         bank.counts["moments restored"] = sum(restorable(fresh, bank, archive, moment) for moment in moments)

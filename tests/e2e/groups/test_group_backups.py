@@ -61,7 +61,8 @@ def test_backup_restores_each_key_to_its_current_group(tmp_path: Path) -> None:
     with GroupCluster(tmp_path / "two", 1) as cluster:
         cluster.bootstrap()
         assert "only the keys of the group metrics" in coordctl_output(cluster, "backup", "restore", of_group, status=1)
-        coordctl_output(cluster, "backup", "restore", all_keys)
+        assert "--lower-indexes" in coordctl_output(cluster, "backup", "restore", all_keys, status=1)
+        coordctl_output(cluster, "backup", "restore", all_keys, "--lower-indexes")
         assert keys(cluster) == expected
         indexes = [row["index"] for row in json.loads(coordctl_output(cluster, "timeline", "-o", "json"))]
         assert indexes[-1] == 0  # an event of the backed-up cluster
@@ -175,7 +176,7 @@ def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
         assert "lacks the keys of group g" in run("backup", "check", incomplete, status=1)
         assert "lacks the keys of group g" in run("backup", "show", incomplete, "m/a", status=1)
         assert run("backup", "show", incomplete, "app/a") == "1"
-        assert "lacks the keys of group g" in run("backup", "restore", incomplete, "--prefix", "")
+        assert "lacks the keys of group g" in run("backup", "restore", incomplete, "--prefix", "", "--yes")
         assert "lacks the keys of group g" in run("backup", "restore", incomplete)
         assert run("kv", "get", "m/a").strip() == "1"
         run("backup", "save", "--keep", "1", directory)

@@ -36,7 +36,9 @@ INITIAL_STATES = {
     "installed": InitialState(as_installed=True),
     "grown": InitialState("add s2 \n add s3", servers=3, expect=1),
     "shrunk": InitialState("remove s2 \n remove s3 \n grow", servers=3),
-    "restored": InitialState(f"{SAVE} stop agent \n bootstrap \n servers: {RESTORE} \n start agent \n delete all.snap"),
+    "restored": InitialState(
+        f"{SAVE} stop agent \n bootstrap \n servers: {RESTORE} --lower-indexes \n start agent \n delete all.snap"
+    ),
     "held": InitialState(
         "can-stop s1 \n upgrade s1 \n coordctl operator upgrade hold \n upgrade-all \n can-stop s1",
         servers=3,

@@ -36,7 +36,7 @@ def test_agent_moves_to_a_new_cluster_only_after_a_restore(tmp_path: Path) -> No
         wait_for(lambda: agent.metrics().get("cluster_refused"), "the refusal after the restart")
         assert agent.metrics()["servers_connected"] is False
 
-        run_coordctl(cluster, *direct, "backup", "restore", backup)
+        run_coordctl(cluster, *direct, "backup", "restore", backup, "--lower-indexes")
         assert run_coordctl(cluster, "--token-file", root, "kv", "get", "a", agent=agent).strip() == "kept"
         wait_for_log(agent, "the cluster was bootstrapped again")
         assert agent.metrics()["cluster_refused"] is False

@@ -86,14 +86,14 @@ def restore_by_hand(manual: ManualCluster) -> None:
 
 
 def restore_under_temporary_secret(manual: ManualCluster) -> None:
-    """Follow the manual of 0.5.0, which operators may have copied into their runbooks."""
+    """Follow the manual of 0.5.0, which operators may have copied into their runbooks. It needs one more option."""
     printed = manual.shell("coordctl keygen cluster")
     for server in manual.servers:
         manual.shell(f"install -m 600 /dev/stdin /etc/coordd/temporary.secret <<< '{secret_in(printed)}'", server)
         server.edit(secret_file="temporary.secret", clients={"heartbeat_timeout_ms": 600_000})
         server.start()
     manual.shell(f"export COORD_SERVERS='10.0.0.1:8312@{public_key_in(printed)}'")
-    for command in ("coordctl operator raft bootstrap", "coordctl backup restore copies/*.snap"):
+    for command in ("coordctl operator raft bootstrap", "coordctl backup restore --lower-indexes copies/*.snap"):
         manual.shell(command)
         watch_dns(manual)
     manual.shell("coordctl operator raft can-stop alpha --wait 5m")
@@ -167,7 +167,7 @@ def test_data_returns_after_an_unwanted_bootstrap(manual: ManualCluster, left: s
         retry(lambda: anonymous.kv_put("anonymous", b""))
 
     if left == "a backup":
-        manual.shell("coordctl backup restore monday.snap")
+        manual.shell("coordctl backup restore --lower-indexes monday.snap")
     else:
         for server in manual.servers:
             server.kill()

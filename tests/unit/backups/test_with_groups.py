@@ -1,5 +1,6 @@
 """The order of requests in a backup and a restore with Raft groups, and both file layouts."""
 
+import dataclasses
 import io
 from contextlib import ExitStack
 from typing import Any
@@ -10,9 +11,17 @@ import pytest
 from coordd.backups import with_groups
 from coordd.backups.archive_file import ArchiveWriter, GroupArchive, meta_of
 from coordd.client.request_types import ClientRequest
-from coordd.errors import BusyError, CoorddError, InvalidError, NoLeaderError, NotFoundError, TimedOutError
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    InvalidError,
+    NoLeaderError,
+    NotFoundError,
+    TimedOutError,
+)
 from coordd.messages.archive import ArchiveInfo, ClearRestore, SaveRequest, StateChunk
-from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, Write, Written
+from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, ServerState, Write, Written
 from coordd.messages.command import Done, command_decoder
 from coordd.messages.groups import GroupInfo, Groups, PrefixOwner
 from coordd.messages.two_phase import PauseCommits
@@ -37,11 +46,16 @@ class ScriptedClusters:
 
     def __init__(self, script: dict[str, list[CoorddError | Done]] | None = None, level: int = 12) -> None:
         self.steps: list[str] = []
+        self.groups, self.id_prefix = GROUPS, "id-"
+        self.applied = dict.fromkeys(KEYS, 8)
+        """What the server that answers has applied. Each archive has the index 7, and each write gets 9."""
         self._script, self._level = script or {}, level
 
     def __call__(self, request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:
         cluster, body = group.name if group else "root", request.body
-        reply: ReplyBody = Servers("id-root", "root", ())
+        reply: ReplyBody = Servers(
+            self.id_prefix + cluster, cluster, (), state=ServerState(1, self.applied[cluster], 0, False)
+        )
         step = type(body).__name__
         if isinstance(body, Write):
             command = command_decoder.decode(body.command)
@@ -53,7 +67,7 @@ class ScriptedClusters:
                 "x", b"" if body.save else chunk_of(cluster), info_of(cluster, self._level), False, f"id-{cluster}"
             )
         elif isinstance(body, Read):
-            step, reply = type(body.query).__name__, ReadResult(1, GROUPS)
+            step, reply = type(body.query).__name__, ReadResult(1, self.groups)
         self.steps.append(f"{cluster} {step}")
         if outcomes := self._script.get(self.steps[-1]):
             if isinstance(outcome := outcomes.pop(0), CoorddError):
@@ -137,6 +151,35 @@ def test_restore_stages_everything_before_any_cluster_switches() -> None:
         *("root RestoreRows", "a RestoreRows", "b RestoreRows"),
         *("root PauseCommits", "b FinishRestore", "a FinishRestore", "root FinishRestore"),
     ]
+
+
+@pytest.mark.parametrize("cluster", KEYS)
+def test_restore_that_lowers_the_index_of_any_cluster_writes_nothing(cluster: str) -> None:
+    clusters = ScriptedClusters()
+    clusters.id_prefix, clusters.applied[cluster] = "new-", 6
+    with pytest.raises(ConflictError, match="is at index 6, below the backup's 7"):
+        restore(clusters)
+    assert clusters.only("ListGroups", "ServersRequest") == clusters.steps
+
+
+def test_server_that_lags_behind_its_own_clusters_backup_does_not_prevent_the_restore() -> None:
+    clusters = ScriptedClusters()
+    clusters.applied["root"] = 6
+    restore(clusters)
+    assert len(clusters.only("FinishRestore")) == 3
+
+
+def test_keys_of_a_group_keep_their_indexes_in_a_new_root_cluster() -> None:
+    clusters = ScriptedClusters()
+    clusters.groups = Groups((), ())
+    with ExitStack() as stack:
+        backup = with_groups.read_backup(saved(ScriptedClusters()), stack)
+        busy = dataclasses.replace(backup.groups["a"], meta=msgspec.structs.replace(backup.groups["a"].meta, index=100))
+        backup = backup._replace(groups={**backup.groups, "a": busy})
+        with_groups.restore(clusters, backup)  # in the same cluster, the merge has renumbered the keys already
+        clusters.id_prefix = "new-"
+        with pytest.raises(ConflictError, match="below the backup's 100"):
+            with_groups.restore(clusters, backup)
 
 
 def test_restore_changes_nothing_if_a_group_is_down() -> None:

@@ -156,7 +156,7 @@ class Saving:
         configuration = self._node.configuration
         cluster_id = configuration.cluster_id if configuration else ""
         is_other = save.export.other and data != EMPTY_PORTION
-        return StateChunk(save.name, data, save.export.info, is_other, cluster_id)
+        return StateChunk(save.name, data, save.export.info, is_other, cluster_id, save.export.indexes_in_use)
 
     def _close(self, save: _Save) -> None:
         self._open.remove(save)

@@ -27,7 +27,7 @@ from coordd.state.backups import export
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.keys.versions.store import lost_ranges
-from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
+from coordd.state.schema import ARCHIVED, TABLES, ClockRow, LockGrantRow, TimelineRow
 
 Reader: TypeAlias = Callable[[str], object]
 """Parses a column value. Raises one of `_PARSE_ERRORS` if it is malformed."""
@@ -100,6 +100,13 @@ _columns = cache(get_type_hints)
 
 def deletes_its_keys(session: tuple[Any, ...]) -> bool:
     return bool(session[_position("sessions", "behavior")] == "delete")
+
+
+def has_indexes_in_use(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> bool:
+    """Return whether clients get revisions or fencing tokens: the MVCC history is on, or a lock has a present
+    or past holder from coordd's own API. Consul's clients lock a key, and get no token."""
+    has_history = any(KeyHistoryRow._make(row).enabled for row in rows("key_history"))
+    return has_history or any(LockGrantRow._make(row).user for row in rows("lock_grants"))
 
 
 def past(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[BringPast]:

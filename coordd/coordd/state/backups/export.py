@@ -45,6 +45,12 @@ def _size(value: str | bytes) -> int:
     return len(value.encode() if isinstance(value, str) else value)
 
 
+def _has_indexes_in_use(rows: Rows) -> bool:
+    """Return what `archived_rows.has_indexes_in_use` returns for an archive of all tables."""
+    conditions = (rows.key_history, "enabled"), (rows.lock_grants, "user <> ''")
+    return any(table in rows.tables and table.column("1", f"WHERE {where} LIMIT 1") for table, where in conditions)
+
+
 class Export:
     """One pass over the state file, one chunk (`messages.archive.Portion`) at a time."""
 
@@ -62,6 +68,7 @@ class Export:
             rows.leave_out_missing()
             meta = next(rows.meta.rows(), None)
             clock = wall_clock.latest(rows) if rows.clock in rows.tables else None
+            self.indexes_in_use = _has_indexes_in_use(rows)
         except FAILURES as error:
             self._connection.close()
             raise storage_error(error, done="read") from error

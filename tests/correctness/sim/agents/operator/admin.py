@@ -62,6 +62,8 @@ class Admin:
         self.backed_up: list[str] = []
         """The keys in that file."""
         self.is_restore_pending = False
+        self.is_backup_ahead = False
+        """Whether the cluster was bootstrapped again after the backup, so that its index may be lower."""
         """Whether the servers have lost their data, and that file has yet to be restored."""
         self._reactions = reactions
         self._writes = 0

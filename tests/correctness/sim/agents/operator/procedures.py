@@ -237,11 +237,12 @@ def restart_one_by_one(admin: Admin) -> None:
 
 def back_up(admin: Admin) -> None:
     admin.run(f"coordctl backup save {admin.backup_file}")
-    admin.backed_up = list(admin.invariants.acknowledged)
+    admin.backed_up, admin.is_backup_ahead = list(admin.invariants.acknowledged), False
 
 
 def restore(admin: Admin) -> None:
-    admin.run(f"coordctl backup restore {admin.backup_file}")
+    option = " --lower-indexes" if admin.is_backup_ahead else ""
+    admin.run(f"coordctl backup restore {admin.backup_file}{option}")
     admin.invariants.acknowledged = list(admin.backed_up)
     admin.invariants.deleted_secrets.clear()
     admin.is_restore_pending = False
@@ -401,7 +402,7 @@ def lose_all_disks(admin: Admin) -> None:
     """Lose every disk, bootstrap again, and restore the backup."""
     site, invariants = admin.site, admin.invariants
     _lose_disks(admin, site.hosts)
-    admin.is_restore_pending = True
+    admin.is_restore_pending = admin.is_backup_ahead = True
     first = [host.seed for host in site.hosts[:3]]
     if any(host.settings["join"][: host.settings["expect"]] != first for host in site.hosts):
         admin.settings |= {"expect": len(first), "join": first}
