@@ -1,7 +1,7 @@
 """Find the backups in a directory or a fetched copy, and how far their logs reach.
 
 The newest backup does not always reach furthest: a copy may lack its log, or hold the files of two
-backup hosts. So all logs are read. Whatever suggests that later writes existed is an error or a warning.
+backup hosts. So all logs are read. Proof of missing writes is an error, and a mere sign a warning.
 """
 
 import os
@@ -15,7 +15,7 @@ from coordd.backups.log_file import Extent, extent_of, first_entry, log_of
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import KvDeleteTree, command_decoder
 from coordd.messages.entry import UNREADABLE, command_view
-from coordd.processes.file_access import is_directory
+from coordd.processes.file_access import exists, is_directory
 from coordd_cli.backups.clusters import cluster_of, group_in
 from coordd_cli.backups.files import kept_in, oldest_first, wrap_os_errors
 from coordd_cli.backups.rclone import UPLOAD
@@ -82,6 +82,12 @@ def later_orphaned_logs(best: Coverage, coverages: list[Coverage], group: str) -
                 yield log, f"{log} reaches index {extent.last_index}, but lacks its backup: {ends} are missing"
 
 
+def backups_beside(log: Path) -> list[Path]:
+    """Return the existing files that have the name of a log's backup."""
+    backup = log.with_name(log.stem.partition("@")[0])
+    return [file for file in map(backup.with_suffix, (".snap", ".partial")) if exists(file)]
+
+
 def shifted_logs(logs: Iterable[Path]) -> dict[Path, str]:
     """Return the logs that begin with another log's first entry under a lower index, each with a message.
     After overlapping saves, archivers up to 0.6.0 wrote such logs, with valid checksums."""
@@ -89,7 +95,7 @@ def shifted_logs(logs: Iterable[Path]) -> dict[Path, str]:
     highest = {(first.term, first.entry): first.index for first in sorted(firsts.values())}
     return {
         log: f"{log} has entries under wrong indexes, so a state that is rebuilt from it may lack writes:"
-        " move it away, and save a new backup"
+        " move it and its .complete file away, and save a new backup"
         for log, first in firsts.items()
         if first.index < highest[first.term, first.entry]
     }
@@ -137,7 +143,7 @@ def latest_of(
 ) -> tuple[Coverage, int]:
     """Return the backup that reaches furthest for the root cluster or a group, and the time until
     which its log is complete. Raises: InvalidError if a file that is not older than that backup is
-    damaged, or an interrupted upload reaches further; NotFoundError; OSError."""
+    damaged, or the files show later writes; NotFoundError; OSError."""
     metas = {file: group_in(file, group) for file in backups}
     coverages = [
         coverage_of(file, meta, group)
@@ -158,7 +164,10 @@ def latest_of(
             earlier = f"restore less with --at {best.last_index}" if file == best.file and not group else "move it away"
             raise InvalidError(f"{error}, and may hold the latest writes: fetch it again, or {earlier}")
         warn(f"{error}; the newer {best.file.name} is used")
-    if warning := _missing_writes(best, coverages, group):
+    if missing := next(_missing_writes(best, coverages, backups, group), ""):
+        earlier = "name an earlier time with --at" if group else f"restore less with --at {best.last_index}"
+        raise InvalidError(f"{missing}; fetch the files again, or {earlier}")
+    if warning := _doubtful_end(best, coverages):
         warn(warning)
     marks = [coverage.extent.mark for coverage in coverages]
     times = [time for index, time in marks if index <= best.last_index]
@@ -171,14 +180,24 @@ def saved_after(file: Path) -> int:
     return max([root.time, *(meta.time for group in root.groups if (meta := group_in(file, group.name)))])
 
 
-def _missing_writes(best: Coverage, coverages: list[Coverage], group: str) -> str:
-    """Return a warning if the files suggest that the original log continued after `best`."""
+def _missing_writes(best: Coverage, coverages: list[Coverage], backups: list[Path], group: str) -> Iterator[str]:
+    """Yield a message for each file that proves that the original log continued after `best`."""
     ends = f"writes after index {best.last_index}"
     for coverage in coverages:
         if (index := coverage.extent.mark[0]) > best.last_index:
-            return f"{coverage.log} is an incomplete copy of a log that reached index {index}: {ends} are missing"
-    if orphan := next(later_orphaned_logs(best, coverages, group), None):
-        return orphan[1]
+            yield f"{coverage.log} is an incomplete copy of a log that reached index {index}: {ends} are missing"
+    for log, message in later_orphaned_logs(best, coverages, group):
+        if all(backup in backups for backup in backups_beside(log)):  # otherwise its backup was just saved
+            yield message
+    for upload in sorted(best.file.parent.glob(f"state-*.snap{UPLOAD}")) if not group else ():
+        number = upload.name.partition(".")[0].rpartition("-")[2]
+        if number.isdecimal() and int(number) > best.last_index:
+            yield f"{ends} are only in the interrupted upload {upload}: if it is complete, rename it to {upload.stem}"
+
+
+def _doubtful_end(best: Coverage, coverages: list[Coverage]) -> str:
+    """Return a warning if the original log may have continued after `best`. A killed archiver leaves such files too."""
+    ends = f"writes after index {best.last_index}"
     for coverage in coverages:
         if coverage.last_index < best.last_index and coverage is not coverages[-1]:
             continue

@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import count, pairwise
 from pathlib import Path
 from typing import IO, NamedTuple, TextIO
@@ -29,7 +29,7 @@ from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import cluster_in, log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC, UNREADABLE
 from coordd.backups.with_groups import Backup, missing_groups, read_backup, record_request
-from coordd.errors import CoorddError, InvalidError
+from coordd.errors import CoorddError, InvalidError, NotFoundError
 from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_file, is_replaceable
@@ -201,6 +201,16 @@ def opened_stdin() -> Iterator[Backup]:
     with wrap_os_errors(f"{STDIN} can't be copied to {tempfile.gettempdir()}"), ExitStack() as stack:
         copy = stack.enter_context(seekable_copy(sys.stdin.buffer, limits.BACKUP, STDIN, GZIP_MAGIC))
         yield _read(copy, STDIN, stack)
+
+
+@contextmanager
+def of_cluster(opening: AbstractContextManager[Backup], named: str) -> Iterator[Backup]:
+    """Open a backup. Raises: NotFoundError unless `named` is its cluster's name or id, or is empty."""
+    with opening as backup:
+        origin = Origin(backup.first.meta.cluster_id, backup.first.meta.cluster)
+        if named and named not in origin:
+            raise NotFoundError(f"this is a backup of cluster {origin}, not of {named}")
+        yield backup
 
 
 def _read(source: IO[bytes], name: Path | str, stack: ExitStack) -> Backup:

@@ -13,6 +13,7 @@ from coordd.processes.file_access import exists
 from coordd_cli.backups.clusters import group_in
 from coordd_cli.backups.coverage import (
     Coverage,
+    backups_beside,
     backups_in,
     coverage_of,
     furthest,
@@ -127,8 +128,7 @@ def _unusable(coverages: list[Coverage], group: str) -> Iterator[str]:
     if upload := later_upload(best, coverages):
         yield upload
     for log, message in later_orphaned_logs(best, coverages, group):
-        backup = log.with_name(log.stem.partition("@")[0])
-        if not any(exists(backup.with_suffix(suffix)) for suffix in (".snap", ".partial")):  # or it was just saved
+        if not backups_beside(log):  # or it was just saved
             yield message
 
 

@@ -4,7 +4,6 @@ The root cluster's log and each group's must be known to be complete up to that 
 can show that too: if a group has the index at which its log ends, nothing was written in between.
 """
 
-import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -35,7 +34,7 @@ from coordd_cli.backups.coverage import (
     shifted_logs,
     warn_if_log_continues,
 )
-from coordd_cli.backups.files import name_invalid, opened, wrap_os_errors
+from coordd_cli.backups.files import name_invalid, of_cluster, opened, wrap_os_errors
 from coordd_cli.call import Call, UsageError
 from coordd_cli.parsing.values import whole_number
 
@@ -79,17 +78,15 @@ def _last(time_: clock_time, clock: _Clock) -> datetime:
 def opened_offline(call: Call, source: Path, at: str = LATEST, cluster: str = "") -> AbstractContextManager[Backup]:
     """Open a backup file, a directory of backups or a fetched copy, without contacting a server. A
     file is opened without its log. Raises: CoorddError."""
-    is_latest = at in ("", LATEST)
+    is_latest = at == LATEST
     if is_directory(source):
         if is_latest:
             return opened_latest(call, source, cluster)
         return opened_at(call, source, parse_moment(at), cluster, offline=True)
     if not is_latest:
         raise UsageError(f"--at requires a directory, not {source}")
-    if cluster and os.path.isfile(source):  # a pipe can be read only once
-        of_one_cluster([source], cluster, None)
     warn_if_log_continues(source, call.render.note)
-    return opened(source)
+    return of_cluster(opened(source), cluster)
 
 
 @contextmanager
@@ -132,7 +129,7 @@ class _Rebuild:
 
     def at(self, moment: Moment, backup: Path) -> Backup:
         first, backup = self._root_before(moment, backup, self._backups)
-        self._warn_if_later(first, moment.time, "")
+        _require_not_later(first, moment.time, "")
         time = moment.time or first.meta.time
         groups = {group.name: self._group(time, group, log_of(backup)) for group in first.meta.groups}
         return Backup(first, groups)
@@ -160,13 +157,6 @@ class _Rebuild:
                 return self._root_before(moment, newest_before(moment, older), older)
             self._commits = commits
         return first, backup
-
-    def _warn_if_later(self, state: Archive, time: int, group: str) -> None:
-        if _is_later(state, time):
-            self._call.render.note(
-                f"warning: the state of {_describe(group)} may include writes up to {_format(state.meta.time)},"
-                " because no earlier backup and log reach the requested time"
-            )
 
     def latest(self) -> tuple[Backup, int]:
         """Rebuild the state at the time until which all logs are complete, and return that time too."""
@@ -223,7 +213,7 @@ class _Rebuild:
                     candidates = [_dated(backup, state.meta) for backup in candidates]
                     state, base = self._group_from(candidates, time, group, root_log, 0)
             if state.meta.index == base:
-                self._warn_if_later(state, time, group.name)
+                _require_not_later(state, time, group.name)
         return state
 
     def _group_from(
@@ -280,13 +270,21 @@ class _Rebuild:
         with tempfile.TemporaryDirectory() as work, progress.phase("replaying the log"):
             state = state_at(moment, backup, archive, Path(work), spool, self._commits, group, complete_at)
         shifted = shifted_logs(log_of(file, group) for file in self._backups)
-        if state.meta.index > archive.meta.index and (warning := shifted.get(log_of(backup))):
-            self._call.render.note(f"warning: {warning}")
+        if state.meta.index > archive.meta.index and (error := shifted.get(log_of(backup))):
+            raise InvalidError(error)
         return state
 
 
 def _is_later(state: Archive, time: int) -> bool:
     return 0 < time < state.meta.time - _PRECISION_NS
+
+
+def _require_not_later(state: Archive, time: int, group: str) -> None:
+    if _is_later(state, time):
+        raise NotFoundError(
+            f"the backup of {_describe(group)} has later writes, and no earlier backup and log reach that moment:"
+            f" choose a time from {_format(state.meta.time + 999)} on"
+        )
 
 
 def _dated(backup: _GroupBackup, meta: Meta) -> _GroupBackup:

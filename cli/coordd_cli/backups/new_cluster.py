@@ -12,7 +12,9 @@ from coordd_cli.call import Call
 _RESTORING = "restoring rows"
 
 
-def restore_first_server(call: Call, config: Path, source: Path, at: str, cluster: str, *, write: bool) -> None:
+def restore_first_server(
+    call: Call, config: Path | None, source: Path, at: str, cluster: str, *, write: bool, lower_indexes: bool
+) -> None:
     """Build the data directory of the server with this configuration file. Without `write`, only validate."""
     settings, token = offline_restore.read_settings(config), call.resolved.read_token()
     offline_restore.require_empty(settings.data_dir)  # before the log is replayed, which takes long
@@ -20,11 +22,12 @@ def restore_first_server(call: Call, config: Path, source: Path, at: str, cluste
     result: offline_restore.Plan | offline_restore.Restored
     with opened_offline(call, source, at, cluster) as backup, progress.phase("checking the backup"):
         fields = {"written": write, "backup_index": backup.first.meta.index, "public_key": public_key}
+        known = highest_index(source)
         if write:
-            result = offline_restore.restore(settings, backup, token, show_progress, highest_index(source))
+            result = offline_restore.restore(settings, backup, token, show_progress, known, lower_indexes=lower_indexes)
             fields |= {"cluster_id": result.cluster_id, "index": result.index}
         else:
-            result = offline_restore.plan(settings, backup, token, highest_index(source))
+            result = offline_restore.plan(settings, backup, token, known, lower_indexes=lower_indexes)
     for warning in result.warnings:
         call.render.note(f"warning: {warning}")
     time = datetime.fromtimestamp(result.time // 10**9, UTC).isoformat()

@@ -8,14 +8,15 @@ would never expire. Neither are keys that record lock holders or that a session 
 use them to find their leader.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any, NamedTuple, cast
 
 from coordd.backups.archive_file import ArchivedKey
 from coordd.errors import ConflictError, DeniedError, HistoryOffError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvList, KvPair, KvPairs
-from coordd_cli import progress
+from coordd_cli import expiring_keys, progress
+from coordd_cli.call import Call
 from coordd_cli.connect import Link
 from coordd_cli.documents import text_or_base64
 from coordd_cli.key_writes import records_holders, write_keys
@@ -57,29 +58,35 @@ class Change(NamedTuple):
         }
 
 
-def differences(then: Iterable[ArchivedKey], now: Iterable[KvPair]) -> list[Change]:
-    """Return the keys whose value or flags differ, sorted by key."""
+def differences(then: Iterable[ArchivedKey], now: Iterable[KvPair], expiring: Container[str]) -> list[Change]:
+    """Return the keys whose value or flags differ, or that are `expiring` now, sorted by key."""
     earlier, present = {pair.key: pair for pair in then}, {pair.key: pair for pair in now}
     changes = [Change(earlier.get(key), present.get(key)) for key in sorted(earlier.keys() | present.keys())]
     return [
         change
         for change in changes
-        if change.then is None or change.now is None or _content(change.then) != _content(change.now)
+        if change.then is None
+        or change.now is None
+        or change.key in expiring
+        or _content(change.then) != _content(change.now)
     ]
 
 
-def compare(link: Link, prefix: str, archived: Iterable[ArchivedKey]) -> list[Change]:
+def compare(call: Call, prefix: str, archived: Iterable[ArchivedKey]) -> list[Change]:
     """Compare the present keys below a prefix with those of a backup. Raises: NotFoundError if the
     backup has no such key, DeniedError if the token may not read all of the present ones."""
     then = [pair for pair in archived if pair.key.startswith(prefix)]
     if not then:
         raise NotFoundError(f"no key began with {prefix!r} then")
-    now = link.read(KvList(prefix), KvPairs).pairs
-    if link.filtered:
+    listed = call.link.read(KvList(prefix, with_expiring=True), KvPairs, "default")
+    if call.link.filtered:
         raise DeniedError(f"the token may not read all keys that begin with {prefix!r}")
+    now, expiring = listed.pairs, expiring_keys.in_result(call, prefix, listed, is_prefix=True)
     left = {pair.key for pair in then if not pair.lasting or records_holders(pair.flags)}
     left |= {pair.key for pair in now if records_holders(pair.flags)}
-    return differences((pair for pair in then if pair.key not in left), (pair for pair in now if pair.key not in left))
+    return differences(
+        (pair for pair in then if pair.key not in left), (pair for pair in now if pair.key not in left), expiring
+    )
 
 
 def put_back(link: Link, changes: Iterable[Change]) -> int:

@@ -3,7 +3,7 @@
 import io
 import time
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,6 +20,9 @@ from coordd_cli.setup.layout import Facts
 from coordd_cli.setup.run import NotYetError
 from coordd_cli.setup.tickets import ServerTicket
 
+if TYPE_CHECKING:
+    from coordd.server.settings import ServerSettings
+
 _REQUEST_S = 30.0
 _DISABLE = "run `systemctl disable --now coordd` on every old server, and repeat this command"
 
@@ -30,6 +33,8 @@ class Source(NamedTuple):
     path: Path
     at: str
     cluster: str
+    lower_indexes: bool = False
+    """Whether to accept a clock that is behind the backups."""
 
     @property
     def options(self) -> str:
@@ -60,6 +65,13 @@ def require_no_old_servers(ticket: ServerTicket) -> None:
             raise ConfigError(f"{name} at {address} serves the cluster {members.cluster_id}: {_DISABLE}")
 
 
+def unit_settings() -> "ServerSettings":
+    """Return the settings of the server's unit, which does not get the variables of this process."""
+    from coordd.backups import offline_restore
+
+    return offline_restore.read_settings(layout.SERVER.config, environ={})
+
+
 def build_empty(token: str) -> str:
     """Build the data directory from an empty backup, so that indexes follow the clock. Return the cluster's id."""
     from coordd.backups import offline_restore  # it loads the server, which no other setup needs
@@ -67,7 +79,8 @@ def build_empty(token: str) -> str:
     from coordd.backups.with_groups import Backup
 
     empty = Archive(Meta(format=FORMAT, time=time.time_ns(), feature_level=levels.SUPPORTED), io.BytesIO())
-    return offline_restore.restore(offline_restore.read_settings(layout.SERVER.config), Backup(empty), token).cluster_id
+    # No earlier cluster of coordd has issued fencing tokens, so any clock will do.
+    return offline_restore.restore(unit_settings(), Backup(empty), token, lower_indexes=True).cluster_id
 
 
 def find(ticket: ServerTicket) -> Servers | None:

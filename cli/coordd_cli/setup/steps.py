@@ -148,6 +148,8 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
             offline_restore.check(backup, ticket.token)
         except DeniedError as error:
             raise ConfigError(f"{facts.root_token} has the wrong token: {error}; {plan.RESET_ADVICE}") from error
+        known = coverage.highest_index(source.path)
+        offline_restore.choose_index(backup, known, lower_indexes=source.lower_indexes)
         run.say(
             "Old servers at other addresses can't be detected: disable them before the new ones start, and let the"
             " longest TTL of a lock pass after the loss."
@@ -162,10 +164,11 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
             run.changed(f"deleted {plan.BACKUP_TOKEN}, since the restored cluster gets a new one")
         if not backup.first.meta.access_control:  # for `initial_acl`
             run.create(plan.secret_file(layout.MANAGEMENT_TOKEN, ticket.token))
-        settings = offline_restore.read_settings(SERVER.config)
+        settings = restore.unit_settings()
         with progress.phase("building the data directory"):
-            known = coverage.highest_index(source.path)
-            restored = offline_restore.restore(settings, backup, ticket.token, new_cluster.show_progress, known)
+            restored = offline_restore.restore(
+                settings, backup, ticket.token, new_cluster.show_progress, known, lower_indexes=source.lower_indexes
+            )
     for warning in restored.warnings:
         run.warn(warning)
     run.result["restored_until"] = until = datetime.fromtimestamp(restored.time // 10**9, UTC).isoformat()

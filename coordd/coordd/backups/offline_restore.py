@@ -11,7 +11,7 @@ import pwd
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import closing, suppress
 from itertools import chain
 from pathlib import Path
@@ -33,7 +33,7 @@ from coordd.server.members.identity_check import own_key_pair, require_listed_ke
 from coordd.server.members.initial_acl import InitialAcl, read_initial_acl
 from coordd.server.peers.foreign_clusters import new_cluster_id
 from coordd.server.settings import ServerSettings
-from coordd.settings import config
+from coordd.settings.environment import SERVER, load_settings
 from coordd.state.access.schema import TokenDetailsRow
 from coordd.state.backups import export, loading
 from coordd.state.backups.restore import offline_id
@@ -62,6 +62,8 @@ _INDEXES_PER_S = 1 << 16
 """More entries than a cluster can commit in a second."""
 _MARGIN = 1 << 28
 """How many entries are assumed to be missing from a backup if the clock gives no bound."""
+_CLOCK_SKEW = 5 * _SECOND
+"""How far the lost leader's clock may have been ahead of a correct one."""
 _DOUBTFUL_AGE = 30 * _DAY
 _SERVICE_USER = "coordd"
 _CHUNKS_PER_CHECKPOINT = 32
@@ -94,9 +96,10 @@ class Plan(NamedTuple):
 # --- deciding ---------------------------------------------------------------------------------------------------------
 
 
-def read_settings(file: Path) -> ServerSettings:
-    """Read a server's configuration file. Raises: ConfigError."""
-    return config.load(ServerSettings, file)
+def read_settings(file: Path | None, environ: Mapping[str, str] = os.environ) -> ServerSettings:
+    """Read a server's configuration file, and the variables that override it. Without a file, the variables
+    must have all settings. Raises: ConfigError."""
+    return load_settings(ServerSettings, file, SERVER, environ)
 
 
 def cluster_key(settings: ServerSettings) -> str:
@@ -135,47 +138,58 @@ def _is_management_token(archive: Archive, token: str) -> bool:
     return not any(row.accessor == known[0] and 0 < row.expires <= time.time_ns() for row in details)
 
 
-def first_index(known: Index, written: int, now: int) -> tuple[Index, str]:
-    """Return the index at which a restored cluster starts, and a warning about the clock or "".
+def first_index(known: Index, written: int, now: int) -> tuple[Index, bool]:
+    """Return the index at which a restored cluster starts, and whether the clock is behind.
 
     `known` is the highest index in any backup, and `written` the time of the last restored write. The index
     follows the clock, because a fixed jump would repeat fencing tokens if one backup is restored twice. The
     margin applies only if the clock is behind, because it moves indexes ahead of the clock, where the next
     restore may not reach them. Raises: ConflictError if the index would come close to the offset of Raft groups.
     """
-    index, warning = (now - _EPOCH) * _INDEXES_PER_S // _SECOND, ""
-    if now < written or index < known + _INDEXES_PER_S:
+    index = (now - _EPOCH) * _INDEXES_PER_S // _SECOND
+    if is_behind := now < written - _CLOCK_SKEW or index < known + _INDEXES_PER_S:
         index = max(index, known + _MARGIN + max(0, now - written) * _INDEXES_PER_S // _SECOND)
-        warning = (
-            "this host's clock is behind a backup's time or indexes, so fencing tokens of another restore may be"
-            " issued again: check the clock"
-        )
-    elif now - written > _DOUBTFUL_AGE:
-        warning = (
-            f"the backup is {(now - written) // _DAY} days old by this host's clock: check the backup and the clock"
-        )
     if index >= INDEXES // 2:
         raise ConflictError("this host's clock is decades ahead, and indexes are derived from it: set the clock")
-    return index, warning
+    return index, is_behind
 
 
-def plan(settings: ServerSettings, backup: Backup, token: str, known: Index = 0) -> Plan:
+def choose_index(backup: Backup, known: Index, *, lower_indexes: bool) -> Index:
+    """Return `first_index` for a backup. Raises: ConflictError, also for a clock that is behind, unless
+    `lower_indexes` is set."""
+    known = max(known, *(archive.meta.index for archive in (backup.first, *backup.groups.values())))
+    index, is_behind = first_index(known, _last_write(backup), time.time_ns())
+    if is_behind and not lower_indexes:
+        raise ConflictError(
+            "this host's clock is behind a backup's time or indexes, so fencing tokens of another restore may be"
+            " issued again: set the clock, or pass --lower-indexes if the clock is right"
+        )
+    return index
+
+
+def _last_write(backup: Backup) -> int:
+    return max(archive.meta.time for archive in (backup.first, *backup.groups.values()))
+
+
+def plan(
+    settings: ServerSettings, backup: Backup, token: str, known: Index = 0, *, lower_indexes: bool = False
+) -> Plan:
     """Validate a restore without changing anything. `known` is the highest index in other backups and logs.
-    Raises: as `check`, ConfigError, InUseError."""
+    Raises: as `check` and `choose_index`, ConfigError, InUseError."""
     require_empty(settings.data_dir)
     require_own_name(settings)
     if not settings.has_secret or is_there(settings.key_file):
         require_listed_key(settings, load_key_file(settings.key_file).public)
     check(backup, token)
     acl = None if backup.first.meta.access_control else read_initial_acl(settings.initial_acl)
-    metas = [archive.meta for archive in (backup.first, *backup.groups.values())]
-    written = max(meta.time for meta in metas)
-    index, doubt = first_index(max(known, *(meta.index for meta in metas)), written, time.time_ns())
-    return Plan(index, written, acl, tuple(filter(None, (doubt, *_warnings(settings, backup, acl)))))
+    index = choose_index(backup, known, lower_indexes=lower_indexes)
+    return Plan(index, _last_write(backup), acl, tuple(_warnings(settings, backup, acl)))
 
 
 def _warnings(settings: ServerSettings, backup: Backup, acl: InitialAcl | None) -> Iterator[str]:
     meta = backup.first.meta
+    if (age := time.time_ns() - _last_write(backup)) > _DOUBTFUL_AGE:
+        yield f"the backup is {age // _DAY} days old by this host's clock: check the backup and the clock"
     if meta.cluster not in ("", settings.cluster_name):
         yield f"the backup is from the cluster {meta.cluster}, but the new cluster is named {settings.cluster_name}"
     if acl is not None:
@@ -201,10 +215,12 @@ def restore(
     token: str,
     progress: Progress = lambda done, total: None,
     known: Index = 0,
+    *,
+    lower_indexes: bool = False,
 ) -> Restored:
     """Make this stopped, empty server the only voter of a new cluster with the backup's data. If the
     process is killed, the server refuses to start until this is repeated. Raises: as `plan`."""
-    planned, directory = plan(settings, backup, token, known), settings.data_dir
+    planned, directory = plan(settings, backup, token, known, lower_indexes=lower_indexes), settings.data_dir
     addresses = advertise_address(settings.raft_advertised), advertise_address(settings.client_advertised)
     prepare_directory(directory)
     with as_owner(directory):

@@ -26,7 +26,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from coordd.backups.offline_restore import first_index
+from coordd.backups.offline_restore import first_index, read_settings
 from coordd.errors import ConflictError, DamagedError, InvalidError, NotFoundError, StorageError
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
@@ -66,6 +66,10 @@ BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
 _COPIED = ("identity.json", HIGH_WATER, JOURNAL, "raft.db*", "state-*")
 _TAIL_BYTES = 1 << 20
+_WRONG_CLOCK = (
+    "this host's clock is behind the log's index or decades ahead, so fencing tokens may be issued again:"
+    " set the clock, or pass --lower-indexes if the clock is right"
+)
 _NEW_KEY = ", after `coordctl keygen generate --out KEY_FILE` and with the new public key in its config"
 
 Joining: TypeAlias = Literal["key", "new key", "secret", "group"]
@@ -124,11 +128,14 @@ class Plan(msgspec.Struct, frozen=True):
 # --- inspecting -------------------------------------------------------------------------------------------------------
 
 
-def inspect_server(config: Path) -> DirectoryContent:
+def inspect_server(config: Path | None) -> DirectoryContent:
     """Read the data directory of the stopped server with this configuration file, without changing
-    it. Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
-    kind = GroupSettings if config.resolve().parent.parent.name == DIRECTORY else ServerSettings
-    settings = load(kind, config)
+    it. Variables override the file, except for a Raft group's server, which does not get them.
+    Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
+    if config is not None and config.resolve().parent.parent.name == DIRECTORY:
+        settings: ServerSettings = load(GroupSettings, config)
+    else:
+        settings = read_settings(config)
     directory = settings.data_dir
     if not is_directory(directory):
         raise NotFoundError(f"{directory} does not exist: nothing of this server is left")
@@ -253,9 +260,7 @@ def _may_be_lost(content: DirectoryContent, chosen: Survivor) -> tuple[str, ...]
         if content.committed < chosen.index:
             warnings.append(f"Entries after {content.committed} may never have been acknowledged, but now take effect.")
         if _next_index(chosen.index)[1]:
-            warnings.append(
-                "This host's clock seems to be wrong, so fencing tokens may be issued again: check the clock first."
-            )
+            warnings.append(f"Before you use --write, note that {_WRONG_CLOCK}.")
     warnings.append("Indexes, etcd revisions and fencing tokens jump ahead: programs must store them in 64 bits.")
     return tuple(warnings)
 
@@ -264,23 +269,30 @@ def _next_index(last: Index) -> tuple[Index, bool]:
     """Return the new cluster's first index, and whether the clock is unusable for choosing it."""
     now = time.time_ns()
     try:
-        index, warning = first_index(last, now, now)
+        return first_index(last, now, now)
     except ConflictError:  # the clock is decades ahead
-        index, warning = first_index(last, 0, 0)
-    return index, bool(warning)
+        return first_index(last, 0, 0)
+
+
+def require_usable_clock(content: DirectoryContent) -> None:
+    """Raise ConflictError if the new cluster's first index can't be taken from the clock."""
+    if _next_index(content.end.index)[1]:
+        raise ConflictError(_WRONG_CLOCK)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def force_new_cluster(content: DirectoryContent) -> Path:
+def force_new_cluster(content: DirectoryContent, *, lower_indexes: bool = False) -> Path:
     """Make this server a single-node cluster with all its data, and return the directory with a
     copy of the old files. If this is interrupted, the server refuses to start until it is repeated.
-    Raises: ConflictError, InUseError, StorageError."""
+    `lower_indexes` accepts a wrong clock. Raises: ConflictError, InUseError, StorageError."""
     if content.damage:
         raise ConflictError(
             f"{content.member.name} can't be the first server of a new cluster: {content.damage}; choose the next newest"
         )
+    if not lower_indexes:
+        require_usable_clock(content)
     with as_owner(content.directory):
         return _force_new_cluster(content)
 

@@ -138,8 +138,9 @@ def test_indexes_exceed_those_of_a_newer_cluster_in_the_source(tmp_path: Path, m
             before = token_and_revision(client)
         run_coordctl(newer, "backup", "save", backups, "--keep", "2")
     with ServerCluster(tmp_path / "new", count=1) as new:
-        output = recover(new, backups, "--cluster", backup.first.meta.cluster_id, "--write")
+        options = "--cluster", backup.first.meta.cluster_id, "--write"
+        assert "clock is behind" in recover(new, backups, *options, status=1)
+        recover(new, backups, *options, "--lower-indexes")
         new.start()
         with new.client() as client:
             assert min(token_and_revision(client)) > max(before)
-        assert "clock is behind" in output

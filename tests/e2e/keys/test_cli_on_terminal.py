@@ -101,12 +101,6 @@ def test_count_covers_all_pages(root: Cli) -> None:
     [
         ("backup", ("backup", "restore"), "replace the WHOLE state", "uploading the backup: "),
         ("backup", ("snapshot", "restore"), "tokens and policies", "uploading the backup: "),
-        (
-            "keys",
-            ("backup", "restore", "--prefix", ""),
-            "ALL changed or deleted keys (1)",
-            "committing transactions: 1 of 1",
-        ),
     ],
 )
 def test_full_restore_can_be_cancelled(

@@ -202,3 +202,25 @@ def test_first_host_is_rebuilt_after_a_quorum_loss(site: Hosts) -> None:
     beta.shell(add_peer)
     wait_for_voters(beta, ["alpha", "beta"])
     assert beta.shell("coordctl kv get color").strip() == "red"
+
+
+_DATE_AHEAD = """
+import glob, io, msgspec
+from coordd.backups import archive_file
+archive = archive_file.read(open(glob.glob("/run/home/copy/*.snap")[0], "rb"), state := io.BytesIO())
+state.seek(0)
+with open("/run/home/ahead.snap", "wb") as out:
+    archive_file.write(out, msgspec.structs.replace(archive.meta, time=archive.meta.time + 10**14), state)
+"""
+
+
+def test_restore_needs_an_option_for_a_wrong_clock_and_ignores_the_shells_variables(site: Hosts) -> None:
+    alpha = site["alpha"]
+    back_up(alpha)
+    lose(alpha)
+    alpha.shell(f"{sys.executable} -c '{_DATE_AHEAD}'")
+    command = f"COORDD_DATA_DIR=/run/elsewhere {SOLO} --restore ~/ahead.snap"
+    assert_refused(alpha, command, "set the clock, or pass --lower-indexes", 1)
+    start(alpha, f"{command} --lower-indexes")
+    assert result(alpha, f"{command} --lower-indexes")["finished"]
+    assert alpha.shell("coordctl kv get color").strip() == "red"

@@ -200,17 +200,27 @@ def test_mount_point_is_filled_for_the_daemons_user(monkeypatch: pytest.MonkeyPa
 
 
 def test_first_index_grows_with_the_clock_and_exceeds_the_backup() -> None:
-    restored, warning = first_index(100, NOW - SECOND, NOW)
-    assert not warning
+    restored, is_behind = first_index(100, NOW - SECOND, NOW)
+    assert not is_behind
     for known in (100, restored + 100, 2 * restored):
         indexes = [first_index(known, NOW, NOW + seconds * SECOND)[0] for seconds in (2, 3, 60, 10**6)]
         assert known + 60_000 < indexes[0] < indexes[1] < indexes[2] < indexes[3]
-        index, warning = first_index(known, NOW, 0)
+        index, is_behind = first_index(known, NOW, 0)
         assert index > known + 10**8
-        assert "clock is behind" in warning
-    assert "365 days old" in first_index(100, NOW, NOW + YEAR)[1]
+        assert is_behind
     with pytest.raises(ConflictError, match="set the clock"):
         first_index(100, NOW, NOW + 100 * YEAR)
+
+
+def test_clocks_that_differ_by_seconds_need_no_option() -> None:
+    index, is_behind = first_index(100, NOW + 2 * SECOND, NOW)
+    assert (index, is_behind) == first_index(100, NOW, NOW)
+
+
+def test_old_backup_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    backup, later = backup_of(lost_state()), time.time_ns() + YEAR + 3600 * SECOND
+    monkeypatch.setattr(time, "time_ns", lambda: later)
+    assert "365 days old" in offline_restore.plan(settings_in(tmp_path), backup, "").warnings[0]
 
 
 def test_disk_space_of_a_replay_does_not_grow_with_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -81,10 +81,11 @@ def test_inspection_reports_the_contents_and_changes_nothing(stopped: StoppedSer
     assert stopped.files() == before
 
 
-def test_inspection_accepts_a_server_of_a_raft_group(tmp_path: Path) -> None:
+def test_inspection_accepts_a_server_of_a_raft_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = tmp_path / "groups" / "metrics-7"
     directory.mkdir(parents=True)
     stopped = StoppedServer(directory)
+    monkeypatch.setenv("COORDD_DATA_DIR", str(tmp_path))  # it applies only to the root cluster's server
     first = '[first_cluster]\nname = "main"\ncluster_id = "c1"\ntoken = "t"\nservers = []\n'
     stopped.config.write_text(stopped.config.read_text() + first)
     assert stopped.inspect().configuration == stopped.configuration
@@ -240,11 +241,15 @@ def test_passwords_of_etcd_users_keep_working(stopped: StoppedServer) -> None:
 
 
 @pytest.mark.parametrize("year", [1970, 2200])
-def test_wrong_clock_gets_a_warning(stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch, year: int) -> None:
+def test_wrong_clock_needs_an_option(stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch, year: int) -> None:
     monkeypatch.setattr("time.time_ns", lambda: (year - 1970) * 365 * 86_400 * SECOND)
     content = stopped.inspect()
-    assert "check the clock" in plan(content, [content.end]).may_be_lost[-2]
-    force_new_cluster(content)
+    assert "set the clock" in plan(content, [content.end]).may_be_lost[-2]
+    before = stopped.files()
+    with pytest.raises(ConflictError, match="set the clock, or pass --lower-indexes"):
+        force_new_cluster(content)
+    assert stopped.files() == before
+    force_new_cluster(content, lower_indexes=True)
     assert 268_000_000 < stopped.inspect().end.index < 269_000_000
 
 

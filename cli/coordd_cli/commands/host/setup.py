@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from coordd_cli.backups.arguments import WrongClock, not_empty, path_argument
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
@@ -62,15 +63,22 @@ def cluster(
     ] = False,
     dry_run: DryRun = False,
     restore: Annotated[
-        Path | None, typer.Option(metavar="SOURCE", help="Begin with a lost cluster's backups: a directory or a file.")
+        Path | None,
+        typer.Option(
+            metavar="SOURCE", parser=path_argument, help="Begin with a lost cluster's backups: a directory or a file."
+        ),
     ] = None,
     at: Annotated[
         str | None,
         typer.Option(metavar="WHEN", help="With --restore: a time or an index, instead of the latest state."),
     ] = None,
     cluster_id: Annotated[
-        str, typer.Option("--cluster", metavar="ID", help="With --restore: the cluster, if SOURCE has several.")
-    ] = "",
+        str | None,
+        typer.Option(
+            "--cluster", metavar="ID", callback=not_empty, help="With --restore: the cluster, if SOURCE has several."
+        ),
+    ] = None,
+    lower_indexes: WrongClock = False,
     copy_to: CopyTo = "",
     from_consul: Annotated[
         bool, typer.Option("--from-consul", help="Prepare to replace Consul, whose servers are the listed hosts.")
@@ -90,6 +98,8 @@ def cluster(
 
     if restore is None and (at is not None or cluster_id):
         raise UsageError("--at and --cluster require --restore")
+    if restore is None and lower_indexes:
+        raise UsageError("--lower-indexes requires --restore")
     if at == "":
         raise UsageError("--at is empty: give a time, an index or `latest`")
     if from_consul and restore is not None:
@@ -104,7 +114,7 @@ def cluster(
         elif restore is None:
             steps.set_up_cluster(run, name, servers, waits=not no_wait, copy_to=copy_to)
         else:
-            source = Source(restore, at or "latest", cluster_id)
+            source = Source(restore, at or "latest", cluster_id or "", lower_indexes)
             steps.restore_cluster(run, name, servers, source, waits=not no_wait, copy_to=copy_to)
 
 

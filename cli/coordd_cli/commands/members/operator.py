@@ -29,6 +29,7 @@ from coordd.messages.command import Done
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
+from coordd_cli.backups.arguments import WrongClock, not_empty, path_argument
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.members import autopilot_config, upgrade
 from coordd_cli.commands.members.can_stop import can_stop
@@ -333,7 +334,12 @@ def recover(
         typer.Argument(metavar="NAME/TERM/INDEX...", help="All servers whose data directory survived."),
     ] = None,
     config: Annotated[
-        Path, typer.Option("--config", metavar="FILE", help="The stopped server's configuration file.")
+        Path,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="The stopped server's configuration file. COORDD_* variables override it, as for the server.",
+        ),
     ] = _CONFIG,
     write: Annotated[
         bool, typer.Option("--write", help="Apply the recovery to this server; without --from, after confirmation.")
@@ -341,19 +347,31 @@ def recover(
     source: Annotated[
         Path | None,
         typer.Option(
-            "--from", metavar="SOURCE", help="Begin a new cluster from a backup file, or a directory of backups."
+            "--from",
+            metavar="SOURCE",
+            parser=path_argument,
+            help="Begin a new cluster from a backup file, or a directory of backups.",
         ),
     ] = None,
     at: Annotated[
         str | None,
-        typer.Option("--at", metavar="TIME|INDEX", help="With --from: the point to restore; by default the latest."),
+        typer.Option(
+            "--at",
+            metavar="TIME|INDEX",
+            callback=not_empty,
+            help="With --from: the point to restore; by default the latest.",
+        ),
     ] = None,
     cluster_id: Annotated[
-        str,
+        str | None,
         typer.Option(
-            "--cluster", metavar="ID", help="With --from: whose backups to use, if there are several clusters'."
+            "--cluster",
+            metavar="ID",
+            callback=not_empty,
+            help="With --from: whose backups to use, if there are several clusters'.",
         ),
-    ] = "",
+    ] = None,
+    lower_indexes: WrongClock = False,
 ) -> None:
     """Recover a cluster that has permanently lost its quorum. Run it on each server's host, with the servers
     stopped.
@@ -369,19 +387,29 @@ def recover(
 
         if survivors:
             raise UsageError("--from restores a backup, and takes no surviving servers: give one or the other")
-        restore_first_server(call, config, source, "latest" if at is None else at, cluster_id, write=write)
+        restore_first_server(
+            call, _file_of(config), source, at or "latest", cluster_id or "", write=write, lower_indexes=lower_indexes
+        )
     elif at is not None or cluster_id:
         raise UsageError("--at and --cluster need --from")
     else:
-        _recover_quorum(call, config, survivors or [], write=write)
+        _recover_quorum(call, config, survivors or [], write=write, lower_indexes=lower_indexes)
 
 
-def _recover_quorum(call: Call, config: Path, survivors: list[str], *, write: bool) -> None:
-    from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan
+def _file_of(config: Path) -> Path | None:
+    """Return None for a server that has only variables, as in a container."""
+    from coordd.processes.file_access import exists
+    from coordd.settings.environment import SERVER, has_variables
+
+    return None if config == _CONFIG and has_variables(SERVER) and not exists(config) else config
+
+
+def _recover_quorum(call: Call, config: Path, survivors: list[str], *, write: bool, lower_indexes: bool) -> None:
+    from coordd.backups.recovery import Survivor, force_new_cluster, inspect_server, plan, require_usable_clock
 
     if write and not survivors:
         raise UsageError("--write needs all surviving servers: run it without arguments on each host first")
-    content = inspect_server(config)
+    content = inspect_server(_file_of(config))
     again = "coordctl operator recover"
     if config != _CONFIG:
         again = shell_command("coordctl operator recover --config {}", config)
@@ -394,6 +422,8 @@ def _recover_quorum(call: Call, config: Path, survivors: list[str], *, write: bo
         return
     if decided.chosen != content.member.name:
         raise UsageError(f"{decided.chosen} is newer than this server: run it there")
+    if not lower_indexes:  # before the prompt
+        require_usable_clock(content)
     cluster = content.configuration.cluster_name
     for text in decided.may_be_lost:
         call.render.note(text)
@@ -401,7 +431,7 @@ def _recover_quorum(call: Call, config: Path, survivors: list[str], *, write: bo
     call.render.note(f"Type the cluster's name, {cluster}, to continue:")
     if sys.stdin.readline(limits.COMMAND_INPUT.size).strip() != cluster:
         raise UsageError("wrong cluster name: nothing was changed")
-    kept = force_new_cluster(content)
+    kept = force_new_cluster(content, lower_indexes=lower_indexes)
     call.render.done(f"Start the server now. Its previous files are in {kept}.", copy=kept)
 
 

@@ -77,7 +77,6 @@ def test_backup_save_check_show_and_restore(cli: Cli, tmp_path: Path) -> None:
     cli("kv", "put", "a", "2")
     cli("snapshot", "restore", file)
     assert cli("kv", "get", "a") == "1"
-    assert "--cluster is ignored" in cli("backup", "restore", file, "--cluster", "other")
 
 
 def test_prefix_restore_leaves_other_keys_unchanged(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
@@ -119,7 +118,7 @@ def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment:
     try:
         for key in ("a", "b"):
             server.seed(KvPut(key, b"now"))
-        changes = compare(link, "", [ArchivedKey(key, 0, b"then") for key in ("a", "b", "c")])
+        changes = compare(Mock(link=link), "", [ArchivedKey(key, 0, b"then") for key in ("a", "b", "c")])
         server.seed(KvPut("a", b"newer"))
         server.seed(KvPut("c", b"newer"))
         with pytest.raises(ConflictError, match="a, c: modified concurrently"):

@@ -1,7 +1,6 @@
 """A point-in-time restore starts a Raft group from a backup that fits the root cluster's state."""
 
 import io
-import json
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -60,7 +59,7 @@ def test_later_backup_with_a_commit_after_the_moment_is_not_used(tmp_path: Path)
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "key"), [("", "a"), ("metrics", "metrics/a")], ids=["root", "group"])
-def test_backup_dated_too_early_gives_way_to_an_earlier_one_or_warns(
+def test_backup_dated_too_early_gives_way_to_an_earlier_one_or_is_refused(
     cli: Cli, tmp_path: Path, name: str, key: str
 ) -> None:
     root, group = clusters()
@@ -85,8 +84,6 @@ def test_backup_dated_too_early_gives_way_to_an_earlier_one_or_warns(
 
     assert cli("backup", "show", str(tmp_path), key, "--at", at) == "good"
     next(iter(starts)).unlink()
-    restore = ("backup", "restore", str(tmp_path), "--at", at, "-o", "json", "--dry-run", "--prefix")
-    stdout, _, warning = cli(*restore, key).partition("warning: ")
-    assert [row["then"] for row in json.loads(stdout)] == ["bad"]
-    assert f"{name or 'root cluster'} may include writes up to" in warning
-    assert json.loads(cli(*restore, "none/", status=3))["warnings"] == [warning.strip()]
+    message = cli("backup", "show", str(tmp_path), key, "--at", at, status=3)
+    assert f"{name or 'root cluster'} has later writes" in message
+    assert cli("backup", "show", str(tmp_path), key, "--at", message.split()[-2]) == "bad"

@@ -11,7 +11,7 @@ from coordd.backups.archive_file import ArchiveWriter, Meta
 from coordd.backups.log_file import BackupLog, Start, log_of, mark_of, read_entries
 from coordd.errors import CoorddError, InvalidError
 from coordd.messages.command import KvDeleteTree, KvPut
-from coordd_cli.backups.coverage import Coverage
+from coordd_cli.backups.coverage import Coverage, latest_of
 from coordd_cli.backups.health import check_directory, coverages_of
 from coordd_cli.backups.moments import opened_offline
 from coordd_cli.call import UsageError
@@ -90,6 +90,7 @@ def test_faulty_file_never_loses_writes_silently(
     except CoorddError as error:
         value, message = -1, str(error)
     assert value == 5 or file.stem in message
+    assert value in (5, -1) or "may be missing" in message or "missing or empty" in message
     assert value == 5 or problems(tmp_path)
     if suffix == ".complete" or spans[number] == (0, 3):
         assert value == 5
@@ -112,11 +113,25 @@ def test_upload_that_was_not_renamed_is_not_missed(tmp_path: Path) -> None:
         restored(tmp_path)
     assert f"rename it to {log_of(first).name}" in problems(tmp_path)
     log_of(first).hardlink_to(upload)
-    value, warnings = restored(tmp_path)
-    assert (value, f"rename it to {second.name}" in warnings) == (3, True)
+    with pytest.raises(InvalidError, match=f"rename it to {second.name}") as refused:
+        restored(tmp_path)
+    assert restored(tmp_path, str(refused.value).split()[-1])[0] == 3
 
 
-def test_log_that_0_6_0_shifted_is_reported(tmp_path: Path) -> None:
+@pytest.mark.parametrize("lost", [".snap", ".log"])
+def test_provably_missing_writes_are_refused_with_an_index_that_works(tmp_path: Path, lost: str) -> None:
+    archive(tmp_path, (0, 3), (2, 5))[1].with_suffix(lost).unlink()
+    with pytest.raises(InvalidError, match="are missing") as refused:
+        restored(tmp_path)
+    assert restored(tmp_path, str(refused.value).split()[-1]) == (3, "")
+
+
+def test_backup_that_is_saved_meanwhile_is_no_missing_write(tmp_path: Path) -> None:
+    first, _ = archive(tmp_path, (0, 3), (2, 5))
+    assert latest_of([first], lambda _: None)[0].file == first
+
+
+def test_log_that_0_6_0_shifted_is_refused(tmp_path: Path) -> None:
     """After overlapping saves, 0.6.0 began the log of the lower index with all entries of the other log."""
     slow, fast = archive(tmp_path, (0, 5), (3, 4))
     entries = list(read_entries(log_of(slow)))
@@ -125,11 +140,15 @@ def test_log_that_0_6_0_shifted_is_reported(tmp_path: Path) -> None:
         log.append([(entry.term, entry.entry) for entry in (entries[3], *entries[1:])], 0)
     warning = f"{log_of(slow)} has entries under wrong indexes"
     assert warning in problems(tmp_path)
-    assert warning in restored(tmp_path)[1]
-    assert warning in restored(tmp_path, str(entries[0].index))[1]
+    for at in ("latest", str(entries[0].index)):
+        with pytest.raises(InvalidError, match=warning):
+            restored(tmp_path, at)
     assert restored(tmp_path, str(entries[0].index - 1)) == (0, "")
     assert restored(tmp_path, str(entries[3].index)) == (4, "")
     assert str(log_of(fast)) + " has" not in problems(tmp_path)
+    log_of(slow).unlink()
+    mark_of(log_of(slow)).unlink()
+    assert restored(tmp_path)[0] == 4
 
 
 def test_backups_within_one_deletion_are_not_reported_as_shifted(tmp_path: Path) -> None:
