@@ -15,7 +15,7 @@ import uuid
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 import typer
@@ -82,6 +82,10 @@ WrittenPrefixes: TypeAlias = Annotated[
         help="A key prefix that the remote datacenter may also take over. May be repeated.",
     ),
 ]
+AllKeys: TypeAlias = Annotated[
+    Literal["read", "write"] | None,
+    typer.Option("--all-keys", help="Let the remote datacenter read every key, or also take every key over."),
+]
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -129,6 +133,7 @@ def invite(
     service: ServiceNames = None,
     prefix: Prefixes = None,
     write_prefix: WrittenPrefixes = None,
+    all_keys: AllKeys = None,
     hours: Annotated[
         float,
         duration_in("h", "How long the invitation is valid; a plain number means hours.", minimum=0.01, maximum=8_760),
@@ -144,6 +149,7 @@ def invite(
     """
     if out is not None:
         require_new(out)
+    prefix, write_prefix = _with_all_keys(all_keys, prefix, write_prefix)
     own = _own(call)
     secret = secrets.token_hex(32)
     expires = int(time.time() + round(hours * 3600))
@@ -169,6 +175,7 @@ def join(
     service: ServiceNames = None,
     prefix: Prefixes = None,
     write_prefix: WrittenPrefixes = None,
+    all_keys: AllKeys = None,
 ) -> None:
     """Join the cluster that created an invitation, in both directions. It is safe to retry after a failure.
 
@@ -176,6 +183,7 @@ def join(
     """
     from coordd_cli.updates import losses
 
+    prefix, write_prefix = _with_all_keys(all_keys, prefix, write_prefix)
     invitation = _read(file)
     own, name = _own(call), invitation.datacenter
     remote_servers = tuple(ServerElsewhere(*server.split("@", 1)) for server in invitation.servers)
@@ -285,6 +293,15 @@ def _request_remote(call: Call, name: str, request: "ClientRequest[T]") -> T:
 
 def _hashed(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
+
+
+def _with_all_keys(
+    access: str | None, prefixes: list[str] | None, written: list[str] | None
+) -> tuple[list[str] | None, list[str] | None]:
+    """Return the readable and the writable prefixes, with the empty prefix that --all-keys stands for."""
+    if access == "write":  # a longer readable prefix would narrow the permission
+        return None, [""]
+    return [*(prefixes or ()), ""] if access else prefixes, written
 
 
 def _offer(services: list[str] | None, prefixes: list[str] | None, written: list[str] | None) -> Offer:

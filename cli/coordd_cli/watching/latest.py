@@ -27,6 +27,7 @@ from coordd.client.protocol.progress import CURRENT_AGAIN, STALE_S, WARN_S, stal
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoLeaderError, NoPathError, RequestError
 from coordd.messages.client import Consistency, ReadResult, View
 from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules
+from coordd.messages.reasons import LIST_KEEPS_CHANGING
 from coordd.types import Index
 from coordd_cli.watching.batches import Planner, datacenter_of, divide, in_datacenter, is_batch, local_part
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery
@@ -358,6 +359,8 @@ class Latest:
     def _is_transient(self, feed: _Feed, error: CoorddError) -> bool:
         if isinstance(error, NoPathError) and self._lasting and (datacenter := datacenter_of(feed.source)):
             self._report(("no path", datacenter), f"there is no path to datacenter {datacenter}; waiting for one")
+            return True
+        if isinstance(error, ConflictError) and error.reason == LIST_KEEPS_CHANGING and self._lasting:
             return True
         return error.retryable
 

@@ -235,10 +235,10 @@ class Client(AnyClient):
         cls, environ: Mapping[str, str] | None = None, *, timeout: float = settings.DEFAULT_TIMEOUT_S
     ) -> "Client":
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
-        (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""
+        (`ipc:///path`), COORD_TOKEN or else COORD_TOKEN_FILE, and COORD_DATACENTER."""
         environ = os.environ if environ is None else environ
         servers, agent = settings.endpoints(environ)
-        return cls(servers, agent=agent, timeout=timeout, **settings.token_arguments(environ))
+        return cls(servers, agent=agent, timeout=timeout, **settings.shared_arguments(environ))
 
     @property
     def _token_rotation(self) -> TokenRotation | None:

@@ -20,7 +20,7 @@ RULES = {
     "keys": '{"key_prefix": {"": "write"}}',
     "backup": '{"acl": "write"}',
 }
-DELETE_ALL = ("kv", "delete", "--recurse", "")
+DELETE_ALL = ("kv", "delete", "--recurse", "", "--yes")
 
 
 @pytest.fixture(scope="module")
@@ -54,28 +54,21 @@ def key_count(root: Cli) -> int:
     return len(json.loads(root("kv", "export")))
 
 
-@pytest.mark.parametrize("signal_wakes", [True, False])
-def test_deleting_all_keys_can_be_cancelled_and_needs_no_answer(root: Cli, signal_wakes: bool) -> None:
-    cancelled = on_screen(user(root, "keys"), *DELETE_ALL, cancel=True, signal_wakes=signal_wakes)
-    assert re.match(r"about to delete ALL keys \(3\) of cluster \w+", cancelled.written)
-    assert (cancelled.status, cancelled.lines[-1], key_count(root)) == (130, "cancelled: nothing was changed", 3)
-    finished = on_screen(user(root, "keys"), *DELETE_ALL)
+def test_deleting_all_keys_needs_yes_and_does_not_wait(root: Cli) -> None:
+    assert (on_screen(user(root, "keys"), *DELETE_ALL[:-1]).status, key_count(root)) == (2, 3)
+    finished = on_screen(user(root, "keys"), *DELETE_ALL, cancel=True)
     assert (finished.status, finished.lines[-1], key_count(root)) == (0, "keys deleted: 3", 0)
 
 
-def test_mirror_that_replaces_all_keys_can_be_cancelled(root: Cli) -> None:
-    cancelled = on_screen(root.environment, "kv", "follow", "", "--from", "dc2", "--delete-missing", cancel=True)
-    assert (cancelled.status, "about to replace ALL keys" in cancelled.written) == (130, True)
-
-
-def test_no_grace_period_for_a_prefix_with_yes_or_without_keys(root: Cli) -> None:
-    for arguments in (("kv", "delete", "--recurse", "app/"), (*DELETE_ALL, "--yes"), DELETE_ALL):
-        assert on_screen(user(root, "keys"), *arguments, cancel=True).status == 0
+@pytest.mark.parametrize("signal_wakes", [True, False])
+def test_wait_before_a_restore_ends_at_ctrl_c(root: Cli, tmp_path: Path, signal_wakes: bool) -> None:
+    root("backup", "save", file := str(tmp_path / "a.snap"))
+    cancelled = on_screen(root.environment, "backup", "restore", file, cancel=True, signal_wakes=signal_wakes)
+    assert (cancelled.status, "about to replace the WHOLE state" in cancelled.written) == (130, True)
 
 
 def test_restricted_token_counts_only_its_own_keys(root: Cli) -> None:
     denied = on_screen(user(root, "app"), *DELETE_ALL)
-    assert "(at least 2)" in denied.written
     assert (denied.status, key_count(root)) == (4, 3)
     assert "keys deleted: 2" in on_screen(user(root, "app"), "kv", "delete", "--recurse", "app/").lines
 
@@ -136,11 +129,11 @@ def test_progress_of_a_save_stays_out_of_the_backup(root: Cli, tmp_path: Path) -
 
 def test_progress_is_erased_before_a_result_or_an_error(root: Cli) -> None:
     imported = on_screen(user(root, "app"), "kv", "import", exported("app/c", "app/d"))
-    assert "writing keys: 2 of 2" in imported.written
+    assert "committing transactions: 1 of 1" in imported.written
     assert imported.lines == ["keys imported: 2"]
     refused = on_screen(user(root, "app"), "kv", "import", exported("other"), columns=10)
-    assert "\rwriting k\r" in refused.written
-    assert refused.lines[0].startswith("coordctl: other: ")
+    assert "\rcommittin\r" in refused.written
+    assert refused.lines[0].startswith("coordctl: nothing was changed: other: ")
     assert root("kv", "import", exported("app/e")) == "keys imported: 1\n"
 
 

@@ -298,15 +298,10 @@ def test_lasting_commands_find_an_agent_that_starts_later(site: Site, tmp_path: 
         wait_for(lambda: not waiting(), "the outputs")
 
 
-def test_warning_about_unused_tls_files_keeps_json_parseable(site: Site, tmp_path: Path) -> None:
-    (source := tmp_path / "in").write_text('{{key("secret")}}')
+def test_consul_ca_variable_does_not_imply_https(site: Site) -> None:
     address = site.http["CONSUL_HTTP_ADDR"].removeprefix("http://")
     environment = site.http | {"CONSUL_HTTP_ADDR": address, "CONSUL_CACERT": "/nonexistent/ca.pem"}
-    done = coordctl("kv", "list", "app/", "-o", "json", environment=environment)
-    assert (json.loads(done.stdout), done.stderr.count("not encrypted")) == ([], 1)
-    for arguments in (("kv", "get", "secret"), ("template", f"{source}:-", "--once")):
-        error = json.loads(coordctl(*arguments, "-o", "json", environment=environment).stderr)
-        assert (error["error"], "not encrypted" in error["warnings"][0]) == ("denied", True)
+    assert json.loads(coordctl("kv", "list", "app/", "-o", "json", environment=environment).stdout) == []
 
 
 @pytest.mark.extended

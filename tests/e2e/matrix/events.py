@@ -66,7 +66,7 @@ EVENTS = {
     "port-changed": Event("meanwhile \n can-stop s2 \n stop s2 \n move s2 \n start s2 \n lead s2", servers=3),
     "address-changed": Event("meanwhile \n can-stop s2 \n stop s2 \n readdress s2 \n start s2 \n lead s2", servers=3),
     "clock-was-wrong": Event(
-        f"{SAVE} meanwhile \n stop agent \n bootstrap-with-clock -3500000 \n servers: {RESTORE} \n start agent"
+        f"{SAVE} meanwhile \n stop agent \n bootstrap-with-clock -3500000 \n servers: {RESTORE} --lower-indexes \n start agent"
     ),
     "disk-full": Event("fill s1 \n wait 3 \n free s1 \n meanwhile", disk_mib=64),
     "policy-narrowed": Event(
@@ -87,13 +87,15 @@ EVENTS = {
         wait 1 \n meanwhile \n mistake \n coordctl kv put b 1 \n wait 4
         coordctl backup restore DIRECTORY/backups --at $moment"""
     ),
-    "restored-elsewhere": Event(f"{SAVE} meanwhile \n stop agent \n bootstrap \n servers: {RESTORE} \n start agent"),
+    "restored-elsewhere": Event(
+        f"{SAVE} meanwhile \n stop agent \n bootstrap \n servers: {RESTORE} --lower-indexes \n start agent"
+    ),
     "overtaken": Event(  # the new cluster's index passes the old one's before the agent returns
-        f"""{WRITES} change \n wait 1 \n {SAVE} stop agent \n bootstrap \n servers: {RESTORE}
+        f"""{WRITES} change \n wait 1 \n {SAVE} stop agent \n bootstrap \n servers: {RESTORE} --lower-indexes
         servers: coordctl operator history on \n meanwhile \n {WRITES} {WRITES} start agent""",
         "watched",
     ),
-    "bootstrapped-again": Event(f"{SAVE} meanwhile \n bootstrap \n servers: {RESTORE}"),
+    "bootstrapped-again": Event(f"{SAVE} meanwhile \n bootstrap \n servers: {RESTORE} --lower-indexes"),
     "prefix-restored": Event(f"{SAVE} meanwhile \n mistake \n {RESTORE} --prefix test/", KEY_KINDS),
     "imported": Event("export keys \n meanwhile \n mistake \n coordctl kv import @DIRECTORY/keys", KEY_KINDS),
     "forwarded-from-dc2": Event(f"{JOIN} meanwhile \n from-dc2", "keys held freed host acl watched"),

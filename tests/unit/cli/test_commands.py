@@ -338,8 +338,6 @@ def test_service_registration_is_sent_to_the_agent(cli: Cli, agent_cli: Cli, age
     ):
         refused = agent_cli.run("services", "register", "web", *options.split())
         assert (refused.returncode, error in refused.stderr) == (2, True), refused.stderr
-    idle = agent_cli.run("services", "register", "web", "--interval", "5s")
-    assert (idle.returncode, "nothing to check" in idle.stderr) == (0, True)
     gone = agent_cli.run("services", "deregister", "web")
     assert (gone.returncode, gone.stderr) == (0, "the catalog does not know yet: no server can be reached\n")
     direct = cli.run(*register)
@@ -405,13 +403,10 @@ def test_maintenance(agent_cli: Cli, agent: SmallCluster) -> None:
         assert (done.returncode, done.stdout, agent.seen[-1]) == (0, sentence, request)
 
 
-def test_maintenance_warns_of_an_empty_service_id(agent_cli: Cli, agent: SmallCluster) -> None:
+def test_maintenance_without_an_id_applies_to_the_host(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {SetMaintenance: Ok(7)}
     for words in (("services", "maintenance", "on"), ("maint", "--enable")):
-        assert agent_cli.run(*words).stderr == ""
-        done = agent_cli.run(*words, "--service=" if words[0] == "maint" else "")
-        assert (done.returncode, agent.seen[-1]) == (0, SetMaintenance("", ""))
-        assert done.stderr.startswith("warning: the service id is empty")
+        assert (agent_cli.run(*words).stderr, agent.seen[-1]) == ("", SetMaintenance("", ""))
 
 
 def test_set_maintenance_works_outside_a_command(agent: SmallCluster, tmp_path: Path) -> None:
@@ -522,7 +517,6 @@ def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:
     server.replies[TransferRequest] = Ok(0, "s2#0 leads now")
     assert run("transfer-leader") == "s2 leads\n"
     assert json.loads(run("transfer-leader", "--output", "json")) == {"leader": "s2"}
-    assert "the name is empty" in cli.run("operator", "raft", "transfer-leader", "").stderr
     run("add-peer", "s4", "--raft", "1.1.1.1:1", "--client", "1.1.1.1:2", "--public-key", "k" * 40)
     assert server.seen[-1] == AddServerRequest("s4", "1.1.1.1:1", "1.1.1.1:2", "k" * 40)
     assert run(
@@ -562,8 +556,6 @@ def test_autopilot_commands(cli: Cli, server: SmallCluster) -> None:
     server.replies[HealthRequest] = ClusterHealth(True, 0, (health,), ("s2 is removed",))
     assert run().splitlines()[-1] == "s2 is removed"
     assert json.loads(run("--output", "json"))["advice"] == ["s2 is removed"]
-    repeated = cli.run("operator", "autopilot", "--timeout", "5", "--timeout", "6").stderr
-    assert repeated == cli.run("operator", "history", "--timeout", "5", "--timeout", "6").stderr != ""
 
 
 def autopilot_config(cli: Cli) -> dict[str, object]:

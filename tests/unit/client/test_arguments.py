@@ -230,14 +230,6 @@ def test_values_that_are_encoded_as_the_right_type_are_accepted(key: Any, text: 
     assert command_decoder.decode(ask.body.command) == KvPut(text, b"v", 1, fence=Fence("nightly", 5))
 
 
-@pytest.mark.parametrize(("party", "count"), [(0, 1), (1, 0), ("0", 0), ("", 0), (None, 0)])
-def test_barrier_warns_that_party_zero_is_not_a_name(
-    client: Any, party: Any, count: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    Barrier(client, "a", 2, party=party)
-    assert sum("counted twice" in message for message in caplog.messages) == count
-
-
 def test_lenient_arguments_of_released_programs_are_accepted(client: Any) -> None:
     assert client.locks(name for name in "ab").names == ("a", "b")
     assert client.lock("a", ttl=Decimal(15), wait=False, limit=1.0, shared=0, purpose=None).name == "a"

@@ -201,14 +201,6 @@ def test_forced_release_reports_its_reason_to_the_holder(client: Client, run: Ru
     assert run("lock", "info", "nobody")[0] == 3
 
 
-def test_empty_name_matches_no_lock_or_session(client: Client, run: Run) -> None:
-    with client.lock("job", ttl=TTL):
-        assert run("lock", "info", "")[0] == 3
-        status, output = run("session", "destroy", "")
-        assert status == 0
-        assert "nothing to destroy" in output
-
-
 def test_waiting_command_reports_the_holder(client: Client, coordd_server: Cluster) -> None:
     command = [sys.executable, "-m", "coordd_cli.main", "lock", "list", "--ttl", "1h", "--", "echo", "mine"]
     with client.lock("list", purpose="cleaning", ttl=TTL):

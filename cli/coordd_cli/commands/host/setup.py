@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from coordd_cli.backups.arguments import WrongClock, not_empty, path_argument
+from coordd_cli.backups.arguments import WrongClock
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.parsing.values import duration_in
@@ -64,9 +64,7 @@ def cluster(
     dry_run: DryRun = False,
     restore: Annotated[
         Path | None,
-        typer.Option(
-            metavar="SOURCE", parser=path_argument, help="Begin with a lost cluster's backups: a directory or a file."
-        ),
+        typer.Option(metavar="SOURCE", help="Begin with a lost cluster's backups: a directory or a file."),
     ] = None,
     at: Annotated[
         str | None,
@@ -74,9 +72,7 @@ def cluster(
     ] = None,
     cluster_id: Annotated[
         str | None,
-        typer.Option(
-            "--cluster", metavar="ID", callback=not_empty, help="With --restore: the cluster, if SOURCE has several."
-        ),
+        typer.Option("--cluster", metavar="ID", help="With --restore: the cluster, if SOURCE has several."),
     ] = None,
     lower_indexes: WrongClock = False,
     copy_to: CopyTo = "",
@@ -100,8 +96,6 @@ def cluster(
         raise UsageError("--at and --cluster require --restore")
     if restore is None and lower_indexes:
         raise UsageError("--lower-indexes requires --restore")
-    if at == "":
-        raise UsageError("--at is empty: give a time, an index or `latest`")
     if from_consul and restore is not None:
         raise UsageError("--from-consul and --restore exclude each other")
     if drop_watches and not from_consul:

@@ -44,8 +44,6 @@ def sync(
     from coordd_cli.sync.source import read_source
 
     # An empty argument is usually an unset shell variable.
-    if not path:
-        raise UsageError("PATH is empty; use . for the current directory")
     if prune and not prefix.strip("/"):
         raise UsageError("--prune requires a prefix, or it would delete every other key")
     source = read_source(Path(path))

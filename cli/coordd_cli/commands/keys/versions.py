@@ -194,7 +194,7 @@ def undo(
     from coordd_cli.versions import cluster
     from coordd_cli.versions.undo import make_plan
 
-    if key == "" or (key is None and index is None):  # an empty argument is usually an unset shell variable
+    if key is None and index is None:
         raise UsageError("give a key, or --index with an index from `coordctl kv history`")
     recurse = index is not None and _is_prefix(key or "")
     query = m.ListVersions(key or "", recurse, index or 0, previous=True)

@@ -29,7 +29,7 @@ from coordd.messages.command import Done
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
-from coordd_cli.backups.arguments import WrongClock, not_empty, path_argument
+from coordd_cli.backups.arguments import WrongClock
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.members import autopilot_config, upgrade
 from coordd_cli.commands.members.can_stop import can_stop
@@ -305,8 +305,6 @@ def transfer_leader(
     ] = None,
 ) -> None:
     """Transfer leadership to another server."""
-    if name == "":
-        call.render.note("warning: the name is empty, as from an unset variable, so the best candidate is chosen")
     reply = call.link.request(TransferRequest(name or ""), Ok)
     # The text begins with the new leader's id.
     leader = name or server_name(ServerId(reply.text.partition(" ")[0])) or "another server"
@@ -349,7 +347,6 @@ def recover(
         typer.Option(
             "--from",
             metavar="SOURCE",
-            parser=path_argument,
             help="Begin a new cluster from a backup file, or a directory of backups.",
         ),
     ] = None,
@@ -358,7 +355,6 @@ def recover(
         typer.Option(
             "--at",
             metavar="TIME|INDEX",
-            callback=not_empty,
             help="With --from: the point to restore; by default the latest.",
         ),
     ] = None,
@@ -367,7 +363,6 @@ def recover(
         typer.Option(
             "--cluster",
             metavar="ID",
-            callback=not_empty,
             help="With --from: whose backups to use, if there are several clusters'.",
         ),
     ] = None,

@@ -268,7 +268,7 @@ def test_export_and_import_use_consuls_json(cli: Cli, server: SmallCluster, tmp_
     text = cli("kv", "export", "a/")
     pairs: list[dict[str, Any]] = json.loads(text)
     assert pairs == [{"key": "a/1", "flags": (1 << 64) - 1, "value": "/wA="}, {"key": "a/2", "flags": 0, "value": ""}]
-    cli("kv", "delete", "", "--recurse")
+    cli("kv", "delete", "", "--recurse", "--yes")
     cli("kv", "import", "-", "--prefix", "new/", stdin=text.encode())
     assert [row["key"] for row in json.loads(cli("kv", "export"))] == ["new/a/1", "new/a/2"]
     cli("kv", "import", '[{"key": "c", "value": "MQ=="}]')
@@ -310,13 +310,6 @@ def test_malformed_entry_empties_no_key(cli: Cli, text: str, message: str) -> No
     assert message in cli("kv", "import", "-", stdin=text.encode(), status=1)
     assert cli("kv", "list", "--keys").split() == ["KEY", "url"]
     assert cli("kv", "get", "url") == "http://db"
-
-
-def test_import_names_a_refused_key_and_writes_the_others(cli: Cli) -> None:
-    pairs = [{"key": key, "value": "MQ=="} for key in ("a", "b" * 3000, "c")]
-    message = cli("kv", "import", json.dumps(pairs), status=1)
-    assert ("b" * 3000 + ": a key has 1 to 2048 bytes" in message, "Keys written: 2" in message) == (True, True)
-    assert cli("kv", "get", "c") == "1"
 
 
 def test_values_above_consuls_size_limit_are_restored(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:

@@ -40,8 +40,9 @@ def start(server: SmallCluster, environment: Environment) -> Iterator[Start]:
 
     def begin(*arguments: str, first: str = "") -> "subprocess.Popen[str]":
         code = f"{first}\nfrom coordd_cli.main import main\nmain()"
+        ttl = [] if "--ttl" in arguments else ["--ttl", "1h"]
         process = subprocess.Popen(
-            [sys.executable, "-c", code, *server.option, "lock", "--ttl", "1h", *arguments],
+            [sys.executable, "-c", code, *server.option, "lock", *ttl, *arguments],
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

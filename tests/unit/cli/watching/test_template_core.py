@@ -149,6 +149,19 @@ def test_prefix_across_groups_is_polled(driver: Driver) -> None:
     assert ["several groups; polling" in note for note in driver.notes] == [True]
 
 
+def test_polled_prefix_keeps_its_output_while_it_has_no_snapshot(driver: Driver) -> None:
+    def intercept(query, reply):
+        if driver.subscriptions:
+            return ConflictError("the keys are in several groups")
+        return ConflictError("the keys keep changing", reason="LIST_KEEPS_CHANGING") if 0 < driver.now < 4 else reply
+
+    driver.intercept = intercept
+    driver.start('{{len (ls "app/")}}')
+    driver.put({"app/a": 1})
+    driver.advance(6)
+    assert driver.outputs == ["0", "1"]
+
+
 def test_divided_results_equal_those_of_single_queries(driver: Driver) -> None:
     rng = random.Random(1)
 

@@ -436,16 +436,6 @@ async def test_late_withdrawal_does_not_remove_a_party_that_arrived_again(
     await restarted
 
 
-async def test_barrier_warns_if_its_key_is_deleted(other: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
-    await AsyncBarrier(other, "import", 1).arrive()
-    waiting = asyncio.create_task(AsyncBarrier(other, "import", 3).arrive())
-    await asyncio.sleep(1)
-    assert not caplog.messages
-    await other.kv_delete("import")
-    await waiting
-    assert "its key was deleted" in caplog.text
-
-
 async def test_leader_rewrites_its_deleted_key_after_a_retryable_error(
     cluster: UnitCluster, client: AsyncClient, other: AsyncClient
 ) -> None:
