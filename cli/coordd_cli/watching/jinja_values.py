@@ -1,7 +1,7 @@
 """Values that a Jinja template may test and replace, but not print.
 
 An unset environment variable is a tainted empty string. Operators, filters and methods that build
-a string from it pass the taint on, and printing a tainted string fails:
+a string from it pass the taint on. Printing a tainted value fails, and so does looking it up:
 
     {{ env("PORT") or 80 }}              80
     {{ "user:" ~ env("PASSWORD") }}      UnsetVariableError
@@ -45,6 +45,14 @@ class Tainted(str):
         return Tainted.of(super().__getitem__(key), self.variable)
 
 
+class _TaintedInt(int):
+    variable: str
+
+
+class _TaintedFloat(float):
+    variable: str
+
+
 class _BinaryValue(jinja2.StrictUndefined):
     __slots__ = ()
 
@@ -85,9 +93,10 @@ def guard_output(environment: jinja2.Environment) -> None:
 
     environment.code_generator_class = Generator
     environment.context_class = _Context
-    environment.finalize = _printable
+    environment.finalize = require_untainted
     filters = environment.filters
     filters |= {name: _propagating(filters[name]) for name in _STRING_FILTERS}
+    filters |= {"int": _numeric(filters["int"], _TaintedInt), "float": _numeric(filters["float"], _TaintedFloat)}
     filters |= {"join": _join, "default": _default, "d": _default, "_untainted": _untainted}
     filters |= {name: _propagating(function) for name, function in _OPERATORS.items()}
     environment.policies["json.dumps_kwargs"] = environment.policies["json.dumps_kwargs"] | {"default": _not_json}
@@ -95,10 +104,10 @@ def guard_output(environment: jinja2.Environment) -> None:
 
 
 def _unset_variable(values: Iterable[object]) -> str | None:
-    """Return the variable of a tainted string among the values, or in their lists and maps."""
+    """Return the variable of a tainted value among the values, or in their lists and maps."""
     pending, seen = list(values), set()
     while pending:
-        if isinstance(value := pending.pop(), Tainted):
+        if isinstance(value := pending.pop(), Tainted | _TaintedInt | _TaintedFloat):
             return value.variable
         if isinstance(value, list | tuple | dict) and id(value) not in seen:
             seen.add(id(value))
@@ -116,7 +125,21 @@ def _propagating(function: Callable[..., Any]) -> Callable[..., Any]:
     return wraps(function)(lambda *arguments, **options: _derived(function(*arguments, **options), arguments, options))
 
 
-def _printable(value: object) -> object:
+def _numeric(convert: Callable[..., Any], kind: type[_TaintedInt | _TaintedFloat]) -> Callable[..., Any]:
+    """Make the filter `int` or `float` pass the taint on, unless the template gives it a default."""
+
+    def converted(value: object, *arguments: object, **options: object) -> Any:
+        number = convert(value, *arguments, **options)
+        if isinstance(value, Tainted) and not arguments and "default" not in options:
+            number = kind(number)
+            number.variable = value.variable
+        return number
+
+    return converted
+
+
+def require_untainted(value: object) -> object:
+    """Return the value. Raises: UnsetVariableError."""
     if (variable := _unset_variable((value,))) is not None:
         raise UnsetVariableError(
             f'the environment variable {variable} is not set: set it, or give a default, as in env("{variable}", "")'

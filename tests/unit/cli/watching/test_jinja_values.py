@@ -75,6 +75,9 @@ def test_included_file_keeps_the_line_break_after_a_comment(render: Render, tmp_
         '{"password": unset} | tojson',
         "[unset]",
         '("user:" ~ unset) | default("other")',
+        "unset | int",
+        "unset | trim | float",
+        '"host:" ~ unset | int(base=16)',
     ],
 )
 def test_unset_variable_fails_where_it_is_printed(render: Render, expression: str) -> None:
@@ -95,21 +98,31 @@ def test_unset_variable_fails_where_it_is_printed(render: Render, expression: st
         ('unset | default(80) ~ unset | d(81, true) ~ unset | default("")', "8081"),
         ('env("EMPTY") | default(80)', ""),
         ('unset is defined, unset is undefined, env("EMPTY") is defined', "(False, True, True)"),
-        ("unset | int, unset | int(80), unset | float, unset | length", "(0, 80, 0.0, 0)"),
+        ("unset | int(0), unset | int(default=80), unset | float(0.5), unset | length", "(0, 80, 0.5, 0)"),
+        ('unset | int or 80, unset | float > 1, 1 if unset | int else 2, "7" | int', "(80, False, 2, 7)"),
         ('unset == "", unset != "a", unset in ("a", "b"), "a" in unset', "(True, True, False, False)"),
         ('unset | lower == "true", "a" ~ unset == "a", unset.startswith("a")', "(False, True, False)"),
         ('unset.split() | join(",")', ""),
         ('[unset, env("SET")] | select | join(",")', "set"),
         ('{"a": "b"}.get(unset, "c")', "c"),
         ('[{"a": "b", "c": unset}] | join(attribute="a")', "b"),
-        ('key("app/" ~ unset, "default")', "default"),
-        ('service("web", unset)', "[]"),
+        ('key("app/" ~ unset | default(""), "default")', "default"),
+        ('service("web", unset or "")', "[]"),
         ('1 + 2, 7 % 4, [1] + [2], "%d" % 5', "(3, 3, [1, 2], '5')"),
     ],
 )
 def test_unset_variable_can_be_tested_and_replaced(render: Render, expression: str, output: str) -> None:
     done = render(f'{{% set unset = env("UNSET") %}}{{{{ {expression} }}}}')
     assert (done.text, done.fault) == (output, "")
+
+
+@pytest.mark.parametrize(
+    "call", ['service("web", unset)', "service(unset)", 'keys("app/" ~ unset)', 'key("app/" ~ unset, 1)', "node(unset)"]
+)
+def test_unset_variable_does_not_widen_a_lookup(render: Render, call: str) -> None:
+    done = render(f'{{% set unset = env("UNSET") %}}{{% set result = {call} %}}')
+    assert "the environment variable UNSET is not set" in done.fault
+    assert (done.is_fatal, done.queries) == (True, frozenset())
 
 
 def test_operators_respect_autoescape(render: Render) -> None:
