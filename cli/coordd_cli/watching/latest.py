@@ -140,7 +140,8 @@ class Latest:
     With `lasting`, an unreachable datacenter is not an error, because it may come back.
     `about_token` names the token in messages. Unless `consistency` is "stale", the caller must call
     `begin_consistent_reads` before it acts on the results. If such a read fails, "consistent" makes
-    that an error, and "default" falls back to subscriptions in that datacenter.
+    that an error, and "default" falls back to subscriptions in that datacenter. The wait for the
+    first results counts toward `fallback_after_s`, the timeout of those reads with "default".
     """
 
     def __init__(
@@ -150,6 +151,7 @@ class Latest:
         about_token: str = "",
         max_subscriptions: int = MAX_HTTP_SUBSCRIPTIONS,
         consistency: Consistency = "stale",
+        fallback_after_s: float = WARN_S,
     ) -> None:
         self.results: dict[AnyQuery, Result] = {}
         self.errors: dict[AnyQuery, CoorddError] = {}
@@ -160,6 +162,8 @@ class Latest:
         """Whether ACLs have filtered any result."""
         self._lasting, self._about_token, self._max_subscriptions = lasting, about_token, max_subscriptions
         self._consistency, self._reads_consistently = consistency, False
+        self._fallback_after_s, self._started_at = fallback_after_s, math.inf
+        self._consistent_timeout_s: float | None = None
         self._fallback_datacenters: set[str] = set()
         """Where a linearizable read has failed, so that subscriptions serve the results."""
         self._planner = Planner()
@@ -202,6 +206,7 @@ class Latest:
     def follow(self, queries: Iterable[AnyQuery], now: float, *, is_final: bool = True) -> None:
         """Follow these queries, and forget all others. Unless the set `is_final`, the others may come
         back, and keep their protection against lost permissions."""
+        self._started_at = min(self._started_at, now)
         if (wanted := frozenset(queries)) != self._wanted:
             for query in self._wanted - wanted:
                 if result := self.results.pop(query, None):
@@ -236,6 +241,9 @@ class Latest:
         if not self._awaits_consistent_reads:
             return False
         self._reads_consistently, self.results, self._suspended = True, {}, {}
+        if self._consistency == "default":
+            remaining_s = self._started_at + self._fallback_after_s - now
+            self._consistent_timeout_s = min(self._fallback_after_s, max(STALE_S, remaining_s))
         self._restart(now)
         return True
 
@@ -273,7 +281,8 @@ class Latest:
         while self._polls and self._polls[0][0] <= now and len(self._polls_in_flight) < MAX_POLLS_IN_FLIGHT:
             if feed := self._by_number.get(number := heapq.heappop(self._polls)[1]):
                 self._polls_in_flight.add(number)
-                self._actions.append(Read(number, feed.source, feed.consistency))  # type: ignore[arg-type]  # no topology
+                timeout_s = self._consistent_timeout_s if feed.consistency == "consistent" else None
+                self._actions.append(Read(number, feed.source, feed.consistency, timeout_s))  # type: ignore[arg-type]  # no topology
         actions, self._actions = self._actions, []
         return actions
 

@@ -48,6 +48,7 @@ class Subscriber:
             about_token=call.about_token,
             max_subscriptions=self._max_subscriptions,
             consistency="stale" if lasting else cast(Consistency, call.settings.consistency),
+            fallback_after_s=call.settings.timeout_s,
         )
         self._is_filtering_reported = not lasting
         """A one-shot command reports it on exit."""

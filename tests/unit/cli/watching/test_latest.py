@@ -320,6 +320,17 @@ def test_single_run_falls_back_to_the_cache(driver: Driver, failure: Exception) 
     assert sum("using cached data" in note for note in driver.notes) == 1
 
 
+@pytest.mark.parametrize(("consistency", "timeout_s"), [("default", 3.0), ("consistent", None)])
+def test_wait_for_data_counts_toward_the_timeout_of_the_fallback(
+    driver: Driver, consistency: Consistency, timeout_s: float | None
+) -> None:
+    timeouts = set()
+    start_single_run(driver, consistency, None)
+    driver.intercept = lambda query, reply: timeouts.update(read.timeout_s for read in driver.reads) or reply
+    driver.advance(1)
+    assert timeouts == {timeout_s}
+
+
 def test_single_run_does_not_fall_back_after_a_denial(driver: Driver) -> None:
     start_single_run(driver, "default", DeniedError("the token was deleted"))
     with pytest.raises(DeniedError):
