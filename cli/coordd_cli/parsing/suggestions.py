@@ -271,18 +271,20 @@ def has_further_argument(words: Sequence[str]) -> bool:
 
 
 def with_index(words: Sequence[str]) -> list[str]:
-    """Replace a `-cas` without a number by `--cas=0`: Consul's index is another option."""
+    """Replace a `-cas` without a number by `--cas=0`: Consul's index is another option. With two dashes
+    that option must be given too, because `--cas $UNSET` is no request to create the key."""
     end = words.index("--") if "--" in words else len(words)
+    has_index = any(re.match("--?modify-index", word) for word in words[:end])
     return [
-        "--cas=0" if place < end and _is_alone(word, after) else word
+        "--cas=0" if place < end and _is_alone(word, after, has_index=has_index) else word
         for place, (word, after) in enumerate(pairwise([*words, "--"]))
     ]
 
 
-def _is_alone(word: str, after: str) -> bool:
+def _is_alone(word: str, after: str, *, has_index: bool) -> bool:
     if not after:  # an empty value, as from a variable that is not set
         return False
-    return (word == "-cas" and not after.isdecimal()) or (word == "--cas" and after.startswith("-"))
+    return (word == "-cas" and not after.isdecimal()) or (word == "--cas" and has_index and after.startswith("-"))
 
 
 def option_for(typed: str, command: Sequence[str]) -> str:

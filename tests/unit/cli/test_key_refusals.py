@@ -43,6 +43,17 @@ def test_deletion_of_an_empty_prefix_requires_yes(cli: Cli, server: SmallCluster
     assert keys(cli) == left
 
 
+@pytest.mark.parametrize("line", ["put k v --cas", "put k v --cas --flags 1", "delete k --cas"])
+def test_cas_without_an_index_is_refused(cli: Cli, server: SmallCluster, line: str) -> None:
+    assert "--cas" in refusal(cli, server, "kv", *line.split())
+
+
+def test_cas_is_a_flag_in_consuls_spellings(cli: Cli) -> None:
+    cli("kv", "put", "-cas", "a", "v")
+    cli("kv", "put", "--cas", "--modify-index=0", "b", "v")
+    assert keys(cli) == ["a", "b"]
+
+
 @pytest.mark.parametrize("verb", ["put k v", "delete k"])
 def test_two_different_modify_indexes_are_refused(cli: Cli, server: SmallCluster, verb: str) -> None:
     assert "--modify-index" in refusal(cli, server, "kv", *verb.split(), "--cas", "5", "--modify-index", "6")
