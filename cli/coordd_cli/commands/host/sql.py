@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from coordd.errors import NotFoundError
+from coordd.errors import CoorddError, NotFoundError
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.values import duration
@@ -17,6 +17,7 @@ from coordd_cli.render import as_object, visible
 _FORMULAS = tuple(
     "=+-@\N{FULLWIDTH EQUALS SIGN}\N{FULLWIDTH PLUS SIGN}\N{FULLWIDTH HYPHEN-MINUS}\N{FULLWIDTH COMMERCIAL AT}"
 )
+_DEFAULT_ROWS = 1000
 _NUMBER = re.compile(r"[+-]?[0-9]+([.,][0-9]+)?")
 
 
@@ -37,7 +38,12 @@ def sql(
     ] = False,
     schema: Annotated[bool, typer.Option("--schema", help="Print the schema as SQL.")] = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print rows as CSV.")] = False,
-    rows: Annotated[int, typer.Option(min=1, help="Maximum number of rows to print.")] = 1000,
+    rows: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help=f"Maximum number of rows to print. If omitted, more than {_DEFAULT_ROWS} is an error."
+        ),
+    ] = None,
     within: Annotated[int, duration("Query timeout.", default="10s", is_maximum=True)] = 10_000,
 ) -> None:
     """Secrets, and ids that work like secrets, are shown as null. You need permission to read the files, but no token."""
@@ -56,11 +62,15 @@ def sql(
         if query is None:
             call.render.rows(opened.tables(), ["name", "rows", "columns"])
             return
-        result, more = opened.query(query, seconds=within / 1000, rows=rows)
+        result, more = opened.query(query, seconds=within / 1000, rows=rows or _DEFAULT_ROWS)
     if as_csv:
         _print_csv(result)
     elif result or call.render.json:
         call.render.rows(result, list(result[0]) if result else [], keep_order=True)
+    if more and rows is None:
+        raise CoorddError(
+            f"the output is incomplete: there are more than {_DEFAULT_ROWS} rows; give --rows, or a LIMIT"
+        )
     if more:
         call.render.note(f"there are more than {rows} rows: raise --rows, or add a LIMIT")
 
