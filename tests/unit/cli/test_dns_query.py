@@ -274,7 +274,7 @@ def test_resolve_reports_that_it_had_to_assume_the_domain(
 
 
 def test_resolve_refuses_a_datacenter_that_it_would_ignore(agent: SmallCluster, environment: dict[str, str]) -> None:
-    agent.replies[InfoRequest] = Info({"dns_domain": "consul"})
+    agent.replies[InfoRequest] = Info({"dns_domain": "consul", "datacenter": "dc1"})
     with (
         name_server(lambda question, tcp: [reply(question, "10.0.0.1").to_wire()]) as port,
         mock.patch("coordd_cli.commands.services.resolve._INFO_S", 60.0),
@@ -284,5 +284,6 @@ def test_resolve_refuses_a_datacenter_that_it_would_ignore(agent: SmallCluster, 
             assert "web.service.dc2.consul" in cli("resolve", name, "--datacenter", "dc2", status=2)
         in_dc2 = Cli({**cli.environment, "COORD_DATACENTER": "dc2"}, agent.option)
         assert "COORD_DATACENTER" in in_dc2("resolve", "web", status=2)
+        assert "10.0.0.1" in in_dc2("resolve", "web", "--datacenter", "dc1")
         assert "warning" not in in_dc2("resolve", "web.service.consul")
         assert cli.run("resolve", "web.service.dc2.consul", "--datacenter", "dc2").stderr == ""

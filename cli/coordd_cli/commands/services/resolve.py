@@ -49,11 +49,12 @@ def resolve(
 
     if record_type.upper() not in dns_query.record_types():
         raise UsageError(f"{record_type!r} is not a DNS record type; try A, AAAA, SRV, TXT, PTR or ANY")
-    address, domain, is_denied = _dns_endpoint(call)
+    address, domain, local_datacenter, is_denied = _dns_endpoint(call)
     host, port = split_address(address)
     full = name if "." in name else f"{name}.service.{domain}"
     hint = _ASSUMED_DOMAIN if is_denied and full != name else ""
-    _refuse_other_datacenter(call, name, domain)
+    if call.settings.datacenter.lower() != local_datacenter.lower():
+        _refuse_other_datacenter(call, name, domain)
     if trace:
         _trace(call, dns_query.question(full, record_type.upper()))
         return
@@ -157,10 +158,10 @@ def _local_only(registered: RegisteredService) -> dict[str, object]:
     }
 
 
-def _dns_endpoint(call: Call) -> tuple[str, str, bool]:
-    """Return the address of the agent's DNS, its domain, and whether the agent denied the request for them. They
-    come from the settings, or from the agent, or are the default ones: the agent's DNS may answer even if its
-    socket does not."""
+def _dns_endpoint(call: Call) -> tuple[str, str, str, bool]:
+    """Return the address of the agent's DNS, its domain, its datacenter or "", and whether the agent denied the
+    request for them. They come from the settings, or from the agent, or are the default ones: the agent's DNS may
+    answer even if its socket does not."""
     metrics: Mapping[str, object] = {}
     is_denied = False
     if resolved := call.resolved.for_local_agent() if call.resolved.direct else call.resolved:
@@ -171,4 +172,4 @@ def _dns_endpoint(call: Call) -> tuple[str, str, bool]:
         except CoorddError as error:
             is_denied = isinstance(error, DeniedError)
     address = call.settings.dns_address or metrics.get("dns_address", _DEFAULT_ADDRESS)
-    return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN)), is_denied
+    return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN)), str(metrics.get("datacenter", "")), is_denied
