@@ -78,7 +78,8 @@ def test_tls_setting_requires_a_scheme(environ: dict[str, str], source: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("content", "own", "is_refused"), [("other", "", True), ("theirs\n", "", False), ("other", "ours", False)]
+    ("content", "own", "is_refused"),
+    [("other", "", True), ("theirs\n", "", False), ("", "", False), ("other", "ours", False)],
 )
 def test_consul_token_variables_must_agree(tmp_path: Path, content: str, own: str, is_refused: bool) -> None:
     """No request is sent."""
