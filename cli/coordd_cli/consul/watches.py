@@ -60,4 +60,6 @@ def translate_watch(watch: Any) -> Watch:
         for field, value in watch.items()
         if value and field not in used
     )
+    if kind == "key" and subject.endswith(("/", "*")):
+        dropped += (("key", "a name that ends with / or * is a prefix, so the command must filter the keys by `id`"),)
     return Watch(f"a separate systemd unit with a shell script that runs: {command}", True, dropped)

@@ -26,3 +26,8 @@ def test_cleaned_key_is_the_target_of_the_http_redirect() -> None:
 )
 def test_translated_watch_names_the_keys_that_consul_watches(watch: dict[str, str], arguments: str) -> None:
     assert f"coordctl watch {arguments} -- " in translate_watch(watch).replacement
+
+
+@pytest.mark.parametrize(("key", "fields"), [("app/", ["key"]), ("app*", ["key"]), ("app/limit", [])])
+def test_watch_of_one_key_that_becomes_a_prefix_is_reported(key: str, fields: list[str]) -> None:
+    assert [field for field, _ in translate_watch({"type": "key", "key": key}).dropped] == fields
