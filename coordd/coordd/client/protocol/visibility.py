@@ -117,6 +117,8 @@ def describe(query: object) -> str:
             return "the nodes"
         case q.KvList(prefix=prefix):
             return f"the keys below {prefix!r}"
-        case q.ListLocks(name) if name:
-            return f"lock {name!r}"
+        case q.ListChecks(service=name):
+            return f"the checks of service {name!r}" if name else "the checks"
+        case q.ListLocks(name):
+            return f"lock {name!r}" if name else "the locks"
     return "what it asks for"

@@ -36,6 +36,7 @@ def test_watch_that_may_read_nothing_is_denied(cli: Cli, server: SmallCluster, s
     server.seed(AclBootstrap("root", bytes(32)))
     done = cli.run("watch", *subject.split(), "--", "echo", "run")
     assert (done.returncode, done.stdout) == (4, "")
+    assert "what it asks for" not in done.stderr
 
 
 @pytest.mark.parametrize("options", [(), ("--once",)])
