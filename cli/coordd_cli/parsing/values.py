@@ -145,8 +145,3 @@ def about_file(value: str) -> str:
         if is_file(Path(value)):
             return f" (to read the file, write @{value})"
     return ""
-
-
-def is_comma_list(value: str) -> bool:
-    """Return whether a value looks like `a,b`. A name such as `cn=a,dc=b`, or Traefik's `entrypoints=a,b`, does not."""
-    return "," in value and re.fullmatch(r"[\w./:, -]+", value) is not None

@@ -12,7 +12,9 @@ from tests.unit.cli.support import Cli
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.parametrize(("tag", "status"), [("v1,blue", 2), ("traefik.http.routers.web.entrypoints=web,websecure", 0)])
+@pytest.mark.parametrize(
+    ("tag", "status"), [("v1,blue", 2), ("hosts:a,b", 0), ("traefik.http.routers.web.entrypoints=web,websecure", 0)]
+)
 def test_list_of_tags_in_one_option_is_refused(agent_cli: Cli, agent: SmallCluster, tag: str, status: int) -> None:
     agent.replies[RegisterService] = Ok()
     done = agent_cli.run("services", "register", "web", "--tag", tag)

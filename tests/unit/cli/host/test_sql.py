@@ -161,7 +161,7 @@ def test_every_column_that_may_hold_a_secret_is_classified() -> None:
         "SELECT * FROM nothing",
         "SELECT 1; SELECT 2",
         "nonsense",
-        "",
+        " ",
     ],
 )
 def test_anything_but_a_select_is_refused(cluster: ServerCluster, query: str) -> None:
