@@ -3,7 +3,7 @@
 import io
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,9 +19,6 @@ from coordd_cli.setup import cluster, layout, plan
 from coordd_cli.setup.layout import Facts
 from coordd_cli.setup.run import NotYetError
 from coordd_cli.setup.tickets import ServerTicket
-
-if TYPE_CHECKING:
-    from coordd.server.settings import ServerSettings
 
 _REQUEST_S = 30.0
 _DISABLE = "run `systemctl disable --now coordd` on every old server, and repeat this command"
@@ -65,13 +62,6 @@ def require_no_old_servers(ticket: ServerTicket) -> None:
             raise ConfigError(f"{name} at {address} serves the cluster {members.cluster_id}: {_DISABLE}")
 
 
-def unit_settings() -> "ServerSettings":
-    """Return the settings of the server's unit, which does not get the variables of this process."""
-    from coordd.backups import offline_restore
-
-    return offline_restore.read_settings(layout.SERVER.config, environ={})
-
-
 def build_empty(token: str) -> str:
     """Build the data directory from an empty backup, so that indexes follow the clock. Return the cluster's id."""
     from coordd.backups import offline_restore  # it loads the server, which no other setup needs
@@ -79,8 +69,9 @@ def build_empty(token: str) -> str:
     from coordd.backups.with_groups import Backup
 
     empty = Archive(Meta(format=FORMAT, time=time.time_ns(), feature_level=levels.SUPPORTED), io.BytesIO())
+    settings = offline_restore.read_settings(layout.SERVER.config, environ={})  # the unit does not get our variables
     # No earlier cluster of coordd has issued fencing tokens, so any clock will do.
-    return offline_restore.restore(unit_settings(), Backup(empty), token, lower_indexes=True).cluster_id
+    return offline_restore.restore(settings, Backup(empty), token, lower_indexes=True).cluster_id
 
 
 def find(ticket: ServerTicket) -> Servers | None:

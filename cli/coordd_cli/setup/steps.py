@@ -164,7 +164,7 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
             run.changed(f"deleted {plan.BACKUP_TOKEN}, since the restored cluster gets a new one")
         if not backup.first.meta.access_control:  # for `initial_acl`
             run.create(plan.secret_file(layout.MANAGEMENT_TOKEN, ticket.token))
-        settings = restore.unit_settings()
+        settings = offline_restore.read_settings(SERVER.config, environ={})  # the unit does not get our variables
         with progress.phase("building the data directory"):
             restored = offline_restore.restore(
                 settings, backup, ticket.token, new_cluster.show_progress, known, lower_indexes=source.lower_indexes
