@@ -182,6 +182,16 @@ def test_keys_of_a_group_keep_their_indexes_in_a_new_root_cluster() -> None:
             with_groups.restore(clusters, backup)
 
 
+def test_group_that_was_removed_and_added_again_does_not_prevent_the_restore() -> None:
+    clusters = ScriptedClusters()
+    with ExitStack() as stack:
+        backup = with_groups.read_backup(saved(ScriptedClusters()), stack)
+        meta = msgspec.structs.replace(backup.groups["a"].meta, index=100, cluster_id="id-removed")
+        groups = {**backup.groups, "a": dataclasses.replace(backup.groups["a"], meta=meta)}
+        with_groups.restore(clusters, backup._replace(groups=groups))
+    assert len(clusters.only("FinishRestore")) == 3
+
+
 def test_restore_changes_nothing_if_a_group_is_down() -> None:
     clusters = ScriptedClusters({"b BeginRestore": [NoLeaderError("no leader")]})
     with pytest.raises(NoLeaderError):
