@@ -42,7 +42,7 @@ from coordd.types import Index
 
 _MAX_WAIT_S = 30.0
 _CONFIRMATION_S = 5.0
-"""The minimum time for which the last party waits for the confirmations, so that it passes with `wait=0`."""
+"""How long a party waits for the next confirmation, even beyond its `wait`."""
 _JITTER_PER_PARTY_S = 0.01
 _MAX_NAMED = 5
 _MAX_LEFT_OUT = 100
@@ -96,6 +96,15 @@ class _Arrival:
     create_index: Index = 0
     """The create index of the key in which the party has arrived, or 0 if it is unknown."""
     has_passed: bool = False
+    min_unconfirmed: float = math.inf
+    """The missing confirmations at the last extension. The number must fall, so that the wait is bounded."""
+
+    def extend(self, now: _Round) -> None:
+        """Postpone the deadline while confirmations come in. A party that timed out and arrived again would
+        clear them, so a large barrier with such parties would never open."""
+        deadline, unconfirmed = clock() + _CONFIRMATION_S, len(now.unconfirmed)
+        if deadline > self.deadline and 0 < now.parties <= len(now.arrived) and unconfirmed < self.min_unconfirmed:
+            self.deadline, self.min_unconfirmed = deadline, unconfirmed
 
 
 class AsyncBarrier:
@@ -128,8 +137,8 @@ class AsyncBarrier:
 
     async def arrive(self, wait: float | None = None) -> None:
         """Wait until all parties have arrived, even if the agent or the servers are down meanwhile.
-        If this fails or is cancelled, this party does not count as arrived. The last party gives
-        the others 5 s to confirm, even if its `wait` is shorter.
+        If this fails or is cancelled, this party does not count as arrived. Once all have arrived, the
+        call waits up to 5 s for each confirmation, even beyond `wait`.
 
         Raises: TimedOutError after `wait` seconds, or another retryable error if the cluster can't
         be reached then; ConflictError if the others expect another number of parties, or if the
@@ -152,12 +161,15 @@ class AsyncBarrier:
         await retry(self._status, limit, partial(self._update, arrival))
         index: Index = 0
         while not arrival.has_passed:
-            is_over = clock() >= arrival.deadline
+            began = clock()
             result = await retry(self._status, limit, partial(self._read, index, arrival.deadline))
             pair = next(iter(request_types.expect(result.value, KvPairs).pairs), None)
-            if self._next_value(arrival, self._observe(arrival, pair)) is not None:
+            now = self._observe(arrival, pair)
+            if result.index != index:
+                arrival.extend(now)
+            if self._next_value(arrival, now) is not None:
                 await retry(self._status, limit, partial(self._update, arrival))
-            if is_over and not arrival.has_passed:
+            if began >= arrival.deadline and not arrival.has_passed:
                 last = self._observe(arrival, await self._remove(arrival))
                 if not arrival.has_passed:
                     raise self._timeout_error(wait, last)
@@ -209,8 +221,7 @@ class AsyncBarrier:
             now = self._observe(arrival, pair)
             if (then := self._next_value(arrival, now)) is None:
                 return
-            if not arrival.is_acknowledged and len(then.arrived) >= self._parties:
-                arrival.deadline = max(arrival.deadline, clock() + _CONFIRMATION_S)
+            arrival.extend(then)
             if await self._write_in_round(arrival, pair, now.round, then):
                 arrival.is_acknowledged, arrival.has_passed = True, then.round > now.round
                 return

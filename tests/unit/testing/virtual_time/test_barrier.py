@@ -1,6 +1,7 @@
 """Checks the contract of a barrier with killed parties, lost replies and parties of version 0.9."""
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Iterable
 from typing import Any
@@ -54,6 +55,13 @@ class Process:
                 raise OutcomeUnknownError("the connection was lost")
             self.running.clear()
         await self.running.wait()
+
+
+class DistantProcess(Process):
+    """A party whose requests take 0.2 s."""
+
+    async def _step(self) -> None:
+        await asyncio.sleep(0.1)
 
 
 class Parties:
@@ -236,3 +244,23 @@ async def test_party_of_the_previous_release_shares_the_barrier(parties: Parties
 async def test_party_zero_is_a_name(parties: Parties) -> None:
     zero: Any = 0
     assert AsyncBarrier(parties.client, NAME, 2, party=zero).party == "0"
+
+
+async def test_many_distant_parties_pass_if_each_arrives_again_after_a_timeout(parties: Parties) -> None:
+    async def arrive(number: int) -> None:
+        process: Any = DistantProcess(parties.client)
+        await asyncio.sleep(number)
+        while True:
+            with contextlib.suppress(TimedOutError):
+                return await AsyncBarrier(process, NAME, 25, party=f"h{number}").arrive(wait=10)
+
+    async with asyncio.timeout(150):
+        await asyncio.gather(*map(arrive, range(25)))
+
+
+async def test_arrivals_beside_a_killed_party_do_not_prolong_a_wait_forever(parties: Parties) -> None:
+    parties.kill(await parties.arrive("h1"))
+    waiting = await parties.arrive("h2", wait=10)
+    for _ in range(15):
+        (await parties.arrive("h3")).cancel()
+    assert isinstance(waiting.exception(), TimedOutError)
