@@ -192,7 +192,16 @@ def test_child_that_is_forked_in_an_outage_does_not_wait(monkeypatch: pytest.Mon
 def test_cache_that_was_never_entered_has_no_content_to_read() -> None:
     client = Client(view(limit=b"10"))
     cache = KvCache(client, "app/")
-    for read in lambda: cache.values, lambda: ServiceCache(client, "web").instances:
+    service = ServiceCache(client, "web")
+    for read in (
+        lambda: cache.values.get("limit", "1"),
+        lambda: "limit" in cache.values,
+        lambda: dict(cache.values),
+        lambda: cache.values == {},
+        lambda: bool(service.instances),
+        lambda: service.instances[0],
+        lambda: service.instances == (),
+    ):
         with pytest.raises(InvalidError, match="never started"):
             read()
     assert isinstance(cache.error, InvalidError)
@@ -204,6 +213,10 @@ def test_cache_that_was_never_entered_has_no_content_to_read() -> None:
 def test_content_of_a_cache_that_was_never_entered_can_be_patched() -> None:
     settings, service = KvCache(Client(), "app/"), ServiceCache(Client(), "web")
     with patch.object(settings, "values", {}), patch.object(service, "instances", ()):
+        assert (settings.values, service.instances) == ({}, ())
+    with pytest.MonkeyPatch.context() as monkeypatch:  # unlike `patch`, it reads the attribute first
+        monkeypatch.setattr(settings, "values", {})
+        monkeypatch.setattr(service, "instances", ())
         assert (settings.values, service.instances) == ({}, ())
 
 

@@ -50,25 +50,25 @@ class Hook:
 
 
 class _CheckedAttribute:
-    def __init__(self, name: str, check: str) -> None:
-        self._name, self._check = name, check
+    def __init__(self, name: str) -> None:
+        self._name = name
 
     def __get__(self, instance: Any, owner: type | None = None) -> object:
         if instance is None:
             return self
-        getattr(instance, self._check)()
+        instance._check_process()
         return vars(instance)[self._name]
 
     def __set__(self, instance: object, value: object) -> None:
         vars(instance)[self._name] = value
 
 
-def checked_attribute(name: str, check: str = "_check_process") -> Callable[[T], T]:
-    """Decorate a class so that each read of this instance attribute first calls the method `check`.
+def checked_attribute(name: str) -> Callable[[T], T]:
+    """Decorate a class so that each read of this instance attribute first calls `_check_process`.
     Unlike a property, the attribute can still be assigned and patched."""
 
     def decorate(owner: T) -> T:
-        setattr(owner, name, _CheckedAttribute(name, check))
+        setattr(owner, name, _CheckedAttribute(name))
         return owner
 
     return decorate
