@@ -8,8 +8,9 @@ The environment names the cluster during such a test, and during the setup and t
 fixture that the test uses, whatever its scope.
 """
 
+import os
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -83,10 +84,26 @@ def pytest_fixture_setup(
     teardown = ExitStack()
     request.addfinalizer(teardown.close)  # finalizers run in reverse order
     try:
-        with cluster._in_environment():
+        with _keeping_changes(cluster, teardown):
             return (yield)
     finally:
         request.addfinalizer(lambda: teardown.enter_context(cluster._in_environment()))
+
+
+@contextmanager
+def _keeping_changes(cluster: Cluster, teardown: ExitStack) -> Iterator[None]:
+    """Point the environment at the cluster during a fixture's setup. Variables that the fixture changes stay
+    changed until `teardown`, because they may keep tests without a cluster away from a real one."""
+    with cluster._in_environment():
+        before = dict(os.environ)
+        yield
+        after = dict(os.environ)
+    patch = teardown.enter_context(pytest.MonkeyPatch.context())
+    for name in before.keys() - after.keys():
+        patch.delenv(name, raising=False)
+    for name, value in after.items():
+        if value not in (before.get(name), os.environ.get(name)):
+            patch.setenv(name, value)
 
 
 def _reset(cluster: Cluster) -> Cluster:

@@ -71,6 +71,20 @@ def test_agent_of_a_cluster_is_used_while_it_runs(coordd_server, monkeypatch):
             pass
     put("afterwards")
 
+class TestWideFixtureThatSetsVariables:
+    @pytest.fixture(scope="class", autouse=True)
+    def staging(self):
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setenv("COORD_HTTP", "staging")
+            monkeypatch.delenv("COORD_SERVERS")
+            yield
+
+    def test_with_a_cluster(self, coordd_server):
+        put("own")
+
+    def test_without_a_cluster(self):
+        assert (os.environ["COORD_HTTP"], os.environ.get("COORD_SERVERS")) == ("staging", None)
+
 def test_without_a_fixture_keeps_the_environment():
     assert {**os.environ, "PYTEST_CURRENT_TEST": ""} == {**OUTSIDE, "PYTEST_CURRENT_TEST": ""}
 """
@@ -98,4 +112,4 @@ def test_fixtures_do_not_reach_the_real_cluster(tmp_path: Path, datacenter: str)
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", tmp_path, tmp_path]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, cwd=tmp_path)
         assert client.kv_keys() == ()
-    assert (done.returncode, "8 passed" in done.stdout) == (0, True), done.stdout
+    assert (done.returncode, "10 passed" in done.stdout) == (0, True), done.stdout
