@@ -358,9 +358,14 @@ def restricted(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
     return clusters
 
 
+def look(key: str) -> c.Step:
+    """Read a key without requiring the permission, unlike `get`."""
+    return c.Step(look=c.Look("key", key, optional=True))
+
+
 @pytest.mark.parametrize("token", [USER, ""])
 def test_read_of_a_hidden_key_in_a_group_returns_the_visible_keys(restricted: Clusters, token: str) -> None:
-    request = restricted.root.send(Read(ReadTransaction((get("root"), get("m/hidden")))), token=token)
+    request = restricted.root.send(Read(ReadTransaction((look("root"), look("m/hidden")))), token=token)
     result = restricted.result(request)
     assert isinstance(result, Transacted)
     assert [pair.key for _, pair in result.keys] == (["root"] if token else [])
@@ -378,7 +383,7 @@ def test_list_does_not_depend_on_a_group_that_the_token_cannot_see(restricted: C
 def test_write_with_a_hidden_read_in_another_cluster_commits(
     restricted: Clusters, key: str, hidden: str, values: list[bytes]
 ) -> None:
-    request = restricted.root.send(write(c.Transaction((put(key, "new"), get(hidden)))), token=USER)
+    request = restricted.root.send(write(c.Transaction((put(key, "new"), look(hidden)))), token=USER)
     restricted.deliver_all()
     result = restricted.result(request)
     assert isinstance(result, Transacted)

@@ -127,3 +127,16 @@ async def test_ephemeral_key_does_not_mistake_a_failure_without_details_for_a_su
     with pytest.raises(ConflictError, match="not ephemeral"):
         async with AsyncEphemeralKey(cluster.agent_client, "worker"):
             pass
+
+
+async def test_key_that_the_token_may_not_read_does_not_look_absent(cluster: UnitCluster) -> None:
+    client = cluster.agent_client
+    await client.kv_put("secret", "1")
+    await cluster.enable_acls()
+    await cluster.put_token("app", {"key_prefix": {"app/": "write"}})
+    client.token = "app"
+    with pytest.raises(DeniedError, match="secret"):
+        await client.transact((put("app/a", "1"), get("secret")))
+    result = await client.transact((get("app/a"), put("app/b", "1"), get("app/b")))
+    assert isinstance(result, Transacted)
+    assert [pair.key for _, pair in result.keys] == ["app/b"]
