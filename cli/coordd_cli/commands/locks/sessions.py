@@ -38,8 +38,8 @@ def destroy(
 ) -> None:
     """Destroy a session, which deletes its ephemeral keys. Succeeds even if the session does not exist.
 
-    A session that holds a lock is refused without --force, because the next waiter would get the lock while its holder
-    is still working. To stop the holder first, use `coordctl lock release`.
+    A session that holds a lock or a key is refused without --force, because the next waiter would get it while its
+    holder is still working. To stop the holder first, use `coordctl lock release`.
     """
     existed = bool(id and call.link.read(ListSessions(id=id), Sessions, "default").sessions)  # an empty id lists all
     may_be_hidden = not existed and call.link.filtered
