@@ -100,7 +100,10 @@ def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) ->
     """Raise InvalidError if the request can't be forwarded to a remote datacenter."""
     name = type(body).__name__
     if isinstance(body, LocalBody):
-        raise InvalidError(f"{name} is for the local agent and can't be forwarded to datacenter {datacenter}")
+        raise InvalidError(
+            f"{name} is for the local agent and can't be forwarded to datacenter {datacenter}:"
+            " use a client without a datacenter, and unset COORD_DATACENTER"
+        )
     if server or isinstance(body, SaveRequest | FollowLog | AgentBeat):
         raise InvalidError(f"{name} can't be forwarded: connect to the servers of {datacenter} directly")
 
