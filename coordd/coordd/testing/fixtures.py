@@ -71,21 +71,22 @@ def pytest_collection_finish(session: pytest.Session) -> None:
             clusters.update({name: shared for name in names if name not in clusters and name not in _SHARED.values()})
 
 
-@pytest.hookimpl(wrapper=True)
+@pytest.hookimpl(hookwrapper=True)  # `wrapper` needs pluggy 1.1, which pytest 7 does not require
 def pytest_fixture_setup(
     fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
-) -> Generator[None, object, object]:
+) -> Generator[None, object, None]:
     """Set the environment for fixtures of a wider scope. They are set up before the cluster's fixture,
     and may be set up or torn down for a test without a cluster."""
     shared = request.session.stash.get(_CLUSTERS_OF_FIXTURES, {}).get(fixturedef.argname)
     if shared is None or fixturedef.scope == "function":
-        return (yield)
+        yield
+        return
     cluster: Cluster = request.getfixturevalue(shared)
     teardown = ExitStack()
     request.addfinalizer(teardown.close)  # finalizers run in reverse order
     try:
         with _keeping_changes(cluster, teardown):
-            return (yield)
+            yield
     finally:
         request.addfinalizer(lambda: teardown.enter_context(cluster._in_environment()))
 
