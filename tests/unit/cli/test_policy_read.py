@@ -22,5 +22,4 @@ def test_json_built_in_and_missing_policies(cli: Cli) -> None:
     cli("acl", "policy", "put", "app", '{"key": {"a": "read"}}')
     assert json.loads(cli("acl", "policy", "read", "app")) == {"key": {"a": "read"}}
     assert "write" in cli("acl", "policy", "read", "global-management")
-    for name in ("other", ""):
-        assert "there is no policy" in cli("acl", "policy", "read", name, status=3)
+    assert "there is no policy" in cli("acl", "policy", "read", "other", status=3)

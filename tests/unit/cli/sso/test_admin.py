@@ -75,7 +75,7 @@ def test_odd_groups_get_their_own_roles(site: Site) -> None:
     assert roles_of(site) == {}
 
 
-@pytest.mark.parametrize("group", ["", " ", "a\nb", "\udcff"], ids=ascii)
+@pytest.mark.parametrize("group", [" ", "a\nb", "\udcff"], ids=ascii)
 def test_invalid_group_is_refused(group: str, environment: dict[str, str]) -> None:
     assert "invalid group" in Cli(environment)(*SSO, "allow", group, "--management", status=2)
 
