@@ -188,7 +188,7 @@ def test_remote_lock_through_an_agent_needs_only_the_permissions_of_a_local_one(
     with dc1.agent() as agent:
         for client in (Client(agent=str(agent.socket), **options), HttpClient(agent.http, **options)):
             with client:
-                wait_for_remote(lambda client=client: client.kv_list() or b"", b"")
+                wait_for_remote(lambda client=client: client.read(KvList("")).value.pairs or b"", b"")
                 with client.lock("nightly", ttl=3600, wait=TIMEOUT_S) as lock:
                     assert lock.token
 
