@@ -22,7 +22,6 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.protocol import value_of
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
-from tests.support.dev_ports import dev_ports
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 
@@ -318,7 +317,7 @@ def _end(prefix: bytes) -> bytes:
 
 def run(seconds: float = SECONDS) -> bool:
     (port,) = own_ports(1)
-    with Dev(*dev_ports(), "--etcd-port", str(port), environment=suite_environment()):
+    with Dev("--etcd-port", str(port), environment=suite_environment()):
         asyncio.run(_work(port, seconds))
     return True
 
