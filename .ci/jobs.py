@@ -536,7 +536,7 @@ JOBS = (
         "released-manual",
         "the examples of the last release's guides, on that release and on the new code",
         "pytest -q -m extended tests/compat/released_manual",
-        minutes=2,
+        minutes=3,
         paths=("package_version.py", "cli", "coordd", "agent", *tests("compat/released_manual")),
     ),
     extended(

@@ -133,9 +133,10 @@ async def token_is_replaced_while_the_prefix_is_empty(program: Program) -> Async
 @asynccontextmanager
 async def token_file_is_filled_late(program: Program) -> AsyncIterator[None]:
     program.token_file.touch()
-    await program.start()
-    await program.until_reported()
+    with pytest.raises(DeniedError):
+        await program.start()
     program.use_new_token("new", "")
+    await program.start()
     yield
 
 
