@@ -145,7 +145,7 @@ class Cluster:
 
     @property
     def agents(self) -> dict[str, LocalAgent]:
-        """The running agents, by the names of their nodes."""
+        """Return the running agents, by the names of their nodes."""
         return {name: agent for name, agent in self._agents.items() if agent.running}
 
     @property

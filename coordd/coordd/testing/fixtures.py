@@ -36,21 +36,21 @@ def _shared_cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def coordd(coordd_server: Cluster) -> Iterator[Cluster]:
-    """A cluster of one server, with an agent for the node `local`."""
+    """Provide a cluster of one server, with an agent for the node `local`."""
     with coordd_server.agent("local"):
         yield coordd_server
 
 
 @pytest.fixture
 def coordd_server(_shared_server: Cluster) -> Iterator[Cluster]:
-    """A cluster of one server."""
+    """Provide a cluster of one server."""
     with _reset(_shared_server)._in_environment():
         yield _shared_server
 
 
 @pytest.fixture
 def coordd_cluster(_shared_cluster: Cluster) -> Iterator[Cluster]:
-    """A cluster of three servers, which tolerates one failure."""
+    """Provide a cluster of three servers, which tolerates one failure."""
     with _reset(_shared_cluster)._in_environment():
         yield _shared_cluster
 

@@ -171,5 +171,5 @@ def test_tag_may_be_a_string_or_a_number(render: Render, tag: str) -> None:
     assert render(f"{{{{ service('web', {tag}) }}}}").text == "[]"
 
 
-def test_default_that_is_no_string_is_not_converted(render: Render) -> None:
+def test_non_string_default_is_not_converted(render: Render) -> None:
     assert "key('app/', []) returned its default" in render('{{ key("app/", []).split() }}').fault

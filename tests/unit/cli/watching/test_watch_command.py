@@ -88,7 +88,7 @@ def test_trailing_slash_means_a_prefix(
     assert ("configure" in (tmp_path / "out").read_text(), stderr.read_text()) == (False, "")
 
 
-def test_absolute_path_of_a_missing_program_is_no_service(
+def test_absolute_path_of_a_missing_program_is_not_taken_for_a_service(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     with running(environment, tmp_path, *server.option, "watch", "service", "--", f"{tmp_path}/missing") as (stderr, _):

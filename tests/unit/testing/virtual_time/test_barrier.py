@@ -57,7 +57,7 @@ class Process:
         await self.running.wait()
 
 
-class DistantProcess(Process):
+class SlowLinkProcess(Process):
     """A party whose requests take 0.2 s."""
 
     async def _step(self) -> None:
@@ -246,9 +246,9 @@ async def test_party_zero_is_a_name(parties: Parties) -> None:
     assert AsyncBarrier(parties.client, NAME, 2, party=zero).party == "0"
 
 
-async def test_many_distant_parties_pass_if_each_arrives_again_after_a_timeout(parties: Parties) -> None:
+async def test_parties_on_slow_links_pass_if_each_arrives_again_after_a_timeout(parties: Parties) -> None:
     async def arrive(number: int) -> None:
-        process: Any = DistantProcess(parties.client)
+        process: Any = SlowLinkProcess(parties.client)
         await asyncio.sleep(number)
         while True:
             with contextlib.suppress(TimedOutError):
