@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from coordd.backups.archive_file import ArchivedKey
 from coordd.errors import ConflictError, DeniedError, HistoryOffError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut
-from coordd.messages.query import KvList, KvPair, KvPairs
+from coordd.messages.query import KvPair
 from coordd_cli import expiring_keys, progress
 from coordd_cli.call import Call
 from coordd_cli.connect import Link
@@ -22,7 +22,7 @@ from coordd_cli.documents import text_or_base64
 from coordd_cli.key_writes import records_holders, write_keys
 from coordd_cli.render import shortened
 from coordd_cli.sync import plan
-from coordd_cli.sync.cluster import commit
+from coordd_cli.sync.cluster import commit, read_listing
 
 
 class Change(NamedTuple):
@@ -78,8 +78,8 @@ def compare(call: Call, prefix: str, archived: Iterable[ArchivedKey]) -> list[Ch
     then = [pair for pair in archived if pair.key.startswith(prefix)]
     if not then:
         raise NotFoundError(f"no key began with {prefix!r} then")
-    listed = call.link.read(KvList(prefix, with_expiring=True), KvPairs, "default")
-    if call.link.filtered:
+    listed, is_filtered = read_listing(call.link, prefix, (), prune=False)
+    if is_filtered:
         raise DeniedError(f"the token may not read all keys that begin with {prefix!r}")
     now, expiring = listed.pairs, expiring_keys.in_result(call, prefix, listed, is_prefix=True)
     left = {pair.key for pair in then if not pair.lasting or records_holders(pair.flags)}

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 import pytest
 
@@ -80,6 +81,19 @@ def test_rules_decide_if_a_complete_list_is_flagged(user: User, server: SmallClu
     assert "filtered" not in cli("kv", "export", "app/")
     assert listed(cli, "export", "app/") == ["app/a", "app/secret/b"]
     cli("kv", "copy", "app/", "b/", "--prune", "--apply")
+
+
+@pytest.mark.processes
+def test_restore_of_a_prefix_accepts_rules_that_cover_it_together(
+    user: User, server: SmallCluster, tmp_path: Path
+) -> None:
+    cli, file = user({}), str(tmp_path / "a.snap")
+    Cli({**cli.environment, "COORD_TOKEN": "root"}, cli.options)("backup", "save", file)
+    ranges = dict.fromkeys(["app/\0app/secret/", "app/secret0\0app0"], "write")
+    server.seed(AclSetPolicy("p", "p", json.dumps({"key_prefix": {"app/secret/": "write"}, "key_range": ranges})))
+    server.seed(KvPut("app/a", b"2"))
+    assert "filtered" not in cli("backup", "restore", file, "--prefix", "app/")
+    assert cli("kv", "get", "app/a") == "1"
 
 
 def test_transaction_with_a_hidden_get_writes_nothing(user: User) -> None:

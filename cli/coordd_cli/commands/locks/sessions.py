@@ -41,7 +41,7 @@ def destroy(
     A session that holds a lock or a key is refused without --force, because the next waiter would get it while its
     holder is still working. To stop the holder first, use `coordctl lock release`.
     """
-    existed = bool(id and call.link.read(ListSessions(id=id), Sessions, "default").sessions)  # an empty id lists all
+    existed = bool(call.link.read(ListSessions(id=id), Sessions, "default").sessions)
     may_be_hidden = not existed and call.link.filtered
     if (existed or may_be_hidden) and not force:
         _require_no_locks(call, id)

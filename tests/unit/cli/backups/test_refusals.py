@@ -55,6 +55,7 @@ def test_restore_that_lowers_the_index_needs_an_option(saved: Path, environment:
         "backup restore FILE --prefix ''",
         "backup restore FILE --prefix /",
         "backup restore DIRECTORY --at latest --cluster ''",
+        "backup restore FILE --prefix //",
         "backup restore '' --at latest",
         "backup show FILE a --at ''",
         "backup save '' --keep 1",
