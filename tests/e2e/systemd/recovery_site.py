@@ -77,6 +77,4 @@ def new_site(directory: Path, debian: Path, numbers: dict[str, int], build: str)
     with hosts(directory / "hosts", [str(debian)], numbers) as containers, ExitStack() as stack:
         for host in containers.values():
             apt(host, INSTALL, build)
-        site = Site(directory, debian, containers, stack)
-        site.serve_s3()
-        yield site
+        yield Site(directory, debian, containers, stack)

@@ -4,22 +4,21 @@ The tests of `site` are the steps of one history, and run in order, while an app
 `-s` prints the commands' output, and the seconds of writes that were lost.
 """
 
-import json
 import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
 from tests.e2e.manual.pages import snippet
-from tests.e2e.systemd import application, setup_guide
+from tests.e2e.systemd import setup_guide
 from tests.e2e.systemd.debian import NEW, OLD, apt, build_package, install_debian
 from tests.e2e.systemd.guide import NUMBERS, SERVERS
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import copy_sources
 from tests.e2e.systemd.recovery_site import INSTALL, S3_SERVER, Site, new_site
+from tests.e2e.systemd.running_application import Write, lines_of, next_write, start_application, writes
 from tests.e2e.systemd.setup_guide import console, result, run, state_of, ticket_in
 from tests.support import released
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -39,12 +38,6 @@ RCLONE = "rclone --config /etc/coordd/rclone.conf"
 KEY = re.compile(r"report/w\d{6}")
 
 
-class Write(NamedTuple):
-    key: str
-    revision: int
-    time: float
-
-
 @pytest.fixture(scope="module")
 def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The old build is 0.5.0, the last release whose setup knew no copies."""
@@ -61,6 +54,7 @@ def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.fixture(scope="module")
 def site(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with new_site(tmp_path_factory.mktemp("recovery"), debian, NUMBERS | {"spare": 9}, NEW) as site:
+        site.serve_s3()
         tickets = setup_guide.set_up(site.hosts)
         for name in ("beta", "gamma"):
             run(site.hosts[name], "coordctl setup agent", tickets.agents)
@@ -83,34 +77,6 @@ def first_id(site: Site) -> str:
 
 def cluster_id(site: Site) -> str:
     return site.hosts["alpha"].shell("cat /etc/coordd/cluster-id").strip()
-
-
-def start_application(site: Site) -> None:
-    alpha, h1 = site.hosts["alpha"], site.hosts["h1"]
-    alpha.shell(f"cd\n{snippet('access.md', 'Create a token')}")
-    rules = snippet("access.md", "Write a policy", 'lock "nightly"')
-    alpha.shell(f"coordctl acl policy write report '{rules}'")
-    for file in (alpha.root / "root" / "report.token", application.__file__):
-        shutil.copy(file, h1.root / "root")
-    h1.shell(f"""sed -i '1i etcd.address = "{application.ETCD}"' /etc/coordd/agent.toml""")
-    h1.shell("systemctl restart coordd-agent")
-    setup_guide.wait_for_web(h1)
-    h1.shell("cd; touch writes; systemd-run --same-dir --unit application python3 application.py")
-    next_write(site)
-
-
-def lines_of(site: Site, name: str) -> list[str]:
-    """Return the complete lines of one of the application's files."""
-    return (site.hosts["h1"].root / "root" / name).read_text().split("\n")[:-1]
-
-
-def writes(site: Site) -> list[Write]:
-    return [Write(*json.loads(line)) for line in lines_of(site, "writes")]
-
-
-def next_write(site: Site) -> Write:
-    count = len(writes(site))
-    return wait_for(lambda: writes(site)[count:], "a write of the application", timeout_s=2 * TIMEOUT_S)[0]
 
 
 def next_fencing_token(site: Site) -> int:
@@ -307,6 +273,7 @@ def test_drill_is_isolated_from_production(site: Site) -> None:
 
 def test_hosts_that_an_old_release_set_up_are_unchanged_and_get_copies(debian: Path, tmp_path: Path) -> None:
     with new_site(tmp_path, debian, NUMBERS, OLD) as site:
+        site.serve_s3()
         tickets = setup_guide.set_up(site.hosts)
         alpha = site.hosts["alpha"]
         tokens = alpha.shell("coordctl acl token list")
