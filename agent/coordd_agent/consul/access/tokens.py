@@ -1,7 +1,6 @@
 """/v1/acl/token: the agent generates a new token's secret, and the servers only get its hash and an
 encrypted copy (`coordd/access/sealing.py`)."""
 
-import logging
 import time
 import uuid
 from collections.abc import Iterable, Sequence
@@ -43,8 +42,6 @@ from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read
 from coordd_agent.consul.errors import NOT_BOOTSTRAPPED
 from coordd_agent.consul.replies import FAILED_READ_HEADERS
 from coordd_agent.httpserver.errors import HttpError
-
-log = logging.getLogger(__name__)
 
 _MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
 _MAX_LONG_LIVED = 100 * 365 * DAY
@@ -322,15 +319,9 @@ async def _delete(request: Request) -> Answer[bool]:
     own = await request.cluster.find(OwnToken(), Tokens)
     if any(token.accessor == accessor for token in own.tokens):
         raise HttpError(400, "Deletion of the request's authorization token is not permitted")
-    # A secret in place of the accessor deletes nothing, and the command would put it into the servers' logs.
-    if await _found(request, accessor) is None and (owner := await _owner(request, accessor)):
-        log.warning(
-            "token %s is still valid: a request to delete it named its secret; use DELETE /v1/acl/token/%s",
-            owner,
-            owner,
-        )
-    else:
-        await request.cluster.write(AclDeleteToken(accessor))
+    if await _found(request, accessor) is None and (owner := await _owner(request, accessor)) not in ("", ANONYMOUS):
+        raise HttpError(400, f"The ID is a token's secret; to delete that token, use its accessor ID {owner}")
+    await request.cluster.write(AclDeleteToken(accessor))
     return Answer(True)
 
 

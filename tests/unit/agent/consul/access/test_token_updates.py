@@ -1,7 +1,5 @@
 """Updates and deletions of tokens report what has happened."""
 
-import pytest
-
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclSetToken
 from tests.unit.agent.consul.served import AclApi
@@ -34,15 +32,9 @@ async def test_zero_time_means_no_expiry(acl_api: AclApi) -> None:
     assert "ExpirationTime" not in updated
 
 
-async def test_deletion_by_secret_logs_that_the_token_is_valid(
-    acl_api: AclApi, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_deletion_by_secret_is_refused_with_the_accessor(acl_api: AclApi) -> None:
     await acl_api.create("/v1/acl/token", AccessorID=_ACCESSOR, SecretID=_SECRET)
-    assert (await acl_api.as_root("DELETE", f"/v1/acl/token/{_SECRET}")).json is True
-    assert f"token {_ACCESSOR} is still valid" in caplog.text
-    assert _SECRET not in caplog.text
-
-    caplog.clear()
-    for name in (_ACCESSOR, _ACCESSOR, _SECRET):
+    response = await acl_api.as_root("DELETE", f"/v1/acl/token/{_SECRET}")
+    assert (response.status, _ACCESSOR in response.text, _SECRET in response.text) == (400, True, False)
+    for name in (_ACCESSOR, _ACCESSOR, _SECRET):  # Consul's clients expect `true` for an unknown id
         assert (await acl_api.as_root("DELETE", f"/v1/acl/token/{name}")).json is True
-    assert "still valid" not in caplog.text
