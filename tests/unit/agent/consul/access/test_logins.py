@@ -334,8 +334,12 @@ async def test_templated_policy_binding_rule_is_refused_with_the_reason(sso: Acl
             assert 'BindType "templated-policy" and its BindVars are not supported' in response.text
 
 
-async def test_binding_rule_for_a_builtin_policy_gets_a_warning(sso: AclApi, caplog: pytest.LogCaptureFixture) -> None:
-    for name in ("global-management", "builtin/global-read-only", "team-web"):
-        caplog.clear()
-        await sso.create("/v1/acl/binding-rule", AuthMethod="sso", BindType="policy", BindName=name)
-        assert ("bind a role" in caplog.text) == (name != "team-web")
+async def test_binding_rule_for_a_builtin_policy_is_refused(sso: AclApi) -> None:
+    rule = {"AuthMethod": "sso", "BindType": "policy"}
+    created = await sso.create("/v1/acl/binding-rule", **rule, BindName="team-web")
+    before = (await sso.as_root("GET", "/v1/acl/binding-rules")).json
+    for path in ("/v1/acl/binding-rule", f"/v1/acl/binding-rule/{created['ID']}"):
+        for name in ("global-management", "builtin/global-read-only"):
+            response = await sso.as_root("PUT", path, rule | {"BindName": name})
+            assert (response.status, "bind a role" in response.text) == (400, True)
+    assert (await sso.as_root("GET", "/v1/acl/binding-rules")).json == before
