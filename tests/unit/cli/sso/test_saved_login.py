@@ -134,8 +134,8 @@ def test_damaged_login_does_not_become_anonymous(site: Site, content: bytes) -> 
     message, advice = site.user("kv", "get", "color", status=4).splitlines()
     assert (str(file) in message, advice) == (True, "Log in again: coordctl login")
     site.user("version")
-    assert "is damaged" in site.user("logout")
-    file.write_bytes(content)
+    assert "stays valid" in site.user("logout", status=1)
+    assert file.read_bytes() == content
     site.user(*LOGIN)
     assert site.user("kv", "get", "color") == "blue"
 
