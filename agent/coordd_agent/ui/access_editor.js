@@ -25,7 +25,7 @@ export async function ignoredRules(Rules) {
   return Ignored.length ? `Unknown rule types are ignored, and neither allow nor deny anything: ${Ignored.join(", ")}` : "";
 }
 
-/** A policy's rules. Ignored ones need a confirmation, because a misspelled deny leaves access open. */
+/** A policy's rules. Ignored ones need a confirmation. The agent refuses an unknown type that denies, even then. */
 function rulesField(required) {
   const placeholder = 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }';
   const notice = h("div", { hidden: true });

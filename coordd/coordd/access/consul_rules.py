@@ -6,10 +6,12 @@
 becomes `{"key_prefix": {"app/": "write"}, "operator": "read"}`.
 
 As in Consul, unknown words are accepted and have no effect, so that policies for a newer Consul can
-be used. `Translated.ignored` lists such words. Words and levels may be in upper or lower case. A
-block may be an object or a list of objects. If a name has several rules, the strongest counts. If
-one rule has `policy` twice, the last counts; of `policy` and `Policy`, the first spelling counts.
-If a rule without a name, such as `operator`, is repeated, the last counts.
+be read. `Translated` lists such words, and `rule_mistakes.py` decides which ones a write may have.
+
+Words and levels may be in upper or lower case. A block may be an object or a list of objects. If a
+name has several rules, the strongest counts. If one rule has `policy` twice, the last counts; of
+`policy` and `Policy`, the first spelling counts. If a rule without a name, such as `operator`, is
+repeated, the last counts.
 """
 
 import json
@@ -35,6 +37,9 @@ from coordd.settings.hcl import Repeated, read_hcl, read_json
 _FAILED = "Failed to parse ACL rules: "
 _RULE_FIELDS = ("policy", "intentions")
 _REPEATABLE = (*_RULE_FIELDS, *WHOLES)
+_CONSUL_TYPES = ("identity", "namespace", "partition")
+_CONSUL_FIELDS = ("sentinel",)
+"""Like `_CONSUL_TYPES`, these words belong to features of Consul that coordd lacks."""
 
 
 class UnknownLevelError(InvalidError):
@@ -44,7 +49,18 @@ class UnknownLevelError(InvalidError):
 class Translated(NamedTuple):
     rules: str
     """The rules as JSON text, in the form of `rules.py`."""
-    ignored: tuple[str, ...]
+    ignored: tuple[str, ...] = ()
+    """The parts of the text that have no effect."""
+    mistakes: tuple[str, ...] = ()
+    """The ignored parts that Consul does not know either, or that a weaker repetition overrides."""
+    unknown_denials: tuple[str, ...] = ()
+    """The mistakes that are unknown words, and contain a denial."""
+
+
+class _Ignored(NamedTuple):
+    name: str
+    is_mistake: bool = False
+    is_unknown_denial: bool = False
 
 
 def translate_rules(text: str) -> Translated:
@@ -54,28 +70,36 @@ def translate_rules(text: str) -> Translated:
     except InvalidError as error:
         raise InvalidError(f"{_FAILED}{error.text}") from None
     merged: dict[str, Any] = {}
-    ignored: list[str] = []
+    ignored: list[_Ignored] = []
     for written, value in _document(text).items():
         part = written.lower()
         if part in WHOLES:
             last = value[-1] if isinstance(value, Repeated) else value
-            if isinstance(value, Repeated) or (last and part in merged):
-                ignored.append(f"all but the last {part}")
+            earlier = merged.get(part)
             if last:
                 merged[part] = _level(part, last)
+            if isinstance(value, Repeated) or (last and earlier):
+                ignored.append(_repeated(f"all but the last {part}", [earlier, value], merged.get(part)))
         elif part.removesuffix("_prefix") in RESOURCES:
             names = merged.setdefault(part, {})
             for name, rule in _named_rules(part, value):
                 if part.startswith("service") and (intentions := _field(rule, "intentions")):
                     _level(f"{part} intentions", intentions)
                 level = _level(part, _field(rule, "policy"))
-                ignored += [f"{field} inside {part}" for field in _ignored_fields(rule)]
+                ignored += _ignored_fields(part, rule, level)
                 names[name] = max(names[name], level, key=LEVELS.index) if name in names else level
+        elif part.removesuffix("_prefix") in _CONSUL_TYPES:
+            ignored.append(_Ignored(written))
         else:
-            ignored.append(written)
+            ignored.append(_unknown(written, value))
     rules = json.dumps(merged, ensure_ascii=False, sort_keys=True)
     parse_rules(rules, PRESENT_FORM)  # checks the length of names
-    return Translated(rules, tuple(dict.fromkeys(ignored)))
+    return Translated(
+        rules,
+        tuple(dict.fromkeys(item.name for item in ignored)),
+        tuple(dict.fromkeys(item.name for item in ignored if item.is_mistake)),
+        tuple(dict.fromkeys(item.name for item in ignored if item.is_unknown_denial)),
+    )
 
 
 def rules_of(text: str) -> str:
@@ -92,7 +116,7 @@ def read_rules(text: str) -> Translated:
         if isinstance(error, TooManyRulesError) and _is_native(text):
             raise
         return translate_rules(text)
-    return Translated(text, ())
+    return Translated(text)
 
 
 def _is_native(text: str) -> bool:
@@ -146,14 +170,38 @@ def _named_rules(part: str, value: object) -> Iterator[tuple[str, object]]:
             yield from ((name, rule) for rule in _blocks(rules))
 
 
-def _ignored_fields(rule: object) -> Iterator[str]:
+def _ignored_fields(part: str, rule: object, level: Level) -> Iterator[_Ignored]:
     seen = set()
     for field, value in rule.items() if isinstance(rule, dict) else ():
-        if field.lower() not in _RULE_FIELDS:  # a misplaced brace nests a rule in another
-            yield field
-        elif field.lower() in seen or isinstance(value, Repeated):
-            yield f"repeated {field}"
-        seen.add(field.lower())
+        word = field.lower()
+        if word in _CONSUL_FIELDS:
+            yield _Ignored(f"{field} inside {part}")
+        elif word not in _RULE_FIELDS:  # a misplaced brace nests a rule in another
+            yield _unknown(f"{field} inside {part}", value)
+        elif word in seen or isinstance(value, Repeated):
+            yield _repeated(f"repeated {field} inside {part}", value if word == "policy" else None, level)
+        seen.add(word)
+
+
+def _unknown(name: str, value: object) -> _Ignored:
+    return _Ignored(name, is_mistake=True, is_unknown_denial="deny" in _strings_in(value))
+
+
+def _repeated(name: str, values: object, effective: Level | None) -> _Ignored:
+    stronger = LEVELS[LEVELS.index(effective) + 1 :] if effective else LEVELS
+    return _Ignored(name, is_mistake=not _strings_in(values).isdisjoint(stronger))
+
+
+def _strings_in(value: object) -> set[str]:
+    """Return the string values at any depth in lower case, without the names of blocks."""
+    strings, pending = set(), [value]
+    while pending:
+        item = pending.pop()
+        if isinstance(item, str):
+            strings.add(item.lower())
+        elif isinstance(item, dict | list):
+            pending += item.values() if isinstance(item, dict) else item
+    return strings
 
 
 def _field(rule: object, name: str) -> object:

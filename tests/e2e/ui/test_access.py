@@ -199,7 +199,7 @@ def test_new_policy_with_an_ignored_rule_needs_confirmation(page: Page, cluster:
     page.open("access")
     page.open_dialog("New policy…")
     fill(page, "Name", "misspelled")
-    fill(page, "Rules", f'{READ} key-prefix "app/secret/" {{ policy = "deny" }}')
+    fill(page, "Rules", f'{READ} key-prefix "shop/" {{ policy = "read" }}')
     page.click("Create")
     page.wait_for_text("neither allow nor deny anything: key-prefix", where="dialog")
     page.click("Create")  # as in a double click
@@ -211,11 +211,23 @@ def test_new_policy_with_an_ignored_rule_needs_confirmation(page: Page, cluster:
     page.wait_for_text("neither allow nor deny anything: key-prefix")
 
 
+def test_misspelled_denial_is_refused_despite_the_confirmation(page: Page, cluster: DevCluster) -> None:
+    before = cluster.put("/v1/acl/policy", {"Name": "guarded", "Rules": READ})
+    edit(page, "policy/guarded")
+    fill(page, "Rules", f'{READ} key-prefix "app/secret/" {{ policy = "deny" }}')
+    page.click("Save")
+    page.wait_for_text("anything: key-prefix", where="dialog")
+    field(page, "Keep the ignored rules").click()
+    page.click("Save")
+    page.wait_for_text("would deny nothing: key-prefix", where="dialog")
+    assert cluster.request("GET", "/v1/acl/policy/name/guarded") == before
+
+
 def test_confirmation_covers_only_the_ignored_rules_that_were_shown(page: Page, cluster: DevCluster) -> None:
     before = cluster.put("/v1/acl/policy", {"Name": "typos", "Rules": READ})
     edit(page, "policy/typos")
     for word in ("operater", HOSTILE):
-        fill(page, "Rules", json.dumps({word: "deny"}))
+        fill(page, "Rules", json.dumps({word: "read"}))
         page.click("Save")
         page.wait_for_text(f"anything: {word}", where="dialog")
         field(page, "Keep the ignored rules").click()

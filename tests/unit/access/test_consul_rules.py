@@ -34,9 +34,9 @@ def test_last_policy_of_a_rule_applies_and_the_repetition_is_reported(first: str
         f'key "a" {{ policy = "{first}"\n policy = "{last}" }}',
         f'{{"key": {{"a": {{"policy": "{first}", "policy": "{last}"}}}}}}',
     ):
-        assert translate_rules(text) == (json.dumps({"key": {"a": last}}), ("repeated policy inside key",))
+        assert translate_rules(text)[:2] == (json.dumps({"key": {"a": last}}), ("repeated policy inside key",))
     for text in (f'acl = "{first}"\nacl = "{last}"', f'{{"acl": "{first}", "acl": "{last}"}}'):
-        assert translate_rules(text) == (json.dumps({"acl": last}), ("all but the last acl",))
+        assert translate_rules(text)[:2] == (json.dumps({"acl": last}), ("all but the last acl",))
 
 
 def test_duplicate_json_members_both_apply() -> None:
@@ -46,7 +46,10 @@ def test_duplicate_json_members_both_apply() -> None:
 
 
 def test_unknown_resources_are_ignored_and_reported() -> None:
-    assert translate_rules('partition "a" { policy = "read" } mesh = "read"') == ('{"mesh": "read"}', ("partition",))
+    assert translate_rules('partition "a" { policy = "read" } mesh = "read"')[:2] == (
+        '{"mesh": "read"}',
+        ("partition",),
+    )
 
 
 @pytest.mark.parametrize(

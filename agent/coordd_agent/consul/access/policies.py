@@ -10,9 +10,10 @@ from typing import TypeVar
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY, TEMPLATES, Template, as_hcl, builtin
-from coordd.access.consul_rules import UnknownLevelError, read_rules, rules_of
+from coordd.access.consul_rules import UnknownLevelError, read_rules
 from coordd.access.policy import LARGE_LENGTH
-from coordd.access.policy_text import fitted
+from coordd.access.policy_text import fitted, shown_text
+from coordd.access.rule_mistakes import IneffectiveRuleError, check_denials
 from coordd.errors import InvalidError
 from coordd.messages.acl import AclRemovePolicy, AclRemoveRole, AclSetPolicy, AclSetRole, Grants
 from coordd.messages.acl_query import ListRoles, RoleInfo
@@ -134,7 +135,7 @@ async def _change_policy(request: Request) -> Answer[AclPolicy]:
     index = _expected_index(request, "Policy", known[policy], payload.name)
     if _is_taken(known.values(), payload.name, policy) or builtin(payload.name.lower()) is not None:
         raise HttpError(400, f'Invalid Policy: A policy with name "{payload.name}" already exists')
-    return await _set_policy(request, policy, payload, index)
+    return await _set_policy(request, policy, payload, index, shown_text(await with_rules(request, known[policy])))
 
 
 def _unchanged(fixed: PolicyInfo, given: AclPolicy) -> Answer:
@@ -187,19 +188,26 @@ async def _known_policies(request: Request, *matching: str) -> dict[str, PolicyI
     return {policy.id: policy for policy in await stored_policies(request, *matching)}
 
 
-async def _set_policy(request: Request, policy: str, given: AclPolicy, index: Index | None = None) -> Answer:
+async def _set_policy(
+    request: Request, policy: str, given: AclPolicy, index: Index | None = None, stored_text: str = ""
+) -> Answer:
     here = not given.datacenters or request.agent.datacenter in given.datacenters
 
     def translate() -> AclSetPolicy:
-        rules = rules_of(given.rules)
+        translated = read_rules(given.rules)
+        if given.rules.strip() != stored_text.strip():  # clients send the rules back to change another field
+            check_denials(translated)
         return fitted(
-            AclSetPolicy(policy, given.name, rules, given.rules, given.description, given.datacenters, here, index)
+            AclSetPolicy(
+                policy, given.name, translated.rules, given.rules, given.description, given.datacenters, here, index
+            )
         )
 
     try:
         command = await _run_translation(translate, given.rules)
     except InvalidError as error:
-        raise HttpError(400 if isinstance(error, UnknownLevelError) else 500, error.text) from error
+        is_bad_request = isinstance(error, UnknownLevelError | IneffectiveRuleError)
+        raise HttpError(400 if is_bad_request else 500, error.text) from error
     await cas.write(request, "policy", command)
     stored = await with_rules(request, (await _known_policies(request, policy))[policy])
     return Answer(policy_document(stored), size=len(given.rules) if len(given.rules) > LARGE_LENGTH else 0)
@@ -212,7 +220,7 @@ async def _run_translation(translate: Callable[[], T], rules: str) -> T:
 
 
 async def _validate(request: Request) -> Answer[PolicyValidation]:
-    """Return the rule types that a policy would ignore. Consul's API must accept them silently."""
+    """Return the rule types that a policy would ignore. Consul's API accepts those that deny nothing."""
     text = body(request, PolicyRules, "Policy").rules
 
     def ignored() -> tuple[str, ...]:

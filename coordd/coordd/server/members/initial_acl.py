@@ -15,6 +15,7 @@ from coordd import limits
 from coordd.access.builtin import builtin
 from coordd.access.consul_rules import read_rules
 from coordd.access.new_secret import ADVICE, doubt_about, new_secret_in
+from coordd.access.rule_mistakes import check_rules, ignored_note
 from coordd.access.rules import parse_rules
 from coordd.access.sealing import first_token, hash_of, seal_secret, unseal_key
 from coordd.access.token_file import read_secret, read_token_file
@@ -147,13 +148,11 @@ def _read_rules(token: InitialToken, key: str, warn: _Warn) -> tuple[str, str]:
     if not text.strip():
         raise ConfigError(f"{named} is empty")
     try:
-        rules, ignored = read_rules(text)
-        parse_rules(rules)
+        translated = read_rules(text)
+        parse_rules(translated.rules)
+        check_rules(translated)
     except InvalidError as error:
         raise ConfigError(f"{named}: {error.text}") from error
-    if ignored:
-        warn(
-            f"{named}: unknown rule types are ignored, as in Consul: {', '.join(ignored)}; before the bootstrap,"
-            " correct or remove them; afterwards, use `coordctl acl policy write`"
-        )
-    return rules, text
+    if note := ignored_note(translated):
+        warn(f"{named}: {note}")
+    return translated.rules, text

@@ -175,7 +175,7 @@ def test_generated_secrets_are_not_mistaken_for_placeholders() -> None:
 
 
 def test_short_secret_and_ignored_rule_are_warnings(tmp_path: Path) -> None:
-    rules = 'key_prefix "shop/" { policy = "write" }\nkey-prefix "shop/secret/" { policy = "deny" }'
+    rules = 'key_prefix "shop/" { policy = "write" }\nnamespace "shop" { policy = "deny" }'
     settings = write_files(tmp_path, management="COORD_TOKEN=r00t-0123456789 # 15", agent=f"TOKEN={UUID}", rules=rules)
     acl = read_initial_acl(settings)
     assert acl is not None
@@ -183,7 +183,7 @@ def test_short_secret_and_ignored_rule_are_warnings(tmp_path: Path) -> None:
     short, named, ignored = acl.warnings
     assert f"management_token_file {tmp_path / 'management'} holds a secret of fewer than 16 characters" in short
     assert f"tokens[0].token_file {tmp_path / 'agent'} has an unknown variable" in named
-    assert f"rules_file {tmp_path / 'rules'}: unknown rule types are ignored, as in Consul: key-prefix;" in ignored
+    assert f"rules_file {tmp_path / 'rules'}: these rules have no effect in coordd: namespace" in ignored
     assert not any(secret in warning for secret in ("r00t", UUID) for warning in acl.warnings)
 
 

@@ -9,7 +9,7 @@ VALIDATE = "/v1/coordd/policy/validate"
 MISSPELLED = 'key_prefix "" { policy = "read" } key-prefix "shop/" { policy = "deny" }'
 
 
-async def test_validation_names_the_ignored_rule_types_that_a_policy_may_have(acl_api: AclApi) -> None:
+async def test_validation_names_the_ignored_rule_types(acl_api: AclApi) -> None:
     cases = {
         MISSPELLED: ["key-prefix"],
         MISSPELLED + " " * LARGE_LENGTH: ["key-prefix"],
@@ -25,9 +25,8 @@ async def test_validation_names_the_ignored_rule_types_that_a_policy_may_have(ac
         '{"\\ud800": 1}': ["?"],
         " ".join(f"t{number} = 1" for number in range(100)): [f"t{number}" for number in range(32)],
     }
-    for number, (rules, ignored) in enumerate(cases.items()):
+    for rules, ignored in cases.items():
         assert (await acl_api.as_root("POST", VALIDATE, {"Rules": rules})).json == {"Ignored": ignored}
-        await acl_api.create("/v1/acl/policy", Name=f"p{number}", Rules=rules)
 
 
 async def test_validation_refuses_invalid_rules(acl_api: AclApi) -> None:

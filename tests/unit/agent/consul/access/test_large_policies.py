@@ -50,7 +50,7 @@ async def test_rules_are_not_parsed_for_an_unauthorized_caller(
     acl_api: AclApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parsed: list[str] = []
-    monkeypatch.setattr(policies, "rules_of", parsed.append)
+    monkeypatch.setattr(policies, "read_rules", parsed.append)
     response = await acl_api.put("/v1/acl/policy", {"Name": "p", "Rules": hcl_policy(100)})
     assert (response.status, parsed) == (403, [])
 
