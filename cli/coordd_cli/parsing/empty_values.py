@@ -56,6 +56,7 @@ ACCEPTED: Mapping[str, tuple[str, ...]] = {
 _ADVICE = {
     "--datacenter": "For the local cluster, omit it; to override a setting, give the local cluster_name.",
     "RULES": "For a policy without rules, write {}.",
+    "acl token update --policy": "To remove all policies, use --no-policies.",
     "datacenter invite --prefix": "To offer all keys, use --all-keys read.",
     "datacenter invite --write-prefix": "To offer all keys, use --all-keys write.",
     "datacenter join --prefix": "To offer all keys, use --all-keys read.",

@@ -1,4 +1,4 @@
-"""Find and report what a write removes from a key, a policy or the watch history's settings."""
+"""Find and report what a write removes from a key, a datacenter's offer or the watch history's settings."""
 
 import json
 import time
@@ -46,14 +46,14 @@ def repeat_with(*options: str) -> str:
     return f"to restore, repeat the command with: {command_line(options)}"
 
 
-def connection_options(call: Call, *, with_token: bool = True) -> list[str]:
+def connection_options(call: Call) -> list[str]:
     """Return the given options that a printed command needs to reach the same cluster."""
     settings = call.settings
     options: dict[str, tuple[str, Sequence[object]]] = {
         "agent": ("--agent", [settings.agent]),
         "servers": ("--server", settings.servers),
         "datacenter": ("--datacenter", [settings.datacenter]),
-        "token_file": ("--token-file", [settings.token_file] if with_token else []),
+        "token_file": ("--token-file", [settings.token_file]),
     }
     return [
         f"{option}={value}"
@@ -81,25 +81,6 @@ def of_keys(call: Call, keys: Iterable[str], advice: str, *, without_ttl: Iterab
         if result.expires_at:
             restore = f"to let it expire, as it would have at {moment(result.expires_at)}, use `coordctl kv put --ttl`"
             warn(call, f"key {key}", ["its TTL, and is now permanent"], restore)
-
-
-def read_policy(call: Call, name: str) -> PolicyInfo | None:
-    """Return a policy without its rules, or None if it does not exist or can't be read."""
-    with suppress(CoorddError):
-        policies = OptionalReader(call).read(ListPolicies(name, brief=True), Policies).policies
-        return next((info for info in policies if info.name == name), None)
-    return None
-
-
-def of_policy(call: Call, old: PolicyInfo | None, description: str | None, *, keeps_datacenters: bool) -> None:
-    """Warn of the fields that the policy had before it was replaced."""
-    if old is None:
-        return
-    if old.description and description is None:
-        warn(call, f"policy {old.name}", ["its description"], repeat_with("--description", old.description))
-    if old.datacenters and not keeps_datacenters:
-        advice = f"only the HTTP API can restore that: set Datacenters with PUT /v1/acl/policy/{old.id}"
-        warn(call, f"policy {old.name}", [f"its restriction to the datacenters {', '.join(old.datacenters)}"], advice)
 
 
 @contextmanager

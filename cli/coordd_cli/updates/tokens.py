@@ -1,4 +1,4 @@
-"""`coordctl acl token update`: the changed token, what it loses, and the command that restores that.
+"""`coordctl acl token update`: change the named fields of a token, by compare-and-swap.
 
 As in Consul, management counts as the policy `global-management`.
 """
@@ -7,19 +7,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import ConflictError, CoorddError, NotFoundError
 from coordd.messages.acl import AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import ListRoles, Roles
 from coordd.messages.command import Done
-from coordd.messages.query import ListTokens, ResolveToken, TokenInfo, TokenRules, Tokens
+from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd.processes.advice import command_line
-from coordd_cli import grace_period
 from coordd_cli.call import Call
-from coordd_cli.parsing.token_options import write_token
-from coordd_cli.updates.losses import OptionalReader, connection_options, warn
+from coordd_cli.updates.losses import OptionalReader
 
 _MAX_ATTEMPTS = 10
 
@@ -61,28 +57,18 @@ class TokenChange:
             details.local,
             details.expires,
             details.method,
+            cas=old.modify_index,
         )
 
 
-def update_token(call: Call, accessor: str, change: TokenChange, *, yes: bool) -> None:
-    if grace_period.applies(yes=yes):
-        old = _read(call, accessor)
-        lost, _ = _loss(old, change.applied_to(old))
-        if len(lost) > len(set(change.removed)):
-            if not change.keeps_policies:
-                call.render.note("the token's policies are replaced unless you give --keep-policies or --add-policy")
-            grace_period.wait(call, f"remove {', '.join(lost)} from token {accessor}")
-    is_own = False
-    with suppress(CoorddError):
-        is_own = OptionalReader(call).read(ResolveToken(), TokenRules).accessor == accessor != "anonymous"
+def update_token(call: Call, accessor: str, change: TokenChange) -> None:
     for _attempt in range(_MAX_ATTEMPTS):
         old = _read(call, accessor)
         new = change.applied_to(old)
         warning = "" if new.management else lockout_warning(call, old)
-        done = _write(call, old, replace(new, cas=old.modify_index) if change.keeps_policies else new)
+        done = call.link.write(new, Done)
         if done.ok:
             call.render.done(f"token {accessor} is changed", accessor=accessor, index=done.index)
-            _report(call, old, new, is_own=is_own)
             _warn_of_management_roles(call, old, new)
             call.render.note(warning)
             return
@@ -127,51 +113,6 @@ def _read(call: Call, accessor: str) -> TokenInfo:
     return TokenInfo(accessor, "", (), False, 0, 0)
 
 
-def _write(call: Call, old: TokenInfo, new: AclSetToken) -> Done:
-    if old.details.roles or old.details.grants.services or old.details.grants.nodes:
-        return call.link.write(new, Done)  # the first version's command can't remove these
-    return write_token(call, new)
-
-
-def _report(call: Call, old: TokenInfo, new: AclSetToken, *, is_own: bool) -> None:
-    lost, options = _loss(old, new)
-    options += connection_options(call, with_token=not is_own)
-    words = [*options, "--", old.accessor] if old.accessor.startswith("-") else [old.accessor, *options]
-    restore = command_line(["coordctl", "acl", "token", "update", *words])
-    subject, grants = f"token {old.accessor}", old.details.grants
-    warn(call, subject, lost, f"to restore, run{' with another management token' if is_own else ''}: {restore}")
-    scopes = [(item.service, item.datacenters) for item in grants.services if item not in new.grants.services]
-    scopes += [(item.node, (item.datacenter,)) for item in grants.nodes if item not in new.grants.nodes]
-    scoped = [f"the identity {name} for datacenter {' and '.join(scope)}" for name, scope in scopes if any(scope)]
-    warn(call, subject, scoped, f"only the HTTP API can restore the datacenters: PUT /v1/acl/token/{old.accessor}")
-
-
-def _loss(old: TokenInfo, new: AclSetToken) -> tuple[list[str], list[str]]:
-    """Return what the token loses, and the options that give each such field its old value."""
-    before, after, details = _policies(old), _policies(new), old.details
-    lost = [f"policy {name}" for name in _without(before, after)]
-    options = ["--keep-policies"]
-    if lost:
-        options = _repeated("--add-policy", _without(before, after))
-        options += _repeated("--remove-policy", _without(after, before))
-    kept_roles = [name for id_, name in zip(details.roles, details.role_names, strict=False) if id_ in new.roles]
-    links = {"role": (list(details.role_names), kept_roles)}
-    links |= {kind: (names, _identities(new.grants)[kind]) for kind, names in _identities(details.grants).items()}
-    for kind, (names, kept) in links.items():
-        if removed := _without(names, kept):
-            lost += [f"{kind} {name}" for name in removed]
-            options += _repeated("--" + kind.replace(" ", "-"), names)
-    return lost, options
-
-
-def _identities(grants: Grants) -> dict[str, list[str]]:
-    """Return the identities that apply here. Restoring another by its name would grant more than before."""
-    return {
-        "service identity": [identity.service for identity in grants.services if identity.here],
-        "node identity": [identity.node for identity in grants.nodes if identity.here],
-    }
-
-
 def _policies(token: TokenInfo | AclSetToken) -> list[str]:
     names = token.policies if isinstance(token, TokenInfo) else token.grants.policies
     return [GLOBAL_MANAGEMENT, *names] if token.management else list(names)
@@ -179,7 +120,3 @@ def _policies(token: TokenInfo | AclSetToken) -> list[str]:
 
 def _without(names: Sequence[str], others: Sequence[str]) -> list[str]:
     return [name for name in dict.fromkeys(names) if name not in others]
-
-
-def _repeated(option: str, values: Sequence[str]) -> list[str]:
-    return [word for value in values for word in (option, value)]

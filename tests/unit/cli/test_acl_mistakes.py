@@ -49,41 +49,37 @@ def test_put_keeps_the_meaning_of_a_stored_policy(server: SmallCluster, root: Cl
 @pytest.mark.parametrize("level", range(levels.FIRST, levels.SUPPORTED + 1))
 def test_put_works_at_every_feature_level(server: SmallCluster, cli: Cli, level: int) -> None:
     server.feature_level = level
-    for rules in ("{}", OPERATOR):
+    for rules in ('{"operator": "write"}', OPERATOR):
         output = cli("acl", "policy", "put", "p", rules)
         assert cli.stdout("acl", "policy", "read", "p") == rules + "\n"
     assert ("also grants acl:read" in output) == (level == levels.FIRST)
 
 
 @pytest.mark.parametrize("verb", ["put", "write"])
-def test_restriction_with_a_leading_slash_gets_a_warning(server: SmallCluster, root: Cli, verb: str) -> None:
+def test_restriction_with_a_leading_slash_needs_keep_slash(server: SmallCluster, root: Cli, verb: str) -> None:
     rules = {"": "write", "/prod/": "deny", "/registry/": "write"}
-    assert 'not to "prod/"' in root("acl", "policy", verb, "p", json.dumps({"key_prefix": rules}))
+    command = ("acl", "policy", verb, "p", json.dumps({"key_prefix": rules}))
+    assert 'does not restrict "prod/"' in root(*command, status=1)
+    assert root(*command, "--keep-slash") == "policy p is set\n"
     server.seed(AclPutToken("t", hash_of("t"), ("p",)))
     assert "warning: key:prod/pw is allowed" in root("acl", "why", "t", "key:/prod/pw", "read", status=4)
     assert "warning" not in root("acl", "policy", verb, "p", json.dumps({"key_prefix": rules | {"prod/": "deny"}}))
     assert "warning" not in root("acl", "why", "t", "key:/prod/pw", "read", status=4)
 
 
-@pytest.mark.parametrize("verb", ["put", "write"])
-def test_doubtful_policy_gets_a_warning(cli: Cli, verb: str) -> None:
-    cli("acl", "policy", verb, "nosec", '{"key": {"a": "deny"}}')
-    assert "policy nosec is a different policy" in cli("acl", "policy", verb, "NoSec", "{}")
-    assert "write {}" in cli("acl", "policy", verb, "nosec", "", status=2)
-
-
 def test_empty_name_is_refused(root: Cli) -> None:
     root("acl", "policy", "write", "p", "{}")
     root("acl", "why", "", "operator", "read", status=2)
     root("acl", "policy", "delete", "", status=2)
+    assert "write {}" in root("acl", "policy", "put", "p", "", status=2)
 
 
-@pytest.mark.parametrize("verb", ["delete", "update"])
+@pytest.mark.parametrize("verb", ["delete", "update --no-policies"])
 def test_loss_of_the_last_permanent_management_token_gets_a_warning(server: SmallCluster, root: Cli, verb: str) -> None:
     root("acl", "token", "create", "--management", "--expires-after", "1h")
     server.seed(AclPutToken("second", hash_of("second"), management=True))
-    assert "will expire" not in root("acl", "token", verb, "second")
-    assert "warning: all remaining management tokens will expire" in root("acl", "token", verb, "root")
+    assert "will expire" not in root("acl", "token", *verb.split(), "second")
+    assert "warning: all remaining management tokens will expire" in root("acl", "token", *verb.split(), "root")
 
 
 def test_put_succeeds_and_warns_if_the_level_does_not_rise_in_time(server: SmallCluster, root: Cli) -> None:

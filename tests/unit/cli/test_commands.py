@@ -645,7 +645,7 @@ def test_acl_commands(cli: Cli, tmp_path: Path) -> None:
     accessor = next(row["accessor"] for row in tokens if row["policies"] == ["p"])
     run(*as_root, "acl", "token", "update", "anonymous", "--policy", "p")
     run("kv", "put", "a", "anybody")
-    run(*as_root, "acl", "token", "update", "anonymous")
+    run(*as_root, "acl", "token", "update", "anonymous", "--no-policies")
     run("kv", "put", "a", "anybody", status=4)
     run(*as_root, "acl", "token", "delete", accessor)
     run(*as_root, "acl", "token", "delete", accessor, status=3)
@@ -688,7 +688,7 @@ def test_token_with_roles_identities_and_expiry(cli: Cli, server: SmallCluster) 
     assert "no role 'dev'" in run("create", "--role", "dev", status=3)
     assert "without a datacenter" in run("create", "--node-identity", "n1:dc1", status=2)
     assert "expire immediately" in run("create", "--expires-ttl", "0", status=2)
-    assert "no token with the accessor" in run("update", "none", status=3)
+    assert "no token with the accessor" in run("update", "none", "--description", "d", status=3)
 
 
 def test_missing_file_marker_is_distinguished_from_invalid_text(cli: Cli, tmp_path: Path) -> None:
@@ -704,15 +704,6 @@ def test_missing_file_marker_is_distinguished_from_invalid_text(cli: Cli, tmp_pa
     assert hint in failed("kv", "import", str(file))
     assert "`policy write` takes" in failed("acl", "policy", "put", "p", 'key "a" { policy = "read" }')
     assert "write" not in failed("kv", "import", "x" * 5000)
-
-
-def test_unknown_word_in_a_policy_is_reported(cli: Cli) -> None:
-    for rules, default_policy in (
-        ('kay "a" { policy = "read" }', "ignored, as in Consul: kay"),
-        ('key "a" { policy = "read" }', ""),
-    ):
-        done = cli.run("acl", "policy", "write", "p", rules)
-        assert (done.returncode, default_policy in done.stderr, bool(done.stderr)) == (0, True, bool(default_policy))
 
 
 def test_acl_default_policy(cli: Cli, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from coordd.client import request_types
 from coordd.errors import CoorddError, DeniedError, TimedOutError, TransportError
-from coordd.messages.query import KvGet, ListPolicies
+from coordd.messages.query import KvGet
 from tests.unit.cli.support import Cli
 
 WRITES = [
@@ -46,11 +46,11 @@ def test_failed_read_for_a_warning_does_not_fail_the_write(
     read = request_types.read
 
     def failing(query, *args, **options):
-        if isinstance(query, KvGet | ListPolicies):
+        if isinstance(query, KvGet):
             raise error("injected")
         return read(query, *args, **options)
 
     monkeypatch.setattr(request_types, "read", failing)
-    for write in [*WRITES, ("acl", "policy", "put", "p", "{}")]:
+    for write in WRITES:
         done = cli.run(*write)
         assert (done.returncode, done.stderr) == (0, "")
