@@ -1,10 +1,10 @@
 """Resolves and caches the permissions of callers' tokens, for requests that the agent authorizes
 itself.
 
-While no server is reachable, a token's cached permissions stay valid for a day. An unknown token is
-then denied, unless ACLs were disabled when a server last responded. A slow server is treated the
-same: after a short wait the request continues with the cached permissions, and the lookup completes
-in the background.
+While no server is reachable, a token's cached permissions stay valid for a day, or until the token
+expires by this host's clock. An unknown token is then denied, unless ACLs were disabled when a server
+last responded. A slow server is treated the same: after a short wait the request continues with the
+cached permissions, and the lookup completes in the background.
 
 Any server may answer a lookup, but its state may be older than the cache. So only the leader's answer
 lifts a cached denial, or replaces cached rules with those of an earlier index.
@@ -170,8 +170,8 @@ class Authorizers:
         time."""
 
     async def of(self, token: str) -> Authorizer:
-        """Return the authorizer of a token. Raises: DeniedError if the token does not exist;
-        RequestError if it is not cached and no server is reachable."""
+        """Return the authorizer of a token. Raises: DeniedError if the token does not exist or has
+        expired; RequestError if it is not cached and no server is reachable."""
         known = self._cached(token)
         if known is None or time.monotonic() - known.at > (EXPIRED_TTL_S if known.has_expired else CACHE_TTL_S):
             authorizer = await self._refresh(token, known)
@@ -192,7 +192,9 @@ class Authorizers:
         if self.enabled is False:
             return False
         known = self._cached(token)
-        return known is not None and known.authorizer is not None and known.authorizer.unrestricted
+        if known is None or known.authorizer is None:
+            return False
+        return known.authorizer.unrestricted and not known.has_expired
 
     async def proves_management(self, token: str) -> bool:
         """Return whether this is a management token, querying a server if necessary. At most
@@ -214,9 +216,21 @@ class Authorizers:
         return known is not None and known.authorizer is None
 
     async def check_denial(self, token: str) -> None:
-        """Enforce a cached denial before a request that an outdated server may answer. Raises: as `of`."""
-        if self.is_denied(token):
+        """Enforce a cached denial or expiry before a request that an outdated server or view may answer.
+        Raises: as `of`."""
+        if self.is_denied(token) or self._has_expired(token):
             await self.of(token)
+
+    def _has_expired(self, token: str) -> bool:
+        known = self._cached(token)
+        return known is not None and known.has_expired
+
+    def prefetch(self, token: str) -> None:
+        """Look up a token that is not cached, in the background, so that its expiry is known in an outage."""
+        if not token or not self.enabled or self._cached(token) is not None:
+            return
+        if token_key(token) not in self._lookups and len(self._tasks) < MAX_LOOKUPS:
+            self._start_lookup(token)
 
     def accept(self, token: str) -> None:
         """Record that a server has served a request with this token. If the token is cached as invalid,
@@ -243,6 +257,7 @@ class Authorizers:
                 self._store(token, _CacheEntry(-math.inf, authorizer_of(token_rules), time.monotonic(), token_rules))
 
     def known(self, token: str) -> Authorizer | None:
+        """Return the last known permissions, even of an expired token, with which DNS continues in an outage."""
         known = self._cached(token)
         if known is None:
             return ALLOW_ALL if self.enabled is False else None
@@ -310,7 +325,9 @@ class Authorizers:
             return _CacheEntry(
                 now, ALLOW_ALL, now, known.rules if known and known.rules and not known.rules.enabled else None
             )
-        return replace(known, at=now) if known is not None and now - known.resolved_at < HELD_S else None
+        if known is None or known.has_expired or now - known.resolved_at >= HELD_S:
+            return None
+        return replace(known, at=now)
 
     async def _refresh(self, token: str, known: _CacheEntry | None) -> Authorizer | None:
         """Look a token up, and wait only briefly if there is a fallback. Raises: RequestError."""
@@ -334,9 +351,7 @@ class Authorizers:
         return unwrap(await asyncio.shield(lookup.task)).authorizer
 
     def _wait_s(self, known: _CacheEntry | None) -> float:
-        is_invalidated = (
-            self.enabled is not False and known is not None and (known.at == -math.inf or known.has_expired)
-        )
+        is_invalidated = self.enabled is not False and known is not None and known.at == -math.inf
         may_have_changed = self._remote or is_invalidated or time.monotonic() - self._changed_at < CHANGED_WAIT_S
         return CHANGED_WAIT_S if may_have_changed else REFRESH_WAIT_S
 
@@ -378,6 +393,9 @@ class Authorizers:
             # can't be reached.
             if (fallback := self._fallback(self._cached(token))) is not None:
                 return fallback
+            if self._has_expired(token):  # not cached as a denial, because this host's clock may be wrong
+                message = "ACL token not found: it has expired by the agent's clock, and no server is reachable"
+                raise DeniedError(message, reason=reasons.UNKNOWN_TOKEN) from error
             raise NoLeaderError("no server is reachable to resolve this token's permissions") from error
         return await self._entry_of(answer)
 
