@@ -20,25 +20,11 @@ _SECRET_PARAMETER = rf"((?:[?&]|&amp;)(?:{_SECRET_NAME})=|;(?:{_PASSWORD})=)"
 _IN_QUERY = re.compile(rf'{_SECRET_PARAMETER}[^\s&#"<>]+(?<!:)', re.IGNORECASE)
 _IN_URL_QUERY = re.compile(rf"{_SECRET_PARAMETER}([^&#]+)", re.IGNORECASE)
 _MASKED = rf"\g<1>{MASK}"
-_WORD = re.compile(r"\S+")
-_PASS_COUNT = re.compile(r"&(?:amp;)?pass=[0-9]+[.,;]?", re.IGNORECASE)
 
 
 def mask_text(text: str) -> str:
     """Mask the secrets of all URLs in free text, where a space or a double quote ends a URL."""
-    text = _IN_TEXT.sub(_MASKED, text)
-    return _WORD.sub(_mask_parameters, text) if _IN_QUERY.search(text) else text
-
-
-def _mask_parameters(word: re.Match[str]) -> str:
-    """Mask a word's secret parameters, except for a count outside a URL, as in `fail=0&pass=12`."""
-    url_start = re.search("[/?]", word[0])
-
-    def mask(parameter: re.Match[str]) -> str:
-        is_in_url = url_start is not None and url_start.start() < parameter.start()
-        return parameter[0] if not is_in_url and _PASS_COUNT.fullmatch(parameter[0]) else parameter[1] + MASK
-
-    return _IN_QUERY.sub(mask, word[0])
+    return _IN_QUERY.sub(_MASKED, _IN_TEXT.sub(_MASKED, text))
 
 
 def mask_url(url: str) -> str:
