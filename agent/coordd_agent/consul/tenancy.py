@@ -1,24 +1,14 @@
 """Refuse requests for the namespaces and admin partitions of Consul Enterprise.
 
 coordd has only the default ones. If it ignored the name of another one, tenants would share data.
-A namespace in a body that grants no permission only gets a warning, because released programs send one.
 """
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from coordd_agent.consul.throttled_warning import ThrottledWarning
 from coordd_agent.httpserver.errors import HttpError
 
-log = logging.getLogger(__name__)
-
-_IGNORED = ThrottledWarning(
-    log,
-    "ignored the namespace %.64r in an HTTP request: coordd has no namespaces, so all clients share the same keys,"
-    " services and checks; remove the namespace from the request",
-)
 _DEFAULT = ("", "default")
 _IN_NAMESPACES = tuple(
     f"/v1/{path}"
@@ -39,7 +29,9 @@ _IN_NAMESPACES = tuple(
         "session/",
     )
 )
-"""Path prefixes whose data Consul Enterprise keeps in namespaces."""
+"""Path prefixes whose data Consul Enterprise keeps in namespaces. Like Consul, they refuse even `default`."""
+_IN_DEFAULT_NAMESPACE = ("/v1/coordd/", "/v1/txn")
+"""The other path prefixes that reach such data."""
 
 
 def has_header(headers: Mapping[str, str]) -> bool:
@@ -48,37 +40,27 @@ def has_header(headers: Mapping[str, str]) -> bool:
 
 def check_request(path: str, parameters: Mapping[str, Sequence[str]], headers: Mapping[str, str]) -> None:
     """Raise HttpError if a header or query parameter names a namespace or another partition."""
-    if path.startswith(_IN_NAMESPACES):
-        if headers.get("x-consul-namespace"):
+    if path.startswith(_IN_NAMESPACES + _IN_DEFAULT_NAMESPACE):
+        accepted = _DEFAULT if path.startswith(_IN_DEFAULT_NAMESPACE) else ("",)
+        if headers.get("x-consul-namespace", "") not in accepted:
             raise _refusal('header: "X-Consul-Namespace"', "Namespaces")
-        if parameters.get("ns", ("",))[0]:
+        if any(name not in accepted for name in parameters.get("ns", ())):
             raise _refusal('query parameter: "ns"', "Namespaces")
-    elif path == "/v1/txn":
-        namespace = parameters.get("ns", ("",))[0] or headers.get("x-consul-namespace", "")
-        if namespace not in _DEFAULT:
-            _IGNORED.record(namespace)
     if headers.get("x-consul-partition", "") not in _DEFAULT:
         raise _refusal('header: "X-Consul-Partition"', "Partitions")
-    if parameters.get("partition", ("",))[0] not in _DEFAULT:
+    if any(name not in _DEFAULT for name in parameters.get("partition", ())):
         raise _refusal('query parameter: "partition"', "Partitions")
 
 
 def check_body(body: object, path: str = "") -> None:
-    """Raise HttpError if a decoded request body names another partition, at any depth. Another
-    namespace is refused below /v1/acl/ and /v1/agent/, and logged for any other `path`."""
-    ignored = ""
+    """Raise HttpError if a decoded request body names another partition or namespace, at any depth."""
     for struct in _structs(body):
         if getattr(struct, "partition", "") not in _DEFAULT:
             raise _refusal('field: "Partition"', "Partitions")
-        if (namespace := getattr(struct, "namespace", "")) not in _DEFAULT:
-            ignored = namespace
-    if not ignored:
-        return
-    if path.startswith("/v1/acl/"):
-        raise _refusal('field: "Namespace"', "Namespaces")
-    if path.startswith("/v1/agent/"):
-        raise HttpError(400, 'Request decode failed: json: unknown field "Namespace"')  # Consul's text
-    _IGNORED.record(ignored)
+        if getattr(struct, "namespace", "") not in _DEFAULT:
+            if path.startswith("/v1/agent/"):
+                raise HttpError(400, 'Request decode failed: json: unknown field "Namespace"')  # Consul's text
+            raise _refusal('field: "Namespace"', "Namespaces")
 
 
 def _structs(body: object) -> Iterator[msgspec.Struct]:

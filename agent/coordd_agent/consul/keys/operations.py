@@ -79,7 +79,7 @@ class Operation(NamedTuple):
 
 def operation(given: TxnOp) -> Operation:
     """Translate an operation. Raises: JsonError for a value that is not base64, HttpError for another
-    partition."""
+    partition or namespace."""
     tenancy.check_body(given)
     try:
         if given.kv is not None:

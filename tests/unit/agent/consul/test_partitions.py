@@ -1,14 +1,11 @@
 """coordd has one admin partition and one namespace. A request for another one must not reach their data."""
 
-import math
 import re
 from collections.abc import Iterator
 from typing import Any
 
-import pytest
 from msgspec import inspect
 
-from coordd_agent.consul import tenancy
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
@@ -41,6 +38,7 @@ async def test_other_partitions_are_refused(consul: ConsulApi, path: str) -> Non
         ("/v1/kv/k?partition=a", "one"),
         ("/v1/txn?partition=a", [{"KV": {"Verb": "set", "Key": "k"}}]),
         ("/v1/txn", [{"KV": {"Verb": "set", "Key": "k", "Partition": "a"}}]),
+        ("/v1/session/create", {"Partition": "a"}),
         ("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.1", "Partition": "a"}),
         ("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "s", "Partition": "a"}}),
     ],
@@ -89,61 +87,50 @@ async def test_every_partition_field_is_refused(acl_api: AclApi, method: str, pa
 @for_each(
     ("method", "path", "body"),
     [
-        *(request for request in _requests("Namespace", "team") if request[1].startswith(("/v1/acl/", "/v1/agent/"))),
+        *_requests("Namespace", "team"),
+        ("PUT", "/v1/session/create", {"Namespace": "team"}),
+        ("GET", "/v1/coordd/locks?ns=team", b""),
         ("PUT", "/v1/acl/auth-method", {"Namespace": "team"}),
         ("PUT", "/v1/acl/binding-rule", {"Namespace": "team"}),
         ("POST", "/v1/acl/login", {"Namespace": "team"}),
         ("POST", "/v1/query", {"Service": {"Service": "web", "Namespace": "team"}}),
     ],
 )
-async def test_other_namespace_is_refused(
-    acl_api: AclApi, caplog: pytest.LogCaptureFixture, method: str, path: str, body: object
-) -> None:
+async def test_other_namespace_is_refused(acl_api: AclApi, method: str, path: str, body: object) -> None:
     before = acl_api.state()
     response = await acl_api.as_root(method, path, body)
-    assert (response.status, '"Namespace"' in response.text) == (400, True)
+    assert (response.status, "Namespace" in response.text) == (400, True)
     assert acl_api.state() == before
-    assert "namespace" not in caplog.text
 
 
 @for_each(("method", "path", "body"), _requests("Namespace", "default") + _requests("Partition", "default"))
 async def test_default_namespace_and_partition_are_accepted(
-    acl_api: AclApi, caplog: pytest.LogCaptureFixture, method: str, path: str, body: object
+    acl_api: AclApi, method: str, path: str, body: object
 ) -> None:
     response = await acl_api.as_root(method, path, body)
     assert not re.search("Namespace|Partition", response.text if response.status != 200 else "")
-    assert "namespace" not in caplog.text
 
 
-@for_each(
-    ("method", "path", "body"),
-    [
-        *(each for each in _requests("Namespace", "team") if not each[1].startswith(("/v1/acl/", "/v1/agent/"))),
-        ("PUT", "/v1/session/create", {"Namespace": "team"}),
-        ("PUT", "/v1/txn?ns=team", []),
-    ],
-)
-async def test_ignored_namespace_is_logged_once(
-    consul: ConsulApi, caplog: pytest.LogCaptureFixture, method: str, path: str, body: object
+@for_each(("query", "headers"), [("?ns={}", {}), ("?ns=&ns={}", {}), ("", {"X-Consul-Namespace": "{}"})])
+async def test_transaction_accepts_only_the_default_namespace(
+    consul: ConsulApi, query: str, headers: dict[str, str]
 ) -> None:
-    caplog.clear()
-    tenancy._IGNORED.next_at = -math.inf
-    for _ in range(2):
-        assert "Namespace" not in (await consul.ask(method, path, body)).text
-    assert caplog.text.count("ignored the namespace 'team'") == 1
+    for namespace, status in (("team", 400), ("default", 200), ("", 200)):
+        body = [{"KV": {"Verb": "set", "Key": f"in/{namespace}"}}]
+        fields = {name: value.format(namespace) for name, value in headers.items()}
+        assert (await consul.ask("PUT", f"/v1/txn{query.format(namespace)}", body, fields)).status == status
+    assert (await consul.get("/v1/kv/in/?keys")).json == ["in/", "in/default"]
 
 
-@for_each("namespace", [None, 5, False, {}, ["team"]])
-async def test_session_ignores_a_namespace_of_any_type(consul: ConsulApi, namespace: object) -> None:
-    assert (await consul.put("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.2"})).json is True
-    body = {"Node": "n", "NodeChecks": [], "Namespace": namespace}
-    assert (await consul.put("/v1/session/create", body)).status == 200
+async def test_transaction_with_another_namespace_changes_nothing(consul: ConsulApi) -> None:
+    body = [{"KV": {"Verb": "set", "Key": "k"}}, {"KV": {"Verb": "set", "Key": "k", "Namespace": "team"}}]
+    assert (await consul.put("/v1/txn", body)).status == 400
+    assert (await consul.get("/v1/kv/k")).status == 404
 
 
-async def test_catalog_registers_a_service_of_another_namespace(consul: ConsulApi) -> None:
-    body = {"Node": "n", "Address": "10.0.0.2", "Service": {"Service": "s", "Namespace": "team"}}
-    assert (await consul.put("/v1/catalog/register", body)).json is True
-    assert len((await consul.get("/v1/catalog/service/s")).json) == 1
+@for_each("value", [None, "", "default"])
+async def test_session_accepts_the_default_namespace_and_partition(consul: ConsulApi, value: object) -> None:
+    assert await consul.session(Namespace=value, Partition=value)
 
 
 @for_each("slash", ["%252F", "%2F", "/"])
