@@ -4,11 +4,12 @@ import asyncio
 import dataclasses
 import logging
 import os
+import socket
 from pathlib import Path
 
 import pytest
 
-from coordd.errors import ConfigError
+from coordd.errors import ConfigError, InUseError
 from coordd_agent.catalog.etcd_endpoint import is_local_only
 from coordd_agent.httpserver import server as http_server
 from coordd_agent.httpserver import tls
@@ -197,3 +198,24 @@ def test_check_reads_the_secret_if_it_can(tmp_path: Path, caplog: pytest.LogCapt
     assert ("secret_file" in caplog.text) == (kind in ("missing", "unreadable"))
     assert configuration_errors(config, with_files=False) == []
     require_startable(read_settings(config))  # a reload does not use the secret
+
+
+async def test_agent_runs_and_reports_a_problem_if_the_default_http_port_is_taken(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listen = SimulatedHost._listen
+
+    def listen_unless_taken(host: SimulatedHost, address: str) -> socket.socket:
+        if address == HTTP:
+            raise InUseError("address already in use")
+        return listen(host, address)
+
+    monkeypatch.setattr(SimulatedHost, "_listen", listen_unless_taken)
+    host = await cluster.start_agent(http=None)
+    assert await host.resolve("h1.node.consul") == [host.settings.address]
+    assert f"no HTTP API: http.address {HTTP} can't be used" in str(await metric(host, "problem"))
+    await host.stop()
+    host.settings = dataclasses.replace(host.settings, http=HttpSettings(address=""))
+    await host.start()
+    await asyncio.sleep(5)
+    assert str(await metric(host, "problem")) == ""
