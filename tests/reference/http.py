@@ -32,8 +32,8 @@ These are the endpoints of an agent's HTTP API. Paths that Consul has work as Co
 With [access control](../access.md), a token needs the listed permissions on the service, node or key that the request
 concerns. For a check, that is its service, or its node if it has none. *Filtered by* means that any
 token gets a response, with only the entries that it may read. Counts and summaries cover only those
-entries. Sorting by `near`, or by a prepared query's `Near`, needs the caller's `node:read` on that node and
-on the sorted ones, even if the query has its own token."""
+entries. Sorting by `near`, or by a prepared query's `Near`, needs `node:read` on that node and on the
+sorted ones. For `Near`, [the query's own token counts too](dns.md#permissions-for-near)."""
 _WITHOUT_EXPERIMENT = {
     "PUT /v1/acl/bootstrap": "none; works once",
     "POST /v1/acl/login": "a credential that the auth method accepts",

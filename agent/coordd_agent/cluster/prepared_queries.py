@@ -9,6 +9,7 @@ caller shuffles them, or sorts them by distance if the query has a `near`.
 from collections.abc import Sequence
 from typing import TypeVar
 
+from coordd.messages.coordinate import Coordinate, Coordinates, ListCoordinates
 from coordd.messages.durations import parse_duration
 from coordd.messages.prepared_query import PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import ServiceHealth
@@ -33,6 +34,17 @@ def remote_instances_query(prepared: PreparedQueryInfo, origin: str) -> RemoteQu
     if prepared.query.token and prepared.may_hide_filters:
         return RemoteSelection(origin, instances_query(prepared))
     return RemoteQuery(origin, instances_query(prepared, is_known=False))
+
+
+def positions_query(prepared: PreparedQueryInfo) -> ListCoordinates | None:
+    """Return the query for the positions that the prepared query's token may read, if it can have a token."""
+    query = prepared.query
+    return ListCoordinates(prepared=prepared.id) if query.token and query.near and not query.template else None
+
+
+def with_own_position(positions: Coordinates, node: str, position: Coordinate) -> Coordinates:
+    """Complete a result of `positions_query`. The servers can't know which node `_agent` means."""
+    return Coordinates(((node, position), *positions.nodes)) if positions.nodes else positions
 
 
 def ttl_seconds(query: PreparedQuery) -> int | None:

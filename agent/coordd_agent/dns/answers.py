@@ -316,7 +316,8 @@ class Resolution:
             chosen = remote
         rank = self._locality
         if chosen and query.near and (node := self._near(query.near)):
-            rank = by_distance(self.views.coordinates(), node, rank)
+            nodes = (node, *(instance.node.name for instance in chosen))
+            rank = by_distance(self.views.coordinates(prepared[0], nodes), node, rank)
         ttl = ttl_seconds(query)
         ttl = self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl
         return _Selection(in_order(chosen, rank, self.rng), ttl, rank)

@@ -49,6 +49,9 @@ class ListCoordinates(Wire, frozen=True, tag="qd"):
     """Return the positions of nodes by name, or of one node. Result: Coordinates."""
 
     node: str = ""
+    prepared: str = ""
+    """Instead of `node`: return the positions that this prepared query sorts by, with the permissions of
+    its token. Its `near` node is named `HIDDEN_NEAR`. Older servers ignore this."""
 
 
 class Coordinates(Wire, frozen=True, tag="ro"):

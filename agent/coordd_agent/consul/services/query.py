@@ -273,7 +273,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
     query = result.query
     if mesh:
         result = msgspec.structs.replace(result, query=msgspec.structs.replace(query, mesh=True))
-    nearest = await by_distance(request, request.first("near") or query.near, itself_first=True)
+    nearest = await by_distance(request, result)
     servers = await entries(request, query.service) if not result.query.mesh else ()
     remote = await _failover(request, result, servers) if query.datacenters or query.nearest_datacenters else None
 

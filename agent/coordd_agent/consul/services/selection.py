@@ -6,7 +6,9 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, TypeAlias, TypeVar
 
+from coordd.client.request_types import expect
 from coordd.messages.command import ServiceDefinition
+from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd.messages.query import (
     Coordinates,
     Health,
@@ -17,6 +19,7 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 from coordd_agent.catalog.locality import rtt_from
+from coordd_agent.cluster.prepared_queries import positions_query, with_own_position
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Parameter, Request
 
@@ -33,19 +36,26 @@ Order: TypeAlias = Callable[[list[Any], Callable[[Any], str]], Json]
 """Sorts items. The second argument returns the node of an item."""
 
 
-async def by_distance(request: Request, near: str | None = None, *, itself_first: bool = False) -> Order:
-    """Return an order by distance from the node `near`, or from the one in the request's `near=`.
+async def by_distance(request: Request, prepared: PreparedQueryInfo | None = None) -> Order:
+    """Return an order by distance from the node in the request's `near=`, or else in a prepared query.
 
     Nodes without a known position come last. The items stay as they are if no node is named, or if
-    its position is unknown. With `itself_first`, items on that very node come first in any case.
+    its position is unknown. For a prepared query, items on that very node come first in any case.
     """
-    near = request.first("near") if near is None else near
+    near = request.first("near") or (prepared.query.near if prepared else "")
     if not near:
         return lambda items, node_of: items
     near = await _node_of(request, near)
-    result = await request.cluster.find(ListCoordinates(), Coordinates)
-    coordinates = {node.lower(): coordinate for node, coordinate in result.nodes}
-    seconds = rtt_from(near, coordinates, itself_first=itself_first)
+    result = await request.cluster.read(ListCoordinates())
+    positions = expect(result.value, Coordinates).nodes
+    if result.filtered and prepared and (query := positions_query(prepared)):
+        lent = await request.cluster.read_secondary(query)
+        if isinstance(lent, Coordinates):
+            agent = request.agent
+            is_local = agent.datacenter == agent.datacenters.here  # each datacenter has its own coordinate system
+            positions = (with_own_position(lent, agent.node, agent.coordinate) if is_local else lent).nodes + positions
+    coordinates = {node.lower(): coordinate for node, coordinate in positions}
+    seconds = rtt_from(near, coordinates, itself_first=prepared is not None)
     return lambda items, node_of: sorted(items, key=lambda item: seconds(node_of(item)))
 
 

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, RequestError
 from coordd.fair_queue import Owner
+from coordd.messages.coordinate import ListCoordinates
 from coordd.messages.keyspace import Choice, KvRead
 from coordd.messages.prepared_query import FindPreparedQuery
 from coordd.messages.query import Query, ResolveToken, ServiceHealth
@@ -194,4 +195,6 @@ def _changed(request: _Authorized, machine: StateView) -> Index | None:
 def _leaves_out(query: Query) -> bool:
     """Return whether the query's topics cover more than its result for any token, as with prepared
     queries."""
-    return isinstance(query, FindPreparedQuery) or (isinstance(query, ServiceHealth) and bool(query.prepared))
+    if isinstance(query, ServiceHealth | ListCoordinates):
+        return bool(query.prepared)
+    return isinstance(query, FindPreparedQuery)

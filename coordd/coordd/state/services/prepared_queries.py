@@ -17,6 +17,7 @@ from coordd.errors import InvalidError
 from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.prepared_query import (
+    HIDDEN_NEAR,
     OUTLINE,
     DeletePreparedQuery,
     ListPreparedQueries,
@@ -241,7 +242,9 @@ def _longest_template(rows: Rows, name: str) -> list[PreparedQueryRow]:
 def _outline(query: PreparedQuery, authorizer: Authorizer) -> PreparedQuery:
     """Return a redacted query: only fields that its result reveals anyway, or that agents need to
     sort and filter."""
-    near = query.near if query.near.startswith("_") or authorizer.allows("node", query.near, "read") else ""
+    near = query.near
+    if near and not near.startswith("_") and not authorizer.allows("node", near, "read"):
+        near = HIDDEN_NEAR if query.token else ""
     outline = PreparedQuery(
         query.service,
         near=near,
@@ -258,15 +261,19 @@ def _outline(query: PreparedQuery, authorizer: Authorizer) -> PreparedQuery:
     return msgspec.structs.replace(outline, **{name: getattr(query, name) for name in needed})
 
 
-def choosing(rows: Rows, request: ServiceHealth) -> PreparedQuery | None:
-    """Return the prepared query that chooses among the requested instances, if there is one."""
-    if not request.prepared or request.address:
-        return None
+def named(rows: Rows, name: str) -> PreparedQuery | None:
+    """Return the whole query for a name or id, whatever the caller may read."""
     try:
-        matches = find(rows, request.prepared, ALLOW_ALL)
+        matches = find(rows, name, ALLOW_ALL)
     except InvalidError:
         return None
-    return matches[0].query if matches and fold(matches[0].query.service) == fold(request.service) else None
+    return matches[0].query if matches else None
+
+
+def choosing(rows: Rows, request: ServiceHealth) -> PreparedQuery | None:
+    """Return the prepared query that chooses among the requested instances, if there is one."""
+    query = named(rows, request.prepared) if request.prepared and not request.address else None
+    return query if query is not None and fold(query.service) == fold(request.service) else None
 
 
 def unselected(health: Health, authorizer: Authorizer) -> Health:

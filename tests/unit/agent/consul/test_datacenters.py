@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from coordd.messages.command import (
     ServiceDefinition,
     SetNodeStatus,
 )
+from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.datacenter import Datacenters, JoinDatacenter, ServerElsewhere
 from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance, encode_local_request
 from coordd.messages.mirror import FollowKeys
@@ -357,3 +359,31 @@ async def test_callers_that_differ_only_in_their_token_share_no_plan_or_result(
         assert [await sees_web(token) for token in tokens] == expected
         assert await asyncio.gather(*map(sees_web, tokens)) == expected
         await asyncio.sleep(1.5)
+
+
+async def test_expired_token_gets_no_cached_result_of_an_unreachable_datacenter(
+    consul: ConsulApi, dc2: UnitCluster, gateway: Gateway
+) -> None:
+    async def status() -> int:
+        return (await consul.get("/v1/health/service/web?dc=dc2&cached", **{"X-Consul-Token": "brief"})).status
+
+    dc2.state.done(AclBootstrap("root", secret_hash("root")))
+    dc2.state.done(AclSetToken("brief", secret_hash("brief"), expires=int((time.time() + 60) * 1e9)))
+    assert await status() == 200
+    await asyncio.sleep(1)
+    gateway.partitioned.add("dc2")
+    await asyncio.sleep(40)
+    assert await status() == 200
+    await asyncio.sleep(30)
+    assert await status() == 403
+
+
+async def test_remote_prepared_query_with_a_token_is_sorted(consul: ConsulApi, dc2: UnitCluster) -> None:
+    dc2.register("web", node="close")
+    dc2.state.done(UpdateCoordinates((("far", Coordinate(height=0.5)), ("close", Coordinate()))))
+    dc2.state.done(AclBootstrap("root", secret_hash("root")))
+    query = {"Name": "q", "Token": "root", "Service": {"Service": "web", "Near": "close"}}
+    assert (await consul.ask("POST", "/v1/query?dc=dc2", query, {"X-Consul-Token": "root"})).status == 200
+    for _ in range(8):
+        result = (await consul.get("/v1/query/q/execute?dc=dc2")).json
+        assert [entry["Node"]["Node"] for entry in result["Nodes"]] == ["close", "far"]
