@@ -337,3 +337,25 @@ def test_only_operators_see_why_a_datacenter_is_lost(guarded: GatewayFixture) ->
     for token, error in ((ROOT, "cut"), (NOBODY, ""), ("", "")):
         datacenters = expect(Datacenters, guarded.server.request(DatacentersRequest(), token=token))
         assert [remote.fault for remote in datacenters.joined] == [error]
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_failover_is_authorized_again_when_its_answer_arrives(guarded: GatewayFixture, is_revoked: bool) -> None:
+    def apply(command: c.Command) -> None:
+        assert isinstance(expect(Written, guarded.server.request(write(command), token=ROOT)).result, c.Done)
+
+    apply(c.AclPutPolicy("web", '{"service": {"web": "read"}, "node_prefix": {"": "read"}}'))
+    apply(c.AclPutToken("stored", hashed("stored"), ("web",)))
+    query = PreparedQuery("web", "best", datacenters=("dc2",))
+    apply(PutPreparedQuery(str(UUID(int=1)), query, secret_hash=hashed("stored")))
+    child = guarded.join_dc2(token=ROOT)
+    child.receive()
+    read = wrap_for_forwarding("dc2", Read(ServiceHealth("web"), index=4, wait_ms=5000), "web", "best")
+    number = guarded.server.send(read, token=NOBODY, budget_ms=10_000)
+    forward = expect(g.Forward, *child.receive())
+    apply(c.AclPutPolicy("web", '{"service": {"web": "read"}}') if is_revoked else c.AclPutPolicy("other", "{}"))
+    reply = msgspec.Raw(msgspec.msgpack.encode(ReadResult(5, KvPairs(()))))
+    child.send(g.Answer(forward.number, reply))
+    guarded.tick()
+    assert (guarded.server.replies.to(number) == [reply]) != is_revoked
+    assert not is_revoked or guarded.server.codes(number) == ["busy"]
