@@ -21,6 +21,7 @@ CASES = {
         state_cases.state,
         fleet_cases.token,
         fleet_cases.idle,
+        fleet_cases.names,
         fleet_cases.scenarios,
     )
 }

@@ -1,10 +1,15 @@
-"""Cases with a whole fleet: its idle cost, the cost of a new token, and failures."""
+"""Cases with a whole fleet: its idle cost, the cost of cached names and of a new token, and failures."""
 
 import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+import dns.message
+import dns.query
+import psutil
+
+from coordd.client import Client
 from coordd.client.protocol.fleet import slowdown
 from coordd.messages.levels import SUPPORTED
 from coordd.processes.children import wait_for
@@ -19,6 +24,8 @@ _INSTANCES_PER_SERVICE = 20
 _WRITES_PER_SECOND = 600
 """The pace of a deployment, and of first subscriptions."""
 _TOKENS = 20
+_RECENT_NAMES, _DAILY_NAMES = 10, 50
+"""How many names a host is assumed to resolve in ten minutes, and in a day."""
 
 
 def _start_fleet(cluster: MeasuredCluster, agents: int, services: int, *, shared: bool = False) -> Fleet:
@@ -74,6 +81,36 @@ def idle(sizes: Sizes) -> Iterator[Row]:
                 agents
             )
             yield Row(f"{TARGET_FLEET:,} idle agents, EXTRAPOLATED by request rate", f"{cores:.2f} cores", "0.5 cores")
+
+
+def names(sizes: Sizes) -> Iterator[Row]:
+    """The memory and the subscriptions for the names that agents keep in their DNS caches."""
+    agents = sizes.scenario_agents // 3
+    with MeasuredCluster(3, sizes.slowdown) as cluster:
+        services = [f"service-{number}" for number in range(max(_DAILY_NAMES, agents * 5 // _INSTANCES_PER_SERVICE))]
+        cluster.write(
+            hosts.registration(host, [services[(host * 5 + slot) % len(services)] for slot in range(5)])
+            for host in range(agents)
+        )
+        fleet, rng = Fleet(cluster, agents), random.Random(1)
+        agent = cluster.start_agent()
+        used = {host: rng.sample(services, _DAILY_NAMES) for host in range(agents)}
+        for before, count in ((0, 0), (0, _RECENT_NAMES), (_RECENT_NAMES, _DAILY_NAMES)):
+            seconds = agents * (count - before) / (4 * _WRITES_PER_SECOND)
+            fleet.subscribe({host: own[before:count] for host, own in used.items()}, seconds)
+            for name in used[0][before:count]:
+                question = dns.message.make_query(f"{name}.service.coord", "A")
+                dns.query.udp(question, agent.host, cluster.timeout, agent.dns_port)
+            with cluster.measure() as cost:
+                cluster.sleep(sizes.seconds)
+            watches = " + ".join(f"{cluster.info(each)['watches']:,}" for each in cluster.servers)
+            with Client(agent=str(agent.socket)) as client:
+                subscriptions = client.info().figures["subscriptions"]
+            yield Row(
+                f"{agents:,} agents with {count} names each",
+                f"watches {watches}; largest server {size(cluster.memory())}, busiest {cost.busiest_cores:.2f} cores; "
+                f"a real agent {size(psutil.Process(agent.pid).memory_info().rss)}, {subscriptions} subscriptions",
+            )
 
 
 def _heartbeat_rate(agents: int) -> float:
