@@ -3,9 +3,9 @@
     await cache.wait_for([query])    # pin the view in `subscriptions.py`, and wait for its first result
     cache.peek(query)                # the last result, or None
 
-DNS has no way to report an error, so it keeps a view's last result if the subscription is denied or
-replaced. That result keeps its own `Freshness`, and ages from then on. A result that a valid token
-may no longer read is dropped, and so is a list of service names that can no longer be updated.
+DNS keeps a view's last result in an outage, and if the subscription is denied or replaced. That
+result keeps its own `Freshness`, and ages from then on. A result that a valid token may no longer read
+is dropped, and so is one whose subscription fails with another permanent error.
 
 A result is never replaced by one with a lower index from the same cluster, unless a server that has
 since been in contact with a leader confirms that one: a remote datacenter, for example, may have been
@@ -16,6 +16,14 @@ it is not current, because it could not be fetched again. Negative entries have 
 are evicted first, because any DNS client can make up names. A query template may match all those
 names, so its results count as negative entries do once the cache is full.
 
+A server has a limited number of watches, so a result may have no subscription:
+
+- If a server refuses the subscription, the result is read instead, and is valid for `REREAD_S`.
+- While the servers are short of watches, idle results are *parked*: they give up their subscriptions,
+  and subscribe only briefly every few minutes, so that an outage finds them fairly recent.
+
+The next use of such a result fetches it again, and withholds it meanwhile.
+
 Results from the disk cache are withheld at first, as if they were missing, so that a query waits for
 the servers' result. That wait ends for all of them at once.
 """
@@ -25,6 +33,8 @@ import copy
 import itertools
 import logging
 import math
+import random
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
@@ -35,17 +45,18 @@ from msgspec.structs import replace
 from coordd.backoff import Backoff
 from coordd.client import settings as client_settings
 from coordd.client.freshness import Freshness
-from coordd.errors import CoorddError, DeniedError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NoPathError, RequestError
 from coordd.messages import reasons
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.prepared_query import OUTLINE, FindPreparedQuery, PreparedQueries, PreparedQueryInfo
-from coordd.messages.query import Health, ListServices, NodeCatalog, QueryResult, ServiceHealth
+from coordd.messages.query import Health, ListCoordinates, NodeCatalog, QueryResult, ServiceHealth
 from coordd.services.query_selection import select_instances
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S
 from coordd_agent.cluster.prepared_queries import instances_query, remote_instances_query
 from coordd_agent.cluster.remote import (
     NO_PATH,
+    POLL_S,
     AnyQuery,
     JoinedNames,
     JoinedServers,
@@ -54,7 +65,7 @@ from coordd_agent.cluster.remote import (
     has_left,
     lacks_known_names,
 )
-from coordd_agent.cluster.subscriptions import SharedView, Subscriptions, encoded_size, is_empty
+from coordd_agent.cluster.subscriptions import KEPT_S, SharedView, Subscriptions, encoded_size, is_empty
 from coordd_agent.settings import CacheSettings
 
 log = logging.getLogger(__name__)
@@ -67,6 +78,12 @@ CONNECT_WAIT_S, RESULT_WAIT_S = 1.0, 3.0
 """How long restored results are withheld if no server is connected by then, and how long at most."""
 _RECHECK_S = 0.5
 """How often an ignored or a failover result is checked for a confirmation, which wakes no follower."""
+REREAD_S = 1.0
+"""How long a result is used that was read because its subscription is refused."""
+PARK_AFTER_S, PARKED_S = 60.0, 600.0
+"""After what idle time a result may be parked, and for how long at most it then has no subscription."""
+_SHORTAGE_S = 60.0
+"""How long after a refusal the servers count as short of watches."""
 _HIDDEN = "rows are hidden"
 
 
@@ -98,7 +115,11 @@ class _Pin:
         self.cluster_id = ""
         self.stored_at = -math.inf
         self.is_withheld = False
-        """Whether the value is from the disk cache or for an older query, and the servers may be about to replace it."""
+        """Whether the value may be outdated, as one from the disk cache, and the servers may be about to replace it."""
+        self.is_refused = False
+        """Whether the subscription waits for room at a server."""
+        self.needs_fetch = False
+        """Whether the result is parked, or was read more than `REREAD_S` ago."""
         self.added_at = self.used_at = _now()
         self.denial = ""
         """Why the servers have denied the view since `denied_at`, or ""."""
@@ -113,6 +134,8 @@ class _Pin:
         self.release: Callable[[], None] = lambda: None
         """Unpins the view, or cancels the timer that would pin it again."""
         self.cancel_recheck: Callable[[], None] = lambda: None
+        self.cancel_read: Callable[[], object] = lambda: None
+        """Cancels the read for a refused subscription, or the timer that ends the validity of its result."""
 
     @property
     def absent(self) -> bool:
@@ -122,6 +145,10 @@ class _Pin:
         """Return whether a result with this index, which was current at `confirmed_at`, is outdated."""
         is_same_cluster = cluster_id == self.cluster_id or not (cluster_id and self.cluster_id)
         return is_same_cluster and index < self.index and confirmed_at < self.stored_at
+
+    def cancel_pending(self) -> None:
+        self.cancel_recheck()
+        self.cancel_read()
 
     def settle(self) -> None:
         self.is_withheld = False
@@ -153,6 +180,8 @@ class Cache:
         self._settings = settings
         self._versions = itertools.count(1)
         self._is_withholding = False
+        self._overdue_at = -math.inf
+        """When a query last waited in vain for a withheld result."""
         self._on_change = on_change
         self._trusted = trusted
         self._own = own
@@ -172,6 +201,8 @@ class Cache:
     def peek(self, query: AnyQuery) -> QueryResult | None:
         """Return the last result, or None if there is none, or it is withheld or older than `max_stale_ms`."""
         pin = self._find(query)
+        if pin is not None and pin.needs_fetch:
+            self._fetch(pin)
         if pin is None or pin.value is None or pin.is_withheld:
             return None
         self._use(pin)
@@ -231,7 +262,9 @@ class Cache:
     def has_expired(self) -> bool:
         """Return whether the view of an existing local name is older than `max_stale_ms`."""
         local = (pin for pin in self._present.values() if not isinstance(pin.query, RemoteQuery | JoinedServers))
-        return self.max_age_s < math.inf and any(pin.freshness.age() > self.max_age_s for pin in local)
+        return self.max_age_s < math.inf and any(
+            pin.freshness.age() > self.max_age_s for pin in local if not pin.needs_fetch
+        )
 
     @property
     def problem(self) -> str:
@@ -240,8 +273,8 @@ class Cache:
         return denial and f"DNS answers are frozen, because the servers deny its token: {denial}"
 
     def failures(self) -> dict[AnyQuery, str]:
-        """Return the views that DNS still serves after a permanent error other than a denial, with the errors."""
-        return {pin.query: pin.failure for pin in self._present.values() if pin.failure}
+        """Return the views that have no result because of a permanent error other than a denial, with the errors."""
+        return {pin.query: pin.failure for pin in self._pins() if pin.failure}
 
     def crowded(self) -> bool:
         """Return whether the negative cache is full."""
@@ -267,6 +300,8 @@ class Cache:
             for pin in pins:
                 await pin.settled.wait()
         except asyncio.CancelledError:
+            if any(pin.is_withheld for pin in pins):
+                self._overdue_at = _now()
             self._stop_withholding()  # the query's time is over, and an old answer is better than none
             raise
         finally:
@@ -311,29 +346,37 @@ class Cache:
         loop.call_later(RESULT_WAIT_S, self._stop_withholding)
 
     def ages(self) -> dict[AnyQuery, float]:
-        """Return the age of each result, in seconds."""
+        """Return the age of each result in seconds, without those that their next use fetches again."""
         now = _now()
-        return {pin.query: pin.freshness.age(now) for pin in self._pins() if pin.value is not None}
+        pins = (pin for pin in self._pins() if pin.value is not None and not pin.needs_fetch)
+        return {pin.query: pin.freshness.age(now) for pin in pins}
 
     def __len__(self) -> int:
         return len(self._present) + len(self._absent)
 
     # --- upkeep -------------------------------------------------------------------------------------------------------
 
-    def sweep(self, also_used: Collection[AnyQuery]) -> None:
-        """Evict idle results. `also_used` lists queries that were answered without this cache, such
-        as from the DNS packet cache."""
+    def sweep(self, also_used: Collection[AnyQuery], is_short_of_watches: bool = False) -> None:
+        """Evict or park idle results. `also_used` lists queries that were answered without this cache,
+        such as from the DNS packet cache. `is_short_of_watches` is the server's last report."""
         for query in also_used:
             if (pin := self._find(query)) is not None:
                 self._use(pin)
         if any(isinstance(pin.query, RemoteQuery | JoinedServers) for pin in self._pins()):
             self._use(self._find(JoinedNames()) or self._add(JoinedNames()))  # it shows when a datacenter leaves
         now = _now()
+        is_short_of_watches |= time.monotonic() - self._subscriptions.refused_at < _SHORTAGE_S
+        may_park = is_short_of_watches and self._subscriptions.is_connected
         for pin in self._pins():
-            freshness = pin.freshness if pin.value is not None else None
-            is_idle = self._subscriptions.may_drop(freshness, now - pin.used_at, self._settings.idle_s)
+            idle_s = now - pin.used_at
+            if pin.value is None:  # it is of no use in an outage, and its retries may be expensive
+                is_idle = self._subscriptions.may_drop(None, idle_s, min(self._settings.idle_s, KEPT_S))
+            else:
+                is_idle = self._subscriptions.may_drop(pin.freshness, idle_s, self._settings.idle_s)
             if is_idle or now - pin.denied_at >= HELD_S:
                 self._evict(pin)
+            elif may_park and idle_s >= PARK_AFTER_S and (pin.is_refused or pin.freshness.is_current()):
+                self._park(pin)
 
     def renew(self) -> None:
         """Resubscribe to every query with the current token, keeping the results meanwhile."""
@@ -392,22 +435,78 @@ class Cache:
         return pin
 
     def _open(self, pin: _Pin) -> None:
-        pin.cancel_recheck()
+        pin.cancel_pending()
+        pin.is_refused = False
         pin.release = self._subscriptions.pin(_narrowed(pin.query), self.token, partial(self._changed, pin))
 
+    def _park(self, pin: _Pin) -> None:
+        pin.cancel_pending()
+        pin.release()
+        delay_s = PARKED_S * random.uniform(0.5, 1.0)  # noqa: S311  spreads load, guards nothing
+        pin.release = asyncio.get_running_loop().call_later(delay_s, self._open, pin).cancel
+        pin.is_refused = False
+        pin.settle()
+        self._require_fetch(pin)
+
+    def _require_fetch(self, pin: _Pin) -> None:
+        pin.cancel_recheck()
+        pin.freshness = copy.copy(pin.freshness)  # other readers may keep the subscription confirmed
+        pin.freshness.lapse()
+        pin.needs_fetch = True
+        self._on_change(pin.query)  # the packet cache would answer without calling `peek`
+
+    def _fetch(self, pin: _Pin) -> None:
+        """Fetch a result that has no subscription, and withhold it meanwhile unless the servers are absent."""
+        pin.needs_fetch = False
+        self._use(pin)
+        if self._subscriptions.is_connected and _now() - self._overdue_at > REREAD_S:
+            pin.is_withheld = self._is_withholding = True
+            pin.settled.clear()
+        if pin.is_refused:
+            self._read(pin)
+        else:
+            pin.release()
+            self._open(pin)
+
+    def _read(self, pin: _Pin) -> None:
+        query = _narrowed(pin.query)
+        assert not isinstance(query, RemoteQuery | JoinedNames | JoinedServers), "these have no subscription to refuse"
+        pin.cancel_pending()
+        pin.cancel_read = self._subscriptions.read(query, self.token, partial(self._was_read, pin))
+
+    def _was_read(self, pin: _Pin, shared: SharedView) -> None:
+        if shared.error is not None and not _is_outage(shared.error):
+            self._take_outcome(pin, shared)
+            return
+        valid_s = POLL_S if isinstance(pin.query, ListCoordinates) else REREAD_S
+        pin.cancel_read = asyncio.get_running_loop().call_later(valid_s, self._require_fetch, pin).cancel
+        if shared.error is None:
+            self._take_outcome(pin, shared)
+        pin.settle()
+
     def _changed(self, pin: _Pin, shared: SharedView) -> None:
+        pin.needs_fetch = False
+        pin.is_refused = shared.is_refused and shared.error is None
+        if pin.is_refused:
+            self._read(pin)
+        else:
+            pin.cancel_read()
+            self._take_outcome(pin, shared)
+
+    def _take_outcome(self, pin: _Pin, shared: SharedView) -> None:
         pin.cancel_recheck()
         if shared.error is not None:
+            pin.is_refused = False
             pin.release()
             pin.release = asyncio.get_running_loop().call_later(pin.backoff.next_with_jitter(), self._open, pin).cancel
             if self._is_revoked(pin, shared.error):
                 self._evict(pin)
             elif isinstance(shared.error, DeniedError):
                 self._deny(pin, str(shared.error))
-            elif not shared.error.retryable:
-                pin.failure = str(shared.error)
-                if isinstance(pin.query, ListServices):  # a frozen list would prove that new services don't exist
-                    self._store(pin, None, 0, Freshness())
+            elif not _is_outage(shared.error):
+                if pin.failure or not pin.absent or _may_be_oversized(pin.query, shared.error):
+                    pin.failure = str(shared.error)
+                self._store(pin, None, 0, Freshness())
             pin.settle()
         elif shared.view is not None:
             pin.failure = ""
@@ -446,6 +545,7 @@ class Cache:
             # result is used.
             pin.freshness = copy.copy(pin.freshness)
             self._deny(pin, _HIDDEN)
+            pin.settle()
             return
         if pin.value is not None and not shared.freshness.is_confirmed:
             # The server does not know how old its state is, so its result must not reset the age.
@@ -555,7 +655,7 @@ class Cache:
         self._absent.pop(pin.query, None)
         self._templated.pop(pin.query, None)
         self.bytes -= pin.size
-        pin.cancel_recheck()
+        pin.cancel_pending()
         pin.settled.set()
         pin.release()
         self._on_change(pin.query)
@@ -575,6 +675,17 @@ def _definition_query(query: AnyQuery) -> AnyQuery:
         return query
     definition = FindPreparedQuery(instances.prepared)
     return RemoteQuery(query.datacenter, definition) if isinstance(query, RemoteSelection) else definition
+
+
+def _is_outage(error: CoorddError) -> bool:
+    """Return whether an error says only that no server could answer, or that the client was closed."""
+    return error.retryable or isinstance(error, NoPathError) or not isinstance(error, RequestError)
+
+
+def _may_be_oversized(query: AnyQuery, error: CoorddError) -> bool:
+    """Return whether an error may concern a result's size, and not a name that any DNS client can invent."""
+    inner = query.query if isinstance(query, RemoteQuery) else query
+    return isinstance(error, InvalidError) and not isinstance(inner, FindPreparedQuery)
 
 
 def _is_no_path(value: object) -> bool:

@@ -40,9 +40,9 @@ class OwnDrains:
 
     async def _load(self, query: NodeCatalog) -> None:
         self._cache.prefetch([query])
+        self._cache.peek(query)  # counts as a use, and fetches a result that has no subscription
         for _ in range(_MAX_POLLS):
             is_due = self._cache.is_loading(query) and self._cache.is_imminent(query)
-            if not is_due or self._anti_entropy.is_stalled or self._cache.view_of(query) is not None:
+            if not is_due or self._anti_entropy.is_stalled:
                 break
             await asyncio.sleep(_POLL_S)  # cancelling `Cache.wait_for` would end the wait of DNS queries too
-        self._cache.peek(query)  # counts as a use

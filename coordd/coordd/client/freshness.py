@@ -1,6 +1,7 @@
 """The age of a view: how long ago it was last known to be current."""
 
 import math
+from collections.abc import Callable
 
 from coordd.client import settings
 
@@ -12,7 +13,7 @@ class Freshness:
     confirmation is overdue, so its age is either 0 or the whole time since the last one.
     """
 
-    __slots__ = ("current_at", "grace_s", "is_confirmed")
+    __slots__ = ("current_at", "grace_s", "is_confirmed", "on_refusal")
 
     def __init__(self, now: float | None = None) -> None:
         self.current_at = settings.clock() if now is None else now
@@ -20,6 +21,9 @@ class Freshness:
         confirmation, it is the time at which the view was requested."""
         self.grace_s = -math.inf
         self.is_confirmed = False
+        self.on_refusal: Callable[[], None] | None = None
+        """Called each time a busy server refuses the subscription, which the client then retries. It
+        must not call the client."""
 
     def confirm(self, current_at: float, grace_s: float) -> None:
         """Record that the view was current at that time, and is due again `grace_s` later."""

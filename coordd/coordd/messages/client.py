@@ -449,6 +449,9 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     """Index of the last restore that this server has applied. 0 if there is none, or from an older server."""
     is_standalone: bool = False
     """Whether the cluster has neither joined datacenters nor Raft groups. False from an older server."""
+    is_short_of_watches: bool = False
+    """Whether more than half of this server's watches, or of the blocking reads that it forwards to one
+    datacenter, are in use. The agent then ends its idle subscriptions. False from an older server."""
 
 
 class ServerInfo(Row, frozen=True):

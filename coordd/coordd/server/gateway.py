@@ -195,6 +195,10 @@ class GatewayProcess:
         """Return whether the state has a joined datacenter or a Raft group."""
         return self._node.machine.has_datacenters
 
+    def wait_load(self) -> float:
+        """Return the highest fraction of its blocking reads that any remote cluster's quota has in use."""
+        return max((len(traffic.waits) / traffic.waits.maximum for traffic in self._traffic.values()), default=0.0)
+
     def datacenters(self, *, groups: bool = False) -> tuple[DatacenterInfo, ...]:
         """Return the joined datacenters, nearest first. With `groups`, include Raft groups."""
         datacenters = []

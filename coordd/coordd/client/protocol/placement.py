@@ -13,7 +13,7 @@ from coordd.backoff import doubled
 from coordd.client.protocol.exchange import Exchange
 from coordd.client.protocol.servers import ServerList
 from coordd.client.protocol.subscriptions import Subscription, Subscriptions
-from coordd.errors import RequestError
+from coordd.errors import BusyError, RequestError
 from coordd.messages.client import Body, Credit, Error, ReplyBody, Unsubscribe, View
 from coordd.messages.reasons import error_of
 from coordd.messages.stream import Delta
@@ -164,6 +164,8 @@ class Placement:
                     kind = type(subscription.query).__name__
                     self._log(f"a subscription to {kind} keeps being rejected: {text}")
                 self.subscriptions.unplace(subscription, now + delay * self._rng.uniform(0.5, 1.0))
+                if code == BusyError.code and subscription.freshness.on_refusal is not None:
+                    subscription.freshness.on_refusal()
             case Error():
                 self.subscriptions.end(subscription)
                 self._views.append((subscription, error_of(body)))

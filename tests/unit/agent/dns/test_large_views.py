@@ -3,12 +3,21 @@
 import asyncio
 
 import pytest
+from dnslib import RCODE
 
-from coordd.messages.client import Info, InfoRequest
+from coordd.errors import InternalError, InvalidError, NoPathError
+from coordd.messages.client import Info, InfoRequest, Subscribe
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
-from coordd.messages.query import ListServices
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.query import ListNodes, ListServices, ServiceHealth
 from coordd.server.requests import client_handler
+from coordd.server.rpc.replies import Waiter
+from coordd_agent.cluster.cache import Cache
+from coordd_agent.cluster.remote import RemoteQuery
+from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.settings import CacheSettings
 from tests.correctness.sim.agents.host import SimulatedHost
+from tests.unit.agent.dns.prepared import READ_ALL
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
@@ -67,7 +76,9 @@ async def test_large_remote_node_has_its_current_address(cluster: UnitCluster, s
     assert await host.resolve("far.node.dc2.coord") == ["10.2.0.1"]
 
 
-async def test_problem_names_a_frozen_view(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_result_is_dropped_and_named_as_a_problem(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host = await cluster.start_agent()
     cluster.state.done(Register("n1", "10.0.0.1"))
     assert await host.resolve("n1.node.coord") == ["10.0.0.1"]
@@ -75,11 +86,72 @@ async def test_problem_names_a_frozen_view(cluster: UnitCluster, monkeypatch: py
         patch.setattr(client_handler, "MAX_FRAME_BYTES", 5_000)
         cluster.state.done(Register("n1", "10.0.0.2", meta={f"k{n}": "x" * 500 for n in range(20)}))
         await asyncio.sleep(5.0)
-        assert await host.resolve("n1.node.coord") == ["10.0.0.1"]
-        assert (await problem(host)).startswith("DNS answers for node.n1 are frozen: the response has ")
+        for _ in range(2):
+            assert (await host.dns("n1.node.coord")).header.rcode == RCODE.SERVFAIL
+            assert (await problem(host)).startswith("DNS can't read node.n1: the response has ")
+            await host.stop()
+            await host.start()
     await asyncio.sleep(30.0)
     assert await host.resolve("n1.node.coord") == ["10.0.0.2"]
     assert not await problem(host)
+
+
+async def test_oversized_prepared_query_does_not_return_a_critical_instance(cluster: UnitCluster) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("agent", READ_ALL)
+    host = await cluster.start_agent("h1", "agent")
+    cluster.register("web", "10.1.0.1", "n1")
+    cluster.state.done(PutPreparedQuery("id", PreparedQuery("web", "main")))
+    assert await host.resolve("main.query.coord") == ["10.1.0.1"]
+    enlarge(cluster, "n2", "10.1.0.2", "services")
+    cluster.state.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("c", "c", "critical", "web"),)))
+    await asyncio.sleep(1.0)
+    assert (await host.dns("main.query.coord")).header.rcode == RCODE.SERVFAIL
+    assert "service.web" in await problem(host)
+    cluster.register("db", "10.1.0.3", "n1")
+    assert await host.resolve("db.service.coord") == ["10.1.0.3"]
+
+
+async def test_failed_list_of_nodes_affects_only_reverse_names(cluster: UnitCluster) -> None:
+    host = await cluster.start_agent()
+    cluster.register("web", "10.1.0.1", "n1")
+    cluster.state.done(Register("n2", "10.0.0.2"))
+    assert await host.resolve("2.0.0.10.in-addr.arpa", "PTR")
+    watches = cluster.server.parts.clients.watches
+    (watch,) = (watch for watch in watches._all if watch.request.query == ListNodes())
+    views = cluster.server.parts.clients.reads.views
+    subscribe = views.subscribe
+
+    def refuse_list(waiter: Waiter, token: str, body: Subscribe, now: float) -> None:
+        if body.query == ListNodes():
+            raise InvalidError("too large")
+        subscribe(waiter, token, body, now)
+
+    views.subscribe = refuse_list
+    views._view_failed(watch, InvalidError("too large"), 0.0)
+    cluster.state.done(Register("new", "10.0.0.3"))
+    await asyncio.sleep(1.0)
+    assert await host.resolve("new.node.coord") == ["10.0.0.3"]
+    assert await host.resolve("n2.node.coord") == ["10.0.0.2"]
+    assert await host.resolve("web.service.coord") == ["10.1.0.1"]
+    assert (await host.dns("none.node.coord")).header.rcode == RCODE.NXDOMAIN
+    assert (await host.dns("3.0.0.10.in-addr.arpa", "PTR")).header.rcode == RCODE.SERVFAIL
+    assert await problem(host) == "DNS can't read nodes: too large"
+
+
+@pytest.mark.parametrize("error", [InternalError("a bug"), NoPathError("no link"), None])
+async def test_result_is_dropped_by_a_permanent_error_but_not_by_an_outage_or_a_shutdown(
+    cluster: UnitCluster, start_cluster: StartCluster, error: InternalError | NoPathError | None
+) -> None:
+    Gateway(cluster).remotes["dc2"] = dc2 = await start_cluster()
+    query, health = RemoteQuery("dc2", ServiceHealth("web")), dc2.register("web")
+    cache = Cache(Subscriptions(cluster.agent_client, cluster.spawn), CacheSettings())
+    await cache.wait_for([query])
+    cluster.proxy.error = error
+    if error is None:
+        cluster.agent_client.close()
+    await asyncio.sleep(40)
+    assert cache.peek(query) == (None if isinstance(error, InternalError) else health)
 
 
 async def test_frozen_list_of_services_does_not_hide_a_new_one(cluster: UnitCluster) -> None:
