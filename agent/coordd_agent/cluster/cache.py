@@ -545,7 +545,6 @@ class Cache:
             # result is used.
             pin.freshness = copy.copy(pin.freshness)
             self._deny(pin, _HIDDEN)
-            pin.settle()
             return
         if pin.value is not None and not shared.freshness.is_confirmed:
             # The server does not know how old its state is, so its result must not reset the age.
