@@ -3,7 +3,8 @@
 A check runs once per interval, at a random offset. It also runs within the first three seconds if
 it has no result since the agent started. An exception or a timeout is critical.
 
-With `failures_before_critical = 3`, the status changes after three consecutive failures.
+With `failures_before_critical = 3`, the status changes after three consecutive failures. A status
+from before the agent's start has no such tolerance, because the failures since then are unknown.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ _ERROR_NUMBER = re.compile(r"\A\[Errno -?\d+\] ")
 _CAPTURED = re.compile(r"Captured \d+ of (\d{1,20}) bytes\n\.\.\.\n")
 FIRST_RESULT_S = 3.0
 """The first runs are spread over this time, or hundreds of checks would start at once."""
+_SEVERITY = ("passing", "warning", "critical").index
 
 
 class Outcome(NamedTuple):
@@ -62,11 +64,13 @@ class Thresholds:
         self._success = True
         self._in_a_row = 0
 
-    def update(self, result: CheckStatus) -> CheckStatus:
+    def update(self, result: CheckStatus, *, is_restored: bool = False) -> CheckStatus:
+        """Return the new status. If the status `is_restored`, a worse result replaces it at once."""
         success = result != "critical"
         self._in_a_row = self._in_a_row + 1 if success == self._success else 1
         self._success = success
-        if self._in_a_row >= (self._successes if success else self._failures):
+        is_decisive = is_restored and _SEVERITY(result) > _SEVERITY(self.status)
+        if is_decisive or self._in_a_row >= (self._successes if success else self._failures):
             self.status = result
         elif not success and self._in_a_row >= self._warns_from and self.status == "passing":
             self.status = "warning"
@@ -82,11 +86,13 @@ async def run_check(
     *,
     soon: bool = True,
     current: Callable[[], CheckStatus] | None = None,
+    is_restored: Callable[[], bool] = bool,
     wake: asyncio.Event | None = None,
 ) -> None:
     """Run a check repeatedly until cancelled. `status` is the initial status. `soon` requests an
-    early first run. `current` returns the current status, if other code can change it. Setting
-    `wake` requests one additional run."""
+    early first run. `current` returns the current status, if other code can change it, and
+    `is_restored` whether that status is from before the agent's start. Setting `wake` requests one
+    additional run."""
     loop = asyncio.get_running_loop()
     interval = spec.interval_ms / 1000
     thresholds = Thresholds(spec, status)
@@ -95,7 +101,7 @@ async def run_check(
         outcome = await run_once(spec, probe)
         if current is not None:
             thresholds.status = current()
-        report(check_id, thresholds.update(outcome.status), outcome.output)
+        report(check_id, thresholds.update(outcome.status, is_restored=is_restored()), outcome.output)
 
     due = loop.time() + random.uniform(0, interval)  # noqa: S311  spreads load, guards nothing
     if soon and (first := loop.time() + random.uniform(0, FIRST_RESULT_S)) < due:  # noqa: S311

@@ -33,6 +33,8 @@ class CheckState(msgspec.Struct, frozen=True):
     output: str = ""
     has_result: bool = False
     """Whether there is a result. If not, `status` is the initial status of the check."""
+    is_restored: bool = False
+    """Whether `status` is from before the agent's start."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -127,7 +129,8 @@ class Registry:
             if known.has_result:
                 return msgspec.structs.replace(known, spec=check.spec, service_id=check.service_id)
         if (result := self._restored.get(check_id)) is not None:
-            return CheckState(check.spec, check.service_id, result.status, mask_text(result.output), has_result=True)
+            output = mask_text(result.output)
+            return CheckState(check.spec, check.service_id, result.status, output, has_result=True, is_restored=True)
         return CheckState(check.spec, check.service_id, check.spec.status)
 
     def is_ttl(self, check_id: str) -> bool:
@@ -141,7 +144,7 @@ class Registry:
         if known is None:
             return
         output = mask_text(output)
-        now = msgspec.structs.replace(known, status=status, output=output, has_result=True)
+        now = msgspec.structs.replace(known, status=status, output=output, has_result=True, is_restored=False)
         if now == known:
             return
         self.checks[check_id] = now
@@ -234,7 +237,8 @@ class Registry:
             if last is None or self.checks.get(key) is not state or last.service_id != state.service_id:
                 continue
             if not state.spec.ttl_ms:
-                self.checks[key] = msgspec.structs.replace(state, status=last.status, output=mask_text(last.output))
+                output = mask_text(last.output)
+                self.checks[key] = msgspec.structs.replace(state, status=last.status, output=output, is_restored=True)
                 self._on_change(frozenset({key}))
             elif last.status == "critical" and state.status != "critical":
                 self.expire_ttl(key, last.output)
