@@ -255,6 +255,12 @@ class Agent:
             log=self._log,
             apply_settings=self._apply_settings,
         )
+        self._containers: ContainerEngine = ContainerEngine(
+            self._settings.containers,
+            self._registrar,
+            lambda checks: self._local_requests.require_for_http(checks),
+            lambda: self._host.node,
+        )
         self._local_requests = LocalRequests(
             self._registry,
             self._registrar,
@@ -265,6 +271,7 @@ class Agent:
             self._overlay,
             self._authorizers,
             OwnDrains(self._cache, self._anti_entropy, lambda: self._authorizers.known(self._dns_token)),
+            self._containers if self._settings.containers.socket else None,
         )
         self._audit = self._make_audit()
         self._replicas = Replicas(self._client)
@@ -381,8 +388,7 @@ class Agent:
             self._start(forever)
         if self._settings.join:
             self._spawn(self._join_check.run())
-        containers, require = self._settings.containers, self._local_requests.require_for_http
-        self._spawn(ContainerEngine(containers, self._registrar, require, lambda: self._host.node).run())
+        self._spawn(self._containers.run())
         self._runner.reconcile(time.time())
         if self._registry.services or self._is_renamed:
             await self._unless_restarting(self._wait_for_first_round())

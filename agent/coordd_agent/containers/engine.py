@@ -113,6 +113,10 @@ class ContainerEngine:
         self._node = node
         self._inventory = Inventory()
         self._queue = _InspectionQueue()
+        self._outdated: dict[str, object] = {}
+        """The ids of the containers that await an inspection, each with a marker of the last `refresh`."""
+        self._registered: dict[str, Container] = {}
+        """The inspections that the registrations follow from, by container name."""
         self._networks: dict[str, Network] | None = {}
         """By name. None if a proxy denies their list."""
         self._reading_networks = asyncio.Lock()
@@ -139,6 +143,24 @@ class ContainerEngine:
         async with asyncio.TaskGroup() as tasks:
             for work in (self._follow_events, self._list, self._reconcile, *[self._inspect] * _INSPECTORS):
                 tasks.create_task(work())
+
+    def refresh(self, names: Collection[str]) -> None:
+        """Inspect these containers again. An inspection in flight does not count, because its reply may be old."""
+        for key, container in self._inventory.containers.items():
+            if container.name in names:
+                self._outdated[key] = object()
+                self._queue.add_urgent(key, is_first=True)
+
+    def current(self, name: str) -> Container | None:
+        """Return a container once an inspection since the last `refresh` is registered, and else None."""
+        container = self._registered.get(name)
+        if container is None or container.id in self._outdated:
+            return None
+        return container if self._inventory.containers.get(container.id) == container else None
+
+    @property
+    def is_unreachable(self) -> bool:
+        return "list" in self._outages
 
     async def _follow_events(self) -> None:
         backoff, clock = Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S), asyncio.get_running_loop().time
@@ -218,6 +240,8 @@ class ContainerEngine:
                 self._changed.set()
             elif is_first:
                 asyncio.get_running_loop().call_later(_SECOND_LOOK_S, self._look_again, container_id)
+            if container_id not in self._inventory.containers:
+                self._outdated.pop(container_id, None)
             self._queue.release(container_id)
 
     def _look_again(self, container_id: str) -> None:
@@ -225,6 +249,7 @@ class ContainerEngine:
 
     async def _update(self, container_id: str) -> bool:
         """Inspect a container, and return whether the inventory has changed."""
+        marker = self._outdated.get(container_id)
         try:
             container = await self._api.inspect(container_id)
             await self._read_networks(container.addresses if container else ())
@@ -235,6 +260,8 @@ class ContainerEngine:
                 self._report_failed_inspection(container_id, error)
             return is_removed
         self._failures.pop(container_id, None)
+        if self._outdated.get(container_id) is marker:
+            self._outdated.pop(container_id, None)
         if container is not None and has_changed:
             for other in self._inventory.namesakes(container):
                 self._look_again(other)
@@ -248,7 +275,8 @@ class ContainerEngine:
             await self._changed.wait()
             self._changed.clear()
             # In a thread: a thousand containers may be new.
-            wanted = await asyncio.to_thread(wanted_services, self._snapshot(), previous)
+            snapshot = self._snapshot()
+            wanted = await asyncio.to_thread(wanted_services, snapshot, previous)
             previous = wanted.described
             services: list[ServiceWithChecks] = []
             for name, described in wanted.described.items():
@@ -259,6 +287,8 @@ class ContainerEngine:
                     wanted.errors[name] = str(error)
             with contextlib.suppress(CoorddError):  # the registrar has logged it, and the next listing retries
                 await self._register(services, wanted.errors, wanted.undecided)
+                oldest_first = sorted(snapshot.containers.values(), key=lambda container: container.created)
+                self._registered = {row.name: row for row in oldest_first if row.name in wanted.described}
             await asyncio.sleep(_DEBOUNCE_S)
 
     def _snapshot(self) -> Snapshot:

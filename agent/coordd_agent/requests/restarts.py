@@ -1,4 +1,4 @@
-"""Handles the requests of `coordctl services restart` and `maintenance off --wait`.
+"""Handles the requests of `coordctl services restart` and `maintenance off`.
 
 The caller polls, and each poll reads the catalog and applies `services/restarts.py`. A restart whose
 caller stops polling is stopped. Only the `Restart` is saved: after a restart of the agent, the drain,
@@ -18,15 +18,16 @@ from msgspec.structs import replace
 from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import CoorddError, DeniedError, RequestError
+from coordd.errors import ConflictError, CoorddError, DeniedError, RequestError
 from coordd.messages import drain
 from coordd.messages.definition import in_maintenance
-from coordd.messages.local import ChangeRestart, PollChecks, PollRestart
+from coordd.messages.local import FAILURE_SHOWN_S, ChangeRestart, PollChecks, PollRestart
 from coordd.messages.node_check import NODE_CHECK
 from coordd.messages.query import CheckInfo, Checks, Health, ListChecks, Query, RestartProgress, ServiceHealth
 from coordd.messages.reasons import AGENT_READS_FILTERED
 from coordd_agent.access.local_permissions import PermissionCheck, authorized, may_see_node, may_see_service
 from coordd_agent.catalog.anti_entropy import AntiEntropy
+from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.requests.control import Control
 from coordd_agent.services import restarts
@@ -55,6 +56,7 @@ class _Observed:
     """An instance that has returned to DNS, while its restart keeps the turn."""
 
     restart: Restart
+    began_in_maintenance: bool
     since: float | None = None
     """Since when the instance has been in DNS and passing."""
     failure: str = ""
@@ -69,6 +71,7 @@ class Restarts:
         anti_entropy: AntiEntropy,
         resolver: Resolver,
         control: Control,
+        containers: ContainerEngine | None,
     ) -> None:
         self._registry = registry
         self._registrar = registrar
@@ -76,6 +79,7 @@ class Restarts:
         self._anti_entropy = anti_entropy
         self._resolver = resolver
         self._control = control
+        self._containers = containers
         self._silence: dict[str, int] = {}
         """Seconds since the last poll, by service name. They are ticks, so a paused agent counts none."""
         self._drained_at: dict[str, tuple[Restart, float]] = {}
@@ -124,7 +128,7 @@ class Restarts:
         }
 
     def _is_failure_shown(self, ticket_id: str) -> bool:
-        return self._shown_s.get(ticket_id, 0) >= restarts.FAILURE_SHOWN_S
+        return self._shown_s.get(ticket_id, 0) >= FAILURE_SHOWN_S
 
     async def _time_silence(self) -> None:
         while True:
@@ -170,12 +174,12 @@ class Restarts:
         if body.step == "checks" and body.observe_ms > 0:
             progress = await self._poll_observed(restart, body, authorizer, budget_s)
             return replace(progress, is_observing=True)
-        return self._poll_instance(restart, authorizer, refresh=body.step == "refresh")
+        return self._poll_instance(restart, body, authorizer)
 
     async def _change(self, body: ChangeRestart, authorize: PermissionCheck, budget_s: float) -> RestartProgress:
         service_id, run = body.service_id, body.run
         change = {
-            "begin": partial(restarts.begin, service_id=service_id, run=run),
+            "begin": partial(self._begin, request=body),
             "finish": partial(restarts.finish, service_id=service_id, run=run),
             "stop": partial(restarts.stop, service_id=service_id, run=run, failure=body.failure),
             "abandon": partial(restarts.abandon, service_id=service_id),
@@ -198,6 +202,29 @@ class Restarts:
         outcome = _outcome(restart, run) if body.action == "stop" else ""
         return RestartProgress("done", problem and f"the catalog does not know yet: {problem}", outcome=outcome)
 
+    def _begin(self, known: Registrations, request: ChangeRestart) -> Registrations:
+        changed = restarts.begin(known, request.service_id, request.run)
+        if request.requires_check:
+            restart = restarts.restart_of(changed, request.service_id)
+            # While another instance of this host has the restart, the record is about that one.
+            instance_id = restart.instance_id if restart and restart.run == request.run else request.service_id
+            if instance_id in changed.services and self._lacks_checks(changed, instance_id):
+                raise ConflictError(
+                    f"{instance_id} has no check of its own, so a broken release would go unnoticed: "
+                    "add a check, or restart without one with --observe 0"
+                )
+        return changed
+
+    def _lacks_checks(self, known: Registrations, service_id: str) -> bool:
+        """Return whether an instance is known to have only alias checks, or none. A HEALTHCHECK counts,
+        although it is registered as a check only while it fails."""
+        if restarts.own_checks(known, service_id):
+            return False
+        containers = [
+            self._containers and self._containers.current(name) for name in restarts.containers_of(known, service_id)
+        ]
+        return all(container and not container.health for container in containers)
+
     def _await_failure(self, ticket_id: str) -> RestartProgress:
         if ticket_id in self._shown_s and self._is_catalog_readable:
             return restarts.SHOWING_FAILURE
@@ -216,12 +243,19 @@ class Restarts:
             raise unknown_service(restart.service_id)
         pushed = await self._anti_entropy.push(min(_PUSH_S, (deadline - time.monotonic()) / 2), restart.instance_id)
         seen = await self._observe(restart, request.ignore, authorizer, deadline)
+        left_s = self._drain_left_s(restart, request, seen)
         decision = restarts.decide(
             restart,
             request,
             seen,
-            is_drain_over=self._is_drain_over(restart, request, seen),
+            is_drain_over=left_s == 0,
             is_failure_shown=self._is_failure_shown(ticket_of(restart).id),
+        )
+        progress = replace(
+            decision.progress,
+            remaining_ms=int(left_s * 1000) if left_s and decision.phase == "draining" else -1,
+            blocks_others=seen.has_own_ticket
+            and (restart.phase == decision.phase == "draining" or bool(restart.failure)),
         )
         if decision.phase != restart.phase:
             self._shown_s.pop(ticket_of(restart).id, None)  # the next failure may come before the next tick
@@ -236,21 +270,23 @@ class Restarts:
                 return RestartProgress("wait")  # it changed during the reads; the next poll decides again
         elif not seen.has_own_ticket or (restart.phase == "draining" and not seen.is_drain_published):
             if pushed.problem:
-                return replace(decision.progress, text=f"{decision.progress.text}: {pushed.problem}")
+                return replace(progress, text=f"{progress.text}: {pushed.problem}")
             self._anti_entropy.request_full_sync()  # somebody else has changed this node's checks
         elif decision.progress is restarts.SHOWING_FAILURE and not self._is_catalog_readable:
-            return _FAILURE_NOT_SHOWN  # blocked, so that the caller's limit applies
-        return decision.progress
+            # The state is blocked, so that the caller's limit applies.
+            return replace(_FAILURE_NOT_SHOWN, blocks_others=progress.blocks_others)
+        return progress
 
-    def _is_drain_over(self, restart: Restart, request: PollRestart, seen: Observation) -> bool:
+    def _drain_left_s(self, restart: Restart, request: PollRestart, seen: Observation) -> float | None:
+        """Return the seconds until the drain is over, or None if the catalog does not show it."""
         name, now = restart.service_name, time.monotonic()
         if restart.phase != "draining" or not seen.is_drain_published:
             self._drained_at.pop(name, None)
-            return False
+            return None
         if name not in self._drained_at or self._drained_at[name][0] is not restart:
             self._drained_at[name] = (restart, now)
         ttl_s = self._resolver.settings.service_ttl_of(name.lower())
-        return now - self._drained_at[name][1] >= request.drain_ms / 1000 + ttl_s
+        return max(0.0, request.drain_ms / 1000 + ttl_s - (now - self._drained_at[name][1]))
 
     async def _observe(
         self, restart: Restart, ignore: Collection[str], authorizer: Authorizer, deadline: float
@@ -297,7 +333,7 @@ class Restarts:
 
     def _is_healthy(self, restart: Restart) -> bool:
         known, owners = self._registry.registered, ("", restart.instance_id)
-        if known.instance_of(restart) is None or any(owner in known.maintenance for owner in owners):
+        if known.instance_of(restart) is None or _is_in_maintenance(known, restart):
             return False
         # An alias may be critical only because it mirrors the drain.
         states = (row for row in self._registry.checks.values() if row.service_id in owners)
@@ -320,33 +356,51 @@ class Restarts:
 
     # --- after the command --------------------------------------------------------------------------------------------
 
-    def _poll_instance(self, restart: Restart, authorizer: Authorizer, *, refresh: bool) -> RestartProgress:
-        known, instance_id = self._registry.registered, restart.instance_id
+    def _poll_instance(self, restart: Restart, request: PollRestart, authorizer: Authorizer) -> RestartProgress:
+        known, instance_id, refresh = self._registry.registered, restart.instance_id, request.step == "refresh"
         if known.instance_of(restart) is None:
             return DONE if refresh else RestartProgress("wait", f"waiting for {instance_id} to register again")
         progress = self._poll_checks(PollChecks(instance_id, refresh), authorizer)
-        if progress.state == "done" and not refresh and known.maintenance.keys() & {"", instance_id}:
+        if refresh or progress.state != "done":
+            return progress
+        if request.requires_check and self._lacks_checks(known, instance_id):
+            return RestartProgress("wait", f"waiting for {instance_id} to have a check")
+        if _is_in_maintenance(known, restart):
             warning = f"{instance_id} stays out of DNS, because it or its host is in maintenance"
             return RestartProgress("done", "; ".join(filter(None, (progress.text, warning))))
         return progress
 
     def _poll_checks(self, request: PollChecks, authorizer: Authorizer) -> RestartProgress:
         known, service_id = self._registry.registered, request.service_id
+        if request.accepts_failure and (service_id not in known.maintenance or service_id not in ("", *known.services)):
+            return DONE
         checks = restarts.checks_to_pass(known, service_id)
         if request.refresh:
-            self._runner.refresh(checks)
+            self._runner.refresh(
+                [key for key, row in checks.items() if not (request.accepts_failure and row.spec.ttl_ms)]
+            )
+            if self._containers:
+                self._containers.refresh(restarts.containers_of(known, service_id))
             return DONE
         if service_id and service_id not in known.services:
             return RestartProgress("wait", f"waiting for {service_id} to register again")
-        self._runner.hurry([key for key in checks if not self._runner.is_fresh(key)])
-        for key, check in checks.items():
-            if not self._runner.is_fresh(key):
-                owner = known.services.get(check.service_id)
-                is_visible = owner is None or may_see_service(authorizer, owner.definition.name)
-                return RestartProgress("wait", f"waiting for {f'check {key}' if is_visible else 'a check'} to pass")
-        if all(check.spec.alias or check.spec.alias_node for check in checks.values()):
-            return RestartProgress("done", f"{service_id or 'this host'} has no checks, so it may not be ready yet")
+        is_done = self._runner.is_settled if request.accepts_failure else self._runner.is_fresh
+        if awaited := [key for key in checks if not is_done(key)]:
+            self._runner.hurry(awaited)
+            owner = known.services.get(checks[awaited[0]].service_id)
+            is_visible = owner is None or may_see_service(authorizer, owner.definition.name)
+            return RestartProgress("wait", f"waiting for {f'check {awaited[0]}' if is_visible else 'a check'} to pass")
+        if self._awaits_inspection(request):
+            return RestartProgress("wait", "waiting for the container engine to report the container's health")
+        if not request.accepts_failure and self._lacks_checks(known, service_id):
+            return RestartProgress("done", f"{service_id or 'this host'} has no checks to wait for")
         return DONE
+
+    def _awaits_inspection(self, request: PollChecks) -> bool:
+        if self._containers is None or (request.accepts_failure and self._containers.is_unreachable):
+            return False
+        names = restarts.containers_of(self._registry.registered, request.service_id)
+        return not all(map(self._containers.current, names))
 
     # --- observation --------------------------------------------------------------------------------------------------
 
@@ -355,7 +409,7 @@ class Restarts:
     ) -> RestartProgress:
         service_id, run, name = request.service_id, request.run, restart.service_name.lower()
         if not restart.has_returned:
-            if (progress := self._poll_instance(restart, authorizer, refresh=False)).state != "done":
+            if (progress := self._poll_instance(restart, request, authorizer)).state != "done":
                 return progress
             await self._registrar.change(partial(restarts.return_to_dns, service_id=service_id, run=run))
         self._update_observed()
@@ -372,39 +426,48 @@ class Restarts:
             return RestartProgress("lost", failure)
         if problem:
             return RestartProgress("blocked", f"the catalog does not know yet: {problem}")
-        if not self._is_passing(observed.restart):
+        if not self._is_passing(observed):
             return RestartProgress("wait", f"waiting for {restart.instance_id} to be in DNS, with passing checks")
         if observed.since is None:
             observed.since = time.monotonic()
-        if time.monotonic() - observed.since < request.observe_ms / 1000:
-            return RestartProgress("wait", f"observing {restart.instance_id}")
+        if (remaining_ms := request.observe_ms - int((time.monotonic() - observed.since) * 1000)) > 0:
+            return RestartProgress("wait", f"observing {restart.instance_id}", remaining_ms=remaining_ms)
         return DONE
 
     def _update_observed(self) -> None:
         """Follow every change of the checks, because a check may be critical only between two polls."""
         known, before = self._registry.registered, self._observed
         self._observed = {
-            name: before[name] if name in before and before[name].restart == row else _Observed(row)
+            name: before[name]
+            if name in before and before[name].restart == row
+            else _Observed(row, _is_in_maintenance(known, row))
             for name, row in known.restarts.items()
             if row.phase == "running" and row.has_returned
         }
         for observed in self._observed.values():
             if known.instance_of(observed.restart) is None:
                 observed.failure = observed.failure or "the instance deregistered during the observation"
-            elif "critical" in self._own_statuses(observed.restart):
+            elif self._has_critical_check(observed.restart):
                 observed.failure = observed.failure or "a check turned critical during the observation"
-            elif not self._is_passing(observed.restart):
+            elif not self._is_passing(observed):
                 observed.since = None
 
-    def _own_statuses(self, restart: Restart) -> set[str]:
-        """Return the statuses of the instance's checks, without the aliases, which may still mirror the drain."""
-        checks = restarts.checks_to_pass(self._registry.registered, restart.instance_id)
-        own = (key for key, check in checks.items() if not (check.spec.alias or check.spec.alias_node))
-        return {self._registry.checks[key].status for key in own}
+    def _has_critical_check(self, restart: Restart) -> bool:
+        own = restarts.own_checks(self._registry.registered, restart.instance_id)
+        return any(self._registry.checks[key].status == "critical" for key in own)
 
-    def _is_passing(self, restart: Restart) -> bool:
-        """Ignore an operator's drain: the instance can't return to DNS, so only its checks are observed."""
-        return self._is_healthy(restart) and self._own_statuses(restart) <= {"passing"}
+    def _is_passing(self, observed: _Observed) -> bool:
+        """Ignore an operator's drain, and maintenance from before the observation: the instance can't
+        return to DNS, so only its checks are observed."""
+        known, restart = self._registry.registered, observed.restart
+        # The status does not suffice: `failures_before_critical` keeps a check passing while its probes fail.
+        if not all(map(self._runner.is_fresh, restarts.own_checks(known, restart.instance_id))):
+            return False
+        return self._is_healthy(restart) or (observed.began_in_maintenance and _is_in_maintenance(known, restart))
+
+
+def _is_in_maintenance(known: Registrations, restart: Restart) -> bool:
+    return "" in known.maintenance or restart.instance_id in known.maintenance
 
 
 def _outcome(restart: Restart | None, run: str) -> str:

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError
 from coordd.messages.command import CheckDefinition
-from coordd.messages.local import PollRestart
+from coordd.messages.local import FAILURE_SHOWN_S, PollRestart
 from coordd.messages.results import RestartProgress
 from coordd.processes.advice import shell_command
 from coordd_agent.services.registrations import LocalCheck, Registrations, Restart, unknown_service
@@ -34,8 +34,6 @@ from coordd_agent.services.registrations import LocalCheck, Registrations, Resta
 TICKET_PREFIX = "_restart:"
 MAX_RESTARTS = 256
 """Per agent. Each ticket is a node check, and so enlarges the health of every instance on its host."""
-FAILURE_SHOWN_S = 10
-"""How long the catalog shows a failure before it can be repaired. Waiting hosts poll at least every 4 s."""
 _MAX_RUN = 64
 _MAX_FAILURE = 200
 _HIDDEN_NODE = "another node"
@@ -156,6 +154,18 @@ def checks_to_pass(known: Registrations, service_id: str) -> dict[str, LocalChec
             if target in known.services and known.services[target].container == service.container:
                 checks |= known.checks_of(target)
     return checks
+
+
+def own_checks(known: Registrations, service_id: str) -> list[str]:
+    """Return the ids of `checks_to_pass` without the aliases, which may mirror the drain."""
+    return [
+        key for key, row in checks_to_pass(known, service_id).items() if not (row.spec.alias or row.spec.alias_node)
+    ]
+
+
+def containers_of(known: Registrations, service_id: str) -> set[str]:
+    """Return the name of an instance's container, if it has one, or all names for an empty id."""
+    return {row.container for key, row in known.services.items() if row.container and service_id in ("", key)}
 
 
 def return_to_dns(known: Registrations, service_id: str, run: str) -> Registrations:

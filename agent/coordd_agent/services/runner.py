@@ -68,10 +68,12 @@ class CheckRunner:
         self._timers: dict[str, TtlTimer] = {}
         self._passes: dict[str, int] = {}
         """Each check's consecutive passes since its task began, or since `refresh`."""
+        self._warned: set[str] = set()
+        """The checks whose last probe since `refresh` has returned a warning."""
         self._wakes: dict[str, tuple[asyncio.Event, float]] = {}
         """For each repeated check, the event that runs it early, and when its last run or its task began."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called after every change of a check or of the registrations."""
+        """Called after every change of a check or of the registrations, and when a check loses its passes."""
         self.holders = HolderLeases(registry, self.renew)
 
     def reconcile(self, wall_now: float) -> None:
@@ -91,6 +93,7 @@ class CheckRunner:
                 self._aliases.pop(check_id, None)
                 self._readers.pop(check_id, None)
                 self._passes.pop(check_id, None)
+                self._warned.discard(check_id)
                 self._wakes.pop(check_id, None)
                 changed.add(check_id)
                 # Only a longer TTL renews: a sidecar may keep registering an application that has died.
@@ -109,6 +112,7 @@ class CheckRunner:
         because an earlier process may answer it."""
         for check_id in check_ids:
             self._passes.pop(check_id, None)
+            self._warned.discard(check_id)
             if check_id in self._tasks and kind_of(self._registry.checks[check_id].spec).repeated:
                 self._tasks.pop(check_id)[1].cancel()
         self.reconcile(time.time())
@@ -123,8 +127,8 @@ class CheckRunner:
     def count_result(self, check_id: str, *, has_passed: bool) -> None:
         if has_passed:
             self._passes[check_id] = self._passes.get(check_id, 0) + 1
-        else:
-            self._passes.pop(check_id, None)
+        elif self._passes.pop(check_id, 0):
+            self.on_change()  # a threshold may keep the status as it is
 
     def is_fresh(self, check_id: str) -> bool:
         """Return whether a check is passing by new results alone. An alias has no results of its own,
@@ -134,6 +138,14 @@ class CheckRunner:
             return True
         required = 1 if state.spec.ttl_ms else max(1, state.spec.success_before_passing)
         return state.status == "passing" and self._passes.get(check_id, 0) >= required
+
+    def is_settled(self, check_id: str) -> bool:
+        """Return whether a check is critical, or new results confirm its status. The agent can't run a
+        TTL check, so that always counts as settled."""
+        state = self._registry.checks[check_id]
+        if state.status == "warning" and check_id in self._warned:
+            return True
+        return state.status == "critical" or bool(state.spec.ttl_ms) or self.is_fresh(check_id)
 
     def checks_changed(self) -> None:
         """Wake the alias checks, and call `on_change`."""
@@ -174,18 +186,32 @@ class CheckRunner:
             self._wakes[check_id] = (wake, time.monotonic())
             # Checked on every run, because a file may replace a request's registration.
             may_run = not kind.files_only or self._may_run_scripts(check_id)
-            has_passed = False
+            status = "critical"
             try:
                 outcome = await run(spec, self._network) if may_run else not_run
-                has_passed = outcome.status == "passing"
+                status = outcome.status
             finally:
-                self.count_result(check_id, has_passed=has_passed)
+                (self._warned.add if status == "warning" else self._warned.discard)(check_id)
+                self.count_result(check_id, has_passed=status == "passing")
             return outcome
 
         def current() -> CheckStatus:
             return self._registry.checks[check_id].status
 
-        return run_check(check_id, spec, state.status, probe, self._report, soon=soon, current=current, wake=wake)
+        def is_restored() -> bool:
+            return self._registry.checks[check_id].is_restored
+
+        return run_check(
+            check_id,
+            spec,
+            state.status,
+            probe,
+            self._report,
+            soon=soon,
+            current=current,
+            is_restored=is_restored,
+            wake=wake,
+        )
 
     def _alias(self, check_id: str, spec: CheckSpec) -> Coroutine[None, None, None]:
         def report(outcome: Outcome) -> None:

@@ -35,7 +35,7 @@ def check_rollout(engine: Engine, agent: AgentProcess, directory: Path) -> tuple
     scripts.append(f"{engine.shell_line(remove(_NAMES[2]))} && {engine.shell_line(_run('slow4'))}")
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
     restarts = [
-        (environment, ["services", "restart", service_id, "--", "sh", "-c", script])
+        (environment, ["services", "restart", service_id, "--drain", "5s", "--observe", "1s", "--", "sh", "-c", script])
         for service_id, script in zip(ids(), scripts, strict=True)
     ]
     directory.mkdir()

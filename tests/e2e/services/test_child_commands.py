@@ -22,7 +22,7 @@ EXIT_CODES: dict[str, tuple[int | None, ...]] = {
     "elect job": (0, 1, 1),
     "watch service web": (RUNS_ON, RUNS_ON, RUNS_ON),
     "template DIR/in:DIR/out --once": (0, 2, 2),
-    "services restart web --min-healthy 0 --drain 0": (0, 2, 2),
+    "services restart web --min-healthy 0 --drain 0 --observe 0": (0, 2, 2),
 }
 """For each of `PROGRAMS`."""
 

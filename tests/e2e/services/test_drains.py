@@ -201,7 +201,7 @@ def test_commands_on_the_drained_host_name_the_drain(agent: AgentProcess) -> Non
         "resolve web --trace",
         "maint --service web --disable",
         "services maintenance off web --wait 30s",
-        "services restart web --min-healthy 0 --drain 0 -- true",
+        "services restart web --min-healthy 0 --drain 0 --observe 0 -- true",
     ):
         assert "`coordctl maint --node h1 --service web --disable`" in notes(line), line
     agent.cluster.servers[0].kill()

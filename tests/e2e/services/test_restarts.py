@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -93,15 +94,28 @@ def test_three_hosts_restart_without_a_failed_request(
     with ExitStack() as stack:
         for agent, port in zip(agents, own_ports(3), strict=True):
             agent.start()
-            socket = f"ipc://{agent.socket}"
-            units.append(unit := Unit(tmp_path / f"restart-{port}", port, socket if registers_itself else ""))
+            address = f"ipc://{agent.socket}"
+            units.append(unit := Unit(tmp_path / f"restart-{port}", port, address if registers_itself else ""))
             stack.callback(unit.close)
             service_id = f"web-{unit.process.pid}" if registers_itself else "web"
             if not registers_itself:
                 check = f"--http http://127.0.0.1:{port}/ --interval 2s --failures-before-critical 10"
                 manual.shell(f"coordctl services register web --address 127.0.0.1 --port {port} {check}", agent)
-            command = ["services", "restart", service_id, "--", "sh", "-c", RESTART, str(unit.request)]
-            restarts.append((manual.environment | variables | {"COORD_AGENT": socket}, command))
+            command = [
+                "services",
+                "restart",
+                service_id,
+                "--drain",
+                "5s",
+                "--observe",
+                "1s",
+                "--",
+                "sh",
+                "-c",
+                RESTART,
+                str(unit.request),
+            ]
+            restarts.append((manual.environment | variables | {"COORD_AGENT": address}, command))
         (tmp_path / "nginx").mkdir()
         proxy_host = manual.environment | variables | {"COORD_HTTP": manual.agents[0].http}
         statuses = statuses_during(tmp_path / "nginx", proxy_host, restarts)
@@ -138,15 +152,16 @@ def test_restart_reports_each_outcome(agent: AgentProcess) -> None:
         ("restart web --drain -1 -- true", 2, "--drain"),
         ("restart db -- true", 3, "no service with id db"),
         ("restart web --abandon", 3, "no failed restart"),
-        ("restart web -- true", 10, "--min-healthy 0"),
-        ("restart web --min-healthy 0 --drain 0 -- false", 1, "exited with 1"),
+        ("restart web -- true", 1, "--observe 0"),
+        ("restart web --observe 0 -- true", 10, "--min-healthy 0"),
+        ("restart web --min-healthy 0 --drain 0 --observe 0 -- false", 1, "exited with 1"),
         ("maintenance off web", 0, "its restart has failed"),
-        ("restart web --min-healthy 0 --drain 0 -- true", 0, "has no checks"),
+        ("restart web --min-healthy 0 --drain 0 --observe 0 -- true", 0, "has no checks"),
     ):
         assert text in services(agent, line, status).stderr
-    done = services(agent, "restart web --min-healthy 0 --drain 0 -o json -- echo restarting")
+    done = services(agent, "restart web --min-healthy 0 --drain 0 --observe 0 -o json -- echo restarting")
     assert json.loads(done.stdout) == {"id": "web", "restarted": True}
-    failed = services(agent, "restart web --min-healthy 0 --drain 0 -o json -- false", 1)
+    failed = services(agent, "restart web --min-healthy 0 --drain 0 --observe 0 -o json -- false", 1)
     assert json.loads(failed.stderr)["exit"] == 1
     services(agent, "restart web --abandon")
     wait_for(lambda: not tickets(agent))
@@ -155,7 +170,19 @@ def test_restart_reports_each_outcome(agent: AgentProcess) -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_restart_over_http_has_failed(agent: AgentProcess, tmp_path: Path, number: int) -> None:
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_HTTP": f"http://127.0.0.1:{agent.http_port}"}
-    options = ["--min-healthy", "0", "--drain", "0", "--", "sh", "-c", RESTART, str(request := tmp_path / "request")]
+    options = [
+        "--min-healthy",
+        "0",
+        "--drain",
+        "0",
+        "--observe",
+        "0",
+        "--",
+        "sh",
+        "-c",
+        RESTART,
+        str(request := tmp_path / "request"),
+    ]
     with ExitStack() as stack:
         command = python_command("coordctl", ["services", "restart", "web", *options])
         process = stack.enter_context(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
@@ -187,7 +214,7 @@ def test_maintenance_waits_for_the_checks_and_for_the_catalog(agent: AgentProces
 def test_rollback_keeps_the_drain_and_forgets_the_restart(
     agent: AgentProcess, tmp_path: Path, is_deregistered: bool
 ) -> None:
-    services(agent, "restart web --min-healthy 0 --drain 0 -- false", 1)
+    services(agent, "restart web --min-healthy 0 --drain 0 --observe 0 -- false", 1)
     if is_deregistered:
         agent.ask(DeregisterService("web"))
     agent.stop()
@@ -214,6 +241,7 @@ def test_rollback_keeps_the_drain_and_forgets_the_restart(
 def test_rollback_during_the_observation_fails_the_restart(agent: AgentProcess, tmp_path: Path) -> None:
     (tmp_path / "released").mkdir()
     source, line = released.unpack(tmp_path / "released", "0.8.0"), "restart web --min-healthy 0 --drain 0"
+    agent.register("web", CheckSpec(tcp=agent.cluster.servers[0].client_address), port=80)
     with ThreadPoolExecutor() as pool:
         observing = pool.submit(services, agent, f"{line} --observe 20s -- true", 1)
         wait_for(lambda: '"has_returned":true' in (agent.data / "services.json").read_text(), "the observation")
@@ -224,9 +252,9 @@ def test_rollback_during_the_observation_fails_the_restart(agent: AgentProcess, 
     wait_for(lambda: tickets(agent) == ["failed"])
     assert agent.services()["web"].maintenance
     services(agent, "restart web --abandon")
-    assert "version 0.9 or later" in services(agent, f"{line} --observe 1s -- true", 1).stderr
+    assert "version 0.9 or later" in services(agent, f"{line} -- true", 1).stderr
     assert not agent.services()["web"].maintenance
-    services(agent, f"{line} -- true")
+    services(agent, f"{line} --observe 0 -- true")
 
 
 def test_rollback_of_the_first_host_does_not_release_the_waiting_one(manual: ManualCluster, tmp_path: Path) -> None:
@@ -236,7 +264,7 @@ def test_rollback_of_the_first_host_does_not_release_the_waiting_one(manual: Man
     coordctl_ = f"coordctl --token-file {manual.directory / 'api.token'} services"
     for host in hosts:
         manual.shell(f"{coordctl_} register api --id api-{host.name} --port 80", host)
-    first, second = (f"{coordctl_} restart api-{host.name} --drain 0" for host in hosts)
+    first, second = (f"{coordctl_} restart api-{host.name} --drain 0 --observe 0" for host in hosts)
     request, deployed = tmp_path / "request", tmp_path / "deployed"
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         stack.callback(request.unlink, missing_ok=True)
@@ -257,5 +285,16 @@ def test_refusal_for_the_agents_token_does_not_ask_for_the_callers(manual: Manua
     agent.edit(token_file=manual.directory / "h2.token")
     agent.start()
     manual.shell("coordctl services register api --port 80", agent)
-    printed = manual.shell("coordctl services restart api -- true", agent, 4)
+    printed = manual.shell("coordctl services restart api --observe 0 -- true", agent, 4)
     assert ("the agent's own token" in printed, "--token-file" in printed) == (True, False)
+
+
+@pytest.mark.parametrize("line", ["services maintenance off web", "maint --disable --service web"])
+def test_end_of_maintenance_does_not_return_a_stopped_instance(agent: AgentProcess, line: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        agent.register("web", CheckSpec(tcp=f"127.0.0.1:{listener.getsockname()[1]}", interval_ms=86_400_000), port=80)
+        wait_for(lambda: "passing" in run_coordctl(agent.cluster, "checks", "list", "--local", agent=agent))
+        services(agent, "maintenance on web")
+    done = coordctl(agent.cluster, *line.split(), agent=agent)
+    assert (done.returncode, done.stderr, agent.services()["web"].maintenance) == (0, "", None)
+    assert "critical" in services(agent, "list web").stdout

@@ -40,6 +40,8 @@ pytestmark = pytest.mark.slow
 
 STEPS = ("begin", "turn", "drain", "command", "refresh", "checks", "finish")
 VICTIMS = ("coordctl", "agent", "leader")
+DEFAULT = object()
+"""Selects the product's default for an option of `Run`."""
 
 
 class App:
@@ -59,6 +61,17 @@ class App:
         await self.send(RegisterService(ServiceDefinition(service_id, "web", port=80), (check,)))
         self.id = service_id
 
+    async def use_probe(self, monkeypatch: pytest.MonkeyPatch, **settings: Any) -> None:
+        """Replace the TTL check with a passing one that the agent runs."""
+
+        async def probe(*_: object) -> Outcome:
+            return Outcome("passing" if self.is_up else "critical", "")
+
+        monkeypatch.setattr(runner, "probe_of", lambda kind: probe)
+        await self.send(
+            RegisterService(ServiceDefinition(self.id, "web"), (CheckSpec(tcp="127.0.0.1:80", **settings),))
+        )
+
     async def report(self) -> None:
         while True:
             await asyncio.sleep(1)
@@ -75,10 +88,12 @@ class Run:
         self.on_step: Callable[[str], None] = lambda step: None
         self.error = self.shown = ""
         self.warnings: list[str] = []
+        self.countdowns: dict[tuple[str, str], list[int]] = {}
         self.is_killed = self.has_old_agent = False
         self._client = app.host.client(token)
         app.fleet.runs += 1
-        options = {"service_id": app.id, "drain_s": 1.0, "within_s": 20.0, **options}
+        options = {"service_id": app.id, "drain_s": 1.0, "within_s": 20.0, "observe_s": 0.0, **options}
+        options = {name: value for name, value in options.items() if value is not DEFAULT}
         self.task = asyncio.create_task(self._main(Options(run=f"run{app.fleet.runs}", **options)))
 
     async def _main(self, options: Options) -> int:
@@ -111,6 +126,9 @@ class Run:
 
     def show(self, text: str) -> None:
         self.shown = text
+
+    def count_down(self, label: str, seconds: float) -> None:
+        self.countdowns.setdefault((self.shown.split()[0], label), []).append(round(seconds))
 
     def warn(self, text: str) -> None:
         self.warnings.append(text)
@@ -215,7 +233,8 @@ async def rollout_with_kill(fleet: Fleet, victim: str, step: str, rng: random.Ra
     codes = [await run.task for run in runs]
     await faults[0]
     if victim != "coordctl":
-        assert codes == [0, 0, 0], [run.error for run in runs]
+        assert all(code == 0 or "could have missed" in run.error for code, run in zip(codes, runs, strict=True))
+        assert 0 in codes
     else:
         await asyncio.sleep(17)
     if tickets := await fleet.tickets():
@@ -502,6 +521,40 @@ async def test_no_waiting_host_deploys_a_release_that_has_failed(fleet: Fleet, r
     assert not await fleet.tickets()
 
 
+@pytest.mark.parametrize("cause", ["partition", "partition from the start", "agent", "suspension"])
+async def test_host_that_could_have_missed_a_failure_exits(fleet: Fleet, cause: str) -> None:
+    first, second, _ = fleet.apps
+    bad, resume = Run(first, code=1, drain_s=5.0), asyncio.Event()
+    await eventually(lambda: bad.shown.startswith("draining"))
+    waiting = Run(second, within_s=120.0)
+    if cause != "partition from the start":
+        await eventually(lambda: "on h1" in waiting.shown)
+    if cause == "agent":
+        await second.host.kill()
+    elif cause == "suspension":
+        waiting.sleep = lambda seconds: resume.wait()  # type: ignore[method-assign, assignment, return-value]
+    else:
+        fleet.cluster.partition(["h2"], ["s1"])
+    await bad.task
+    await abandon(first)
+    fleet.cluster.network.heal()
+    resume.set()
+    if cause == "agent":
+        await second.host.start()
+    assert (await waiting.task, second.commands) == (9, 0)
+    assert "could have missed" in waiting.error
+
+
+async def test_host_that_has_the_turn_outlasts_an_outage(fleet: Fleet) -> None:
+    run = Run(fleet.apps[0], drain_s=10.0, within_s=120.0)
+    await eventually(lambda: run.shown.startswith("draining"))
+    await asyncio.sleep(2)
+    fleet.cluster.partition(["h1"], ["s1"])
+    await asyncio.sleep(20)
+    fleet.cluster.network.heal()
+    assert await run.task == 0
+
+
 @pytest.mark.parametrize(("code", "expected"), [(0, [0, 0, 0]), (1, [1, 9, 9])])
 async def test_repeating_on_all_hosts_continues_unless_it_fails_again(
     fleet: Fleet, code: int, expected: list[int]
@@ -696,3 +749,83 @@ async def test_instance_of_an_interrupted_observation_serves_until_its_next_drai
     await run.task
     assert (await Run(app, min_healthy=3).task, len(await fleet.serving())) == (10, 3)
     assert (await Run(app, code=1).task, len(await fleet.serving())) == (1, 2)
+
+
+async def test_defaults_stop_a_release_that_crashes_after_45_s(fleet: Fleet) -> None:
+    clock, defaults = asyncio.get_running_loop().time, dict.fromkeys(("drain_s", "within_s", "observe_s"), DEFAULT)
+    began_at, bad = clock(), Run(first := fleet.apps[0], **defaults)
+    await eventually(lambda: bad.shown.startswith("draining"))
+    waiting = [Run(app, **defaults) for app in fleet.apps[1:]]
+    await eventually(lambda: first.commands, timeout_s=60)
+    drained_s = clock() - began_at
+    await asyncio.sleep(50)
+    await first.send(UpdateTtlCheck(f"service:{first.id}", "critical"))
+    assert [(await run.task, run.app.commands) for run in (bad, *waiting)] == [(1, 1), (9, 0), (9, 0)]
+    assert drained_s >= 20
+    # The last host waits for longer than --within.
+    assert [await run.task for run in [Run(app, **defaults) for app in fleet.apps]] == [0, 0, 0]
+
+
+async def test_each_wait_counts_down(fleet: Fleet) -> None:
+    run = Run(fleet.apps[0], drain_s=4.0, observe_s=6.0)
+    assert await run.task == 0
+    drain, checks, observation = (
+        run.countdowns[key]
+        for key in (("draining", "time left"), ("waiting", "timeout in"), ("observing", "time left"))
+    )
+    assert (drain[0], checks[0], observation[0]) == (4, 20, 6)
+    assert all(seconds[-1] < seconds[0] for seconds in (drain, checks, observation))
+
+
+@pytest.mark.parametrize("checks", [(), (CheckSpec(alias="db"),)], ids=["none", "alias"])
+async def test_instance_without_checks_is_refused_unless_it_is_not_observed(
+    fleet: Fleet, checks: tuple[CheckSpec, ...]
+) -> None:
+    app = fleet.apps[0]
+    await app.send(RegisterService(ServiceDefinition("db", "db")))
+    await app.send(RegisterService(ServiceDefinition(app.id, "web"), checks))
+    with pytest.raises(ConflictError, match=r"web-h1 has no check.*--observe 0"):
+        await Run(app, observe_s=1.0).task
+    assert (app.commands, await fleet.tickets()) == (0, {})
+    assert await Run(app, observe_s=0.0).task == 0
+
+
+async def test_instance_that_returns_without_checks_fails(fleet: Fleet) -> None:
+    run = Run(app := fleet.apps[0], observe_s=1.0)
+    await eventually(lambda: app.commands)
+    await app.send(RegisterService(ServiceDefinition(app.id, "web")))
+    assert (await run.task, app.id in await fleet.serving()) == (124, False)
+    assert "waiting for web-h1 to have a check" in run.error
+
+
+async def test_observation_fails_while_a_threshold_tolerates_the_failed_probes(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await (app := fleet.apps[0]).use_probe(monkeypatch, interval_ms=30_000, failures_before_critical=3)
+    run = Run(app, observe_s=8.0)
+    await eventually(lambda: run.shown.startswith("observing"), timeout_s=60)
+    app.is_up = False
+    assert (await run.task, await fleet.tickets()) == (1, {"h1": "failed"})
+
+
+async def test_failed_probe_between_two_polls_restarts_the_observation(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await (app := fleet.apps[0]).use_probe(monkeypatch, interval_ms=1000, failures_before_critical=30)
+    run, clock = Run(app, observe_s=10.0), asyncio.get_running_loop().time
+    await eventually(lambda: run.shown.startswith("observing"), timeout_s=60)
+    run.sleep = lambda seconds: asyncio.sleep(6)  # type: ignore[method-assign]
+    await asyncio.sleep(1)
+    app.is_up = False
+    await asyncio.sleep(2)
+    app.is_up, recovered_at = True, clock()
+    assert await run.task == 0
+    assert clock() - recovered_at >= 10
+
+
+@pytest.mark.parametrize("service_id", ["", "web-h1"])
+async def test_instance_in_maintenance_is_observed_by_its_checks(fleet: Fleet, service_id: str) -> None:
+    await fleet.apps[0].send(SetMaintenance(service_id, "patch day"))
+    run = Run(fleet.apps[0], observe_s=5.0)
+    assert (await run.task, await fleet.serving()) == (0, {"web-h2", "web-h3"})
+    assert run.warnings == ["web-h1 stays out of DNS, because it or its host is in maintenance"]

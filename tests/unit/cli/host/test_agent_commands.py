@@ -8,8 +8,8 @@ import pytest
 
 from coordd.messages.client import Error, Ok, ReadResult
 from coordd.messages.command import CheckDefinition
-from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload, SetMaintenance
-from coordd.messages.query import CheckInfo, Checks
+from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, ReadLog, Reload, SetMaintenance
+from coordd.messages.query import CheckInfo, Checks, Registered
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
 
@@ -23,6 +23,7 @@ def test_maint_accepts_consuls_flags(agent_cli: Cli, agent: SmallCluster) -> Non
     other = CheckDefinition("c", "c", "critical", "web", notes="other", type="http")
     checks = Checks(tuple(CheckInfo("h1", check, "", (), 0, 0) for check in (kept_out, other)))
     agent.replies = {SetMaintenance: Ok(7), ListLocalChecks: ReadResult(1, checks)}
+    agent.replies[ListLocalServices] = ReadResult(1, Registered(()))
     for words, request in (
         ("-enable -service=web -reason=disk", SetMaintenance("web", "disk")),
         ("-enable", SetMaintenance("", "")),
