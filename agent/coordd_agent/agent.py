@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.access.host_proofs import mark_of
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, TransportError
+from coordd.messages.check import CheckSpec
 from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
@@ -255,12 +256,7 @@ class Agent:
             log=self._log,
             apply_settings=self._apply_settings,
         )
-        self._containers: ContainerEngine = ContainerEngine(
-            self._settings.containers,
-            self._registrar,
-            lambda checks: self._local_requests.require_for_http(checks),
-            lambda: self._host.node,
-        )
+        self._containers = self._make_container_engine()
         self._local_requests = LocalRequests(
             self._registry,
             self._registrar,
@@ -303,6 +299,12 @@ class Agent:
         self._local = LocalSocket(
             path, self._requests, self._metrics.info, relay, self._spawn, self._deps.bind_local, self._audit
         )
+
+    def _make_container_engine(self) -> ContainerEngine:
+        def require(checks: Iterable[CheckSpec]) -> None:
+            self._local_requests.require_for_http(checks)  # it is created after the engine
+
+        return ContainerEngine(self._settings.containers, self._registrar, require, lambda: self._host.node)
 
     def _make_audit(self) -> Audit | None:
         if (file := self._audit_file) is None:

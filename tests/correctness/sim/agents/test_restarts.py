@@ -235,7 +235,7 @@ async def rollout_with_kill(fleet: Fleet, victim: str, step: str, rng: random.Ra
     if victim != "coordctl":
         assert all(code == 0 or "could have missed" in run.error for code, run in zip(codes, runs, strict=True))
         assert 0 in codes
-    else:
+    if victim == "coordctl" or any(codes):
         await asyncio.sleep(17)
     if tickets := await fleet.tickets():
         assert (victim, tickets) == ("coordctl", {target.app.host.name: "failed"})
