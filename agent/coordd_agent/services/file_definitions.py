@@ -31,6 +31,7 @@ from coordd_agent.services.registrations import (
     Registrations,
     check_error,
     describe_owner,
+    resume_maintenance,
     validated_checks,
     with_standalone_checks,
 )
@@ -204,6 +205,7 @@ def _merge(known: Registrations, accepted: _ByFile, rejected: Collection[str]) -
         LoadedFiles(accepted, tuple(sorted(rejected)), _standalone_by_service(accepted)),
         restarts=known.restarts,
     )
+    changed = resume_maintenance(changed, {key for key, service in services.items() if service.file})
     if not rejected:
         return changed
     # Any absent service may be in a rejected file.

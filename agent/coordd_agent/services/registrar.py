@@ -31,7 +31,6 @@ from coordd_agent.services.registrations import (
     describe_owner,
     from_bytes,
     only_withdraws,
-    remove_service,
     suspend_service,
     to_bytes,
 )
@@ -49,7 +48,6 @@ MIN_CRITICAL_S = 60.0
 """Minimum time before a critical service is deregistered, as in Consul. The service may only be
 restarting."""
 REAP_INTERVAL_S = 5.0
-_MAINTENANCE_ENDED = "maintenance of service %s ended with its deregistration; it returns to DNS if it registers again"
 
 
 class _Waiting(NamedTuple):
@@ -214,9 +212,9 @@ def _log_changes(registered: Registrations, before: Registrations) -> None:
         log.info("service %s %s", key, what)
     if len(changed) > MAX_LINES:
         log.info("%d more services registered or deregistered", len(changed) - MAX_LINES)
-    ended = [key for key in before.maintenance if key in was and key not in now and before.services[key].container]
-    for key in ended[:MAX_LINES]:
-        log.warning(_MAINTENANCE_ENDED, key)
+    returned = [key for key in registered.maintenance if key in now and key not in was]
+    for key in returned[:MAX_LINES]:
+        log.info("service %s is still in maintenance", key)
     resumed = [key for key in before.maintenance if key in now and key not in registered.maintenance]
     for key in resumed[:MAX_LINES]:
         log.info("maintenance of service %s ended", key)
@@ -289,21 +287,14 @@ class CriticalServices:
 
     async def _deregister(self, service_id: str, check_id: str) -> None:
         """Deregister a service, unless it recovers or registers again while the change waits in the queue."""
-        is_removed = ends_maintenance = False
+        is_removed = False
 
         def change(known: Registrations) -> Registrations:
-            nonlocal is_removed, ends_maintenance
+            nonlocal is_removed
             timer = self._timers.get(check_id)
             is_removed = timer is not None and timer.is_current(known) and timer.is_due(time.monotonic())
-            if not is_removed:
-                return known
-            if known.services[service_id].holders:
-                return suspend_service(known, service_id)
-            ends_maintenance = service_id in known.maintenance
-            return remove_service(known, service_id)
+            return suspend_service(known, service_id) if is_removed else known
 
         await self._registrar.change(change)
         if is_removed:
             log.warning("service %s deregistered: its check %s was critical for too long", service_id, check_id)
-            if ends_maintenance:
-                log.warning(_MAINTENANCE_ENDED, service_id)

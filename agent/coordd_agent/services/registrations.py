@@ -17,7 +17,7 @@ A file's standalone check, which names its service by id, applies to a service f
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import Literal, TypeVar
@@ -59,7 +59,7 @@ class Holder(msgspec.Struct, frozen=True):
 
 
 class KeptMaintenance(msgspec.Struct, frozen=True):
-    """The maintenance of a service whose last holder has gone."""
+    """The maintenance of a service that has gone without being deregistered by a request."""
 
     service_name: str
     reason: str
@@ -283,6 +283,17 @@ def _claim_orphans(known: Registrations, service_id: str) -> Registrations:
     )
 
 
+def resume_maintenance(known: Registrations, service_ids: Set[str]) -> Registrations:
+    """Apply their kept maintenance to these services of files or containers. The maintenance of a
+    service with another name stays kept, because nobody was authorized to take it over."""
+    returned = [
+        known.services[key].definition
+        for key, kept in known.kept_maintenance.items()
+        if key in service_ids and known.services[key].definition.name == kept.service_name
+    ]
+    return reduce(_with_kept_maintenance, returned, known)
+
+
 def _with_kept_maintenance(known: Registrations, definition: ServiceDefinition) -> Registrations:
     kept = known.kept_maintenance.get(definition.id)
     if kept is None:
@@ -372,8 +383,8 @@ def remove_service(known: Registrations, service_id: str) -> Registrations:
 
 
 def suspend_service(known: Registrations, service_id: str) -> Registrations:
-    """Remove a service whose holders have gone, but keep its maintenance: a restart of the
-    application must not put a drained instance back into DNS."""
+    """Remove a service that has stopped, but keep its maintenance: a restart of the application
+    must not put a drained instance back into DNS."""
     removed = remove_service(known, service_id)
     if (reason := known.maintenance.get(service_id)) is None:
         return removed
@@ -505,10 +516,10 @@ def apply_containers(
         checks |= {name: _same_object(known.checks.get(name), check) for name, check in own.items()}
     gone = known.services.keys() - kept.keys()
     checks = {key: check for key, check in checks.items() if check.service_id not in gone}
-    maintenance = {key: reason for key, reason in known.maintenance.items() if key not in gone}
-    changed = msgspec.structs.replace(known, services=kept, checks=checks, maintenance=maintenance)
+    suspended = reduce(suspend_service, [key for key in known.maintenance if key in gone], known)
+    changed = msgspec.structs.replace(suspended, services=kept, checks=checks)
     if added := kept.keys() - known.services.keys():
-        changed = with_standalone_checks(reduce(_claim_orphans, added, changed), added)
+        changed = with_standalone_checks(resume_maintenance(reduce(_claim_orphans, added, changed), added), added)
     return known if changed == known else changed, errors
 
 

@@ -21,7 +21,6 @@ from coordd_agent.services.registrations import (
     FileContent,
     Registrations,
     ServiceWithChecks,
-    apply_containers,
     deregister,
     from_bytes,
     register,
@@ -199,17 +198,6 @@ async def test_invalid_file_is_logged_at_each_reload(tmp_path: Path, caplog: pyt
     assert all(f"{tmp_path / 'web.toml'}: is empty" in line for line in messages)
 
 
-async def test_maintenance_that_ends_with_a_container_is_logged(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    registrar = Registrar(Registry(), Persistence(tmp_path), None, Files([], {}))
-    async with running(registrar.run()):
-        await registrar.change(lambda known: apply_containers(known, [ServiceWithChecks(WEB, container="c")])[0])
-        await registrar.change(partial(set_maintenance, service_id="web", reason="new disk"))
-        await registrar.change(lambda known: apply_containers(known, [])[0])
-    assert "maintenance of service web ended" in caplog.text
-
-
 # --- the size of the saved registrations ---
 
 
@@ -268,9 +256,7 @@ def test_success_restarts_the_timer() -> None:
     assert services.due(1111.0)
 
 
-async def test_service_is_deregistered_even_if_a_file_defines_it(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_service_is_deregistered_even_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registrar_module, "MIN_CRITICAL_S", 0.05)
     monkeypatch.setattr(registrar_module, "REAP_INTERVAL_S", 0.01)
     registry, services = watched(1, 0)
@@ -280,6 +266,17 @@ async def test_service_is_deregistered_even_if_a_file_defines_it(
     registry.adopt(set_maintenance(registry.registered, "db", "new disk"))
     async with running(services.run()):
         await eventually(lambda: registry.services.keys() == {"s0", "s1"})
-    assert "maintenance of service db ended" in caplog.text
     registry.adopt(apply_files(registry.registered, [file])[0])
     assert "db" in registry.services, "the next reload defines it again"
+    assert registry.registered.maintenance == {"db": "new disk"}
+
+
+async def test_critical_service_registers_again_in_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registrar_module, "MIN_CRITICAL_S", 0.05)
+    monkeypatch.setattr(registrar_module, "REAP_INTERVAL_S", 0.01)
+    registry, services = watched()
+    put_service(registry, WEB, [CheckSpec(tcp="h:1", deregister_critical_service_after_ms=1)])
+    registry.adopt(set_maintenance(registry.registered, "web", "new disk"))
+    async with running(services.run()):
+        await eventually(lambda: not registry.services)
+    assert register(registry.registered, WEB).maintenance == {"web": "new disk"}
