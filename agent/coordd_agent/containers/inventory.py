@@ -27,6 +27,8 @@ _MAX_OWNERS = 8
 
 class Host(NamedTuple):
     networks: Mapping[str, Network]
+    address: str
+    """The node's address in the catalog."""
     ipv6: str | None
     """See `attachment_of`."""
     is_podman_4: bool
@@ -148,7 +150,7 @@ def wanted_services(snapshot: Snapshot, previous: Mapping[str, Described]) -> Wa
             continue
         known, inputs = previous.get(name), (chain, snapshot.host)
         if known is None or known.inputs != inputs:
-            known = Described(inputs, describe(container, _attachment(chain, snapshot.host)))
+            known = Described(inputs, describe(container, _attachment(chain, snapshot.host), snapshot.host.address))
         described[name] = known
         services += len(known.description.services)
         if known.description.error:

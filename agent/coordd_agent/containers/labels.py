@@ -64,7 +64,7 @@ class _LabelledPort(NamedTuple):
     """The names in `labels` that were given for this port, and not for all ports."""
 
 
-def describe(container: Container, attachment: Attachment) -> Description:
+def describe(container: Container, attachment: Attachment, node_address: str) -> Description:
     """Return a container's services. An invalid label leaves out all of them, and a port that can't
     be reached only its own."""
     services: list[ServiceWithChecks] = []
@@ -82,7 +82,9 @@ def describe(container: Container, attachment: Attachment) -> Description:
                     error = error or attachment.why_unreachable(port, network)
                     continue
                 is_udp = protocol == _UDP or (set(protocols) or _exposed_protocols(container, port)) == {_UDP}
-                services.append(_service(container, labelled, endpoint, protocol, is_udp=is_udp))
+                # On the host's network, a program that listens only on loopback must fail its check.
+                host = (labels.get("address") or node_address) if attachment.on_host else endpoint.address
+                services.append(_service(container, labelled, endpoint, host or "localhost", protocol, is_udp=is_udp))
     except (CoorddError, ValueError) as invalid:
         return Description(error=str(invalid))
     return Description(tuple(services), error)
@@ -147,14 +149,14 @@ def _number(text: str) -> int:
 
 
 def _service(
-    container: Container, labelled: _LabelledPort, endpoint: Endpoint, protocol: str, *, is_udp: bool
+    container: Container, labelled: _LabelledPort, endpoint: Endpoint, host: str, protocol: str, *, is_udp: bool
 ) -> ServiceWithChecks:
-    """Return the service for one port. `protocol` is only set if the port is published for both TCP
-    and UDP."""
+    """Return the service for one port, with its check at `host`. `protocol` is only set if the port
+    is published for both TCP and UDP."""
     port, labels, _ = labelled
     address, reached = endpoint
     checked_port = reached or _port_to_check(container, labels)
-    fields, check, meta = _read_labels(container, labelled, address or "localhost", checked_port)
+    fields, check, meta = _read_labels(container, labelled, host, checked_port)
     values = {"address": address} | fields
     values |= {"id": _service_id(container, port, protocol), "port": reached}
     if is_udp and _UDP not in values.get("tags", ()):
@@ -168,9 +170,6 @@ def _service(
         service = from_table(build(ServiceTable, values, ""))
     except ConfigError as error:
         raise ConfigError(str(error).removeprefix(": ")) from None
-    if not reached and _omits_default_port(container, labels, checked_port):
-        checks = tuple(msgspec.structs.replace(spec, tries_default_port=True) for spec in service.checks)
-        service = msgspec.structs.replace(service, checks=checks)
     if container.health in NOT_HEALTHY:
         checks = (*service.checks, _healthcheck(values["id"], container.health))
         service = msgspec.structs.replace(service, checks=checks)
@@ -218,12 +217,6 @@ def _port_to_check(container: Container, labels: Mapping[str, str]) -> int:
     url = translated.get("check.http", "")
     default = 443 if url.startswith("https:") else 80
     return default if url and default in exposed else min(exposed, default=0)
-
-
-def _omits_default_port(container: Container, labels: Mapping[str, str], port: int) -> bool:
-    """Return whether an HTTP check has only a path, and `port` is not its scheme's default."""
-    url = registrator_labels.with_check(labels, container.name, "", 0).get("check.http", "")
-    return (url.startswith("/") and port not in (0, 80)) or (url.startswith("https://:0") and port not in (0, 443))
 
 
 def _without_general_kind(check: dict[str, Any], own_check: Mapping[str, Any]) -> dict[str, Any]:

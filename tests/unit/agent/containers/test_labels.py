@@ -17,6 +17,7 @@ from coordd_agent.containers.inventory import Host, Snapshot, Wanted, wanted_ser
 from coordd_agent.containers.labels import Description
 from coordd_agent.containers.replies import Container, Network, read_inspection, read_summaries
 from coordd_agent.services.registrations import ServiceWithChecks
+from tests.compat.engines.hosts import HOST_ADDRESS
 from tests.compat.engines.replay import recording_of, state_of
 from tests.support.check_targets import answering, listening, refusing
 
@@ -50,7 +51,7 @@ def container(reply: dict[str, Any], *, reads_environment: bool = False) -> Cont
 
 
 def wanted(*containers: Container, ipv6: str | None = None, is_podman_4: bool = False) -> Wanted:
-    host = Host(NETWORKS, ipv6, is_podman_4)
+    host = Host(NETWORKS, HOST_ADDRESS, ipv6, is_podman_4)
     return wanted_services(Snapshot({each.id: each for each in containers}, {}, host), {})
 
 
@@ -138,7 +139,8 @@ def test_address_and_port_are_reachable_from_other_hosts(
 ) -> None:
     by_name = services({"coordd.name": "web", "coordd.port": "8080", "coordd.check.tcp": "true"}, ports, **more)
     assert reached(by_name) == {"web": expected}
-    host = f"[{expected[0]}]" if ":" in expected[0] else expected[0] or "localhost"
+    own = HOST_ADDRESS if more == mode("host") else "localhost"
+    host = f"[{expected[0]}]" if ":" in expected[0] else expected[0] or own
     assert by_name["web"].checks[0].tcp == f"{host}:{expected[1]}"
 
 
@@ -273,11 +275,11 @@ def test_ports_kind_of_check_replaces_the_general_one(
 @pytest.mark.parametrize(
     ("label", "text", "exposed", "target"),
     [
-        ("coordd.check.tcp", "true", ("53/udp", "9090/tcp", "8080/tcp"), "localhost:8080"),
-        ("coordd.check.udp", "true", ("22/tcp", "53/udp"), "localhost:53"),
-        ("coordd.check.tcp", "true", ("22/tcp", "80/tcp"), "localhost:22"),
-        ("coordd.check.http", "/", ("22/tcp", "80/tcp"), "http://localhost:80/"),
-        ("SERVICE_CHECK_HTTPS", "/", ("80/tcp", "443/tcp"), "https://localhost:443/"),
+        ("coordd.check.tcp", "true", ("53/udp", "9090/tcp", "8080/tcp"), "192.0.2.1:8080"),
+        ("coordd.check.udp", "true", ("22/tcp", "53/udp"), "192.0.2.1:53"),
+        ("coordd.check.tcp", "true", ("22/tcp", "80/tcp"), "192.0.2.1:22"),
+        ("coordd.check.http", "/", ("22/tcp", "80/tcp"), "http://192.0.2.1:80/"),
+        ("SERVICE_CHECK_HTTPS", "/", ("80/tcp", "443/tcp"), "https://192.0.2.1:443/"),
     ],
 )
 def test_plain_name_is_checked_at_an_exposed_port(label: str, text: str, exposed: tuple[str, ...], target: str) -> None:
@@ -285,29 +287,31 @@ def test_plain_name_is_checked_at_an_exposed_port(label: str, text: str, exposed
     assert (web.definition.port, [check.tcp or check.udp or check.http for check in web.checks]) == (0, [target])
 
 
-@pytest.mark.parametrize(
-    ("exposed", "default", "is_full_url", "status"),
-    [
-        (None, "200 OK", False, "passing"),
-        ("404 Not Found", "200 OK", False, "passing"),
-        ("200 OK", "500 Error", False, "passing"),
-        ("503 Down", "200 OK", False, "critical"),
-        ("404 Not Found", None, False, "critical"),
-        ("404 Not Found", "200 OK", True, "critical"),
-    ],
-)
-async def test_plain_name_may_be_served_at_an_unexposed_default_port(
-    monkeypatch: pytest.MonkeyPatch, exposed: str | None, default: str | None, is_full_url: bool, status: str
+@pytest.mark.parametrize("exposed", [None, "404 Not Found"])
+async def test_program_at_the_default_port_does_not_pass_a_containers_check(
+    monkeypatch: pytest.MonkeyPatch, exposed: str | None
 ) -> None:
     async with contextlib.AsyncExitStack() as stack:
         port, default_port = [
             await stack.enter_async_context(listening(answering(reply))) if reply else stack.enter_context(refusing())
-            for reply in (exposed, default)
+            for reply in (exposed, "200 OK")
         ]
         monkeypatch.setitem(http._DEFAULT_PORTS, "http", default_port)
-        labels = {"coordd.name": "web", "coordd.check.http": f"http://localhost:{port}/" if is_full_url else "/"}
+        labels = {"coordd.name": "web", "coordd.address": "127.0.0.1", "coordd.check.http": "/"}
         (check,) = services(labels, **mode("host", f"{port}/tcp", "65535/tcp"))["web"].checks
-        assert (await http.http(check, CheckNetwork(allow_link_local=False))).status == status
+        with contextlib.nullcontext() if exposed else pytest.raises(OSError, match="refused"):
+            assert (await http.http(check, CheckNetwork(allow_link_local=False))).status == "critical"
+
+
+@pytest.mark.parametrize(
+    ("labels", "target"),
+    [({}, f"{HOST_ADDRESS}:8080"), ({"coordd.address": "10.0.0.9"}, "10.0.0.9:8080")],
+)
+def test_container_on_the_hosts_network_is_checked_at_its_registered_address(
+    labels: dict[str, str], target: str
+) -> None:
+    web = services({"coordd.name": "web", "coordd.check.tcp": "true"} | labels, **mode("host", "8080/tcp"))["web"]
+    assert [check.tcp for check in web.checks] == [target]
 
 
 @pytest.mark.parametrize("bound", [on(("", 53)), None])
@@ -450,4 +454,7 @@ def test_unchanged_container_is_not_described_again(monkeypatch: pytest.MonkeyPa
     web = container(inspection({"coordd.name": "web"}))
     first = wanted(web)
     monkeypatch.delattr(inventory, "describe")
-    assert wanted_services(Snapshot({web.id: web}, {}, Host(NETWORKS, None, False)), first.described) == first
+    assert (
+        wanted_services(Snapshot({web.id: web}, {}, Host(NETWORKS, HOST_ADDRESS, None, False)), first.described)
+        == first
+    )
