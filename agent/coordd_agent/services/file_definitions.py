@@ -1,10 +1,10 @@
 """Decides what the files of `services_dir` define, from their new and their last accepted contents.
 
 A file is accepted or rejected as a whole. A rejected file changes nothing, and its last accepted
-content keeps its ids.
+content keeps its ids. That content is saved, so a restart works like a reload.
 
 1. An id stays with the file that had it, as long as that file defines it. The order of the files
-   decides among new ids, and so among all ids at startup.
+   decides among new ids.
 2. Services come before checks. A check whose service is not registered is an error, but waits for
    that service. Its file is rejected only if one edit both leaves the check without a service and
    removes a definition, as a typo does.
@@ -14,6 +14,7 @@ These functions are pure.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from itertools import islice
 from typing import TypeAlias, TypeVar
 
@@ -65,6 +66,25 @@ def apply_files(
         if file not in errors and (orphan := _orphan_error(definitions, existing)):
             errors[file] = orphan
     return changed, errors
+
+
+def restore_files(known: Registrations, contents: Iterable[FileContent]) -> Registrations:
+    """Add the contents that the previous run accepted to the saved registrations, without replacing any.
+    `apply_files` must follow, and keeps only the contents of the files that it rejects."""
+    accepted: dict[str, FileDefinitions] = {}
+    for content in contents:
+        with suppress(RequestError):  # an earlier release may have accepted more
+            accepted[content.file] = _validated(content)
+    services: dict[str, LocalService] = {}
+    checks: dict[str, LocalCheck] = {}
+    for definitions in accepted.values():
+        overridden = definitions.services.keys() & known.services.keys()
+        services |= definitions.services
+        checks |= {key: check for key, check in definitions.checks.items() if check.service_id not in overridden}
+        checks |= {check.spec.id: check for check in definitions.standalone}
+    return replace(
+        known, services={**services, **known.services}, checks={**checks, **known.checks}, files=LoadedFiles(accepted)
+    )
 
 
 def _validated(content: FileContent) -> FileDefinitions:
@@ -208,7 +228,7 @@ def _merge(known: Registrations, accepted: _ByFile, rejected: Collection[str]) -
     changed = resume_maintenance(changed, {key for key, service in services.items() if service.file})
     if not rejected:
         return changed
-    # Any absent service may be in a rejected file.
+    # Any absent service may be in a rejected file whose last accepted content is unknown.
     orphans = {key: check for key, check in retained.items() if key not in checks}
     absent = {key: reason for key, reason in maintenance.items() if key not in existing}
     return replace(

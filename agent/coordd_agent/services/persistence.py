@@ -1,5 +1,5 @@
-"""The agent's data directory: registrations, check results, its identity, run ids, its cluster and known servers.
-Writes run in a thread, so the event loop never waits for the disk.
+"""The agent's data directory: registrations, the accepted content of service files, check results, its identity,
+run ids, its cluster and known servers. Writes run in a thread, so the event loop never waits for the disk.
 
 On a full disk, withdrawn registrations, runs and known servers are written to preallocated spare files. If a
 spare is missing or too small, deleting a small reserve may make room.
@@ -12,16 +12,18 @@ import os
 import secrets
 import threading
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import DiskFullError, StorageError
 from coordd.messages.client import ServerInfo
 from coordd.messages.command import AgentRun
 from coordd_agent.services.identity import Fresh, Rename, Saved
+from coordd_agent.services.registrations import FileContent
 from coordd_agent.services.store import (
     DirectoryLock,
     fill_reserve,
@@ -50,6 +52,7 @@ _TOKEN_FILE = "token"  # noqa: S105  the name of a file
 _SECRETS_FILE = "secrets.json"
 _RENAME_FILE = "rename.json"
 _REGISTRATIONS_FILE = "services.json"
+_ACCEPTED_FILE = "accepted-files.json"
 _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `join` and `[[servers]]` contained when the known servers were learned."""
@@ -82,6 +85,14 @@ class _Secrets(msgspec.Struct, frozen=True):
     """The last run at the time of writing. It leaves the file of runs once a later run has claimed the node."""
 
 
+class _AcceptedFiles(msgspec.Struct, frozen=True):
+    """The last accepted content of each file of `services_dir`. Releases up to 0.9 ignore it."""
+
+    runs: tuple[str, ...]
+    """As in `_Secrets`. The contents may be outdated if a later run did not write them, as after a rollback."""
+    contents: tuple[FileContent, ...] = ()
+
+
 def has_run_before(directory: Path) -> bool:
     return os.path.exists(directory / _RUNS_FILE)
 
@@ -104,6 +115,9 @@ class Persistence:
         self._unsaved: dict[str, bytes] = {}
         """The content of the files whose last write has failed."""
         self._has_full_spare: set[str] = set()
+        self._has_accepted_files = False
+        self._run_ids: tuple[str, ...] = ()
+        """The id of this run, once it has begun."""
         self._disk = threading.Lock()  # a write at shutdown may overlap one whose task was cancelled
         self._writing = asyncio.Lock()
         self._results_wanted = asyncio.Event()
@@ -178,6 +192,7 @@ class Persistence:
 
     def begin_run(self, run: AgentRun) -> None:
         """Save the run. Call this before sending it to the catalog. A failed write is retried."""
+        self._run_ids = (run.id,)
         self._write_or_defer(_RUNS_FILE, "\n".join([*run.before, run.id, ""]).encode())
 
     async def save_run(self, run: AgentRun) -> None:
@@ -224,6 +239,22 @@ class Persistence:
         """Write the registrations. They are on disk on return. Raises: StorageError, DiskFullError."""
         async with self._writing:
             await asyncio.to_thread(self._write, _REGISTRATIONS_FILE, content, use_reserve=use_reserve)
+
+    def accepted_files(self) -> tuple[FileContent, ...]:
+        """Return the contents that the previous run accepted. An unreadable file is logged and ignored."""
+        try:
+            saved = self._read_json(_ACCEPTED_FILE, _AcceptedFiles)
+        except StorageError as error:
+            log.warning("%s is not used: %s", self.directory / _ACCEPTED_FILE, error.__cause__)
+            saved = _AcceptedFiles(())
+        self._has_accepted_files = saved is not None
+        return saved.contents if saved and set(saved.runs) <= set(self._runs()) else ()
+
+    async def save_accepted_files(self, contents: Sequence[FileContent]) -> None:
+        """Write the accepted contents, which each run must do after `begin_run`. A failed write is retried."""
+        if contents or self._has_accepted_files:
+            self._has_accepted_files = True
+            await self._save(_ACCEPTED_FILE, _encode_accepted(self._run_ids, contents))
 
     def seed(self, registrations: bytes, results: bytes) -> None:
         """Write the state for an agent's first start. This blocks. Raises: StorageError."""
@@ -289,7 +320,7 @@ class Persistence:
             self._unsaved[name] = content  # new seeds must not be saved with the former cluster's servers
             return
         try:
-            self._write(name, content, use_reserve=name != RESULTS_FILE)
+            self._write(name, content, use_reserve=name not in (RESULTS_FILE, _ACCEPTED_FILE))
             self._unsaved.pop(name, None)
         except StorageError as error:
             if name not in self._unsaved:
@@ -314,6 +345,24 @@ class Persistence:
         for name in _FILES_WITH_SPARE:
             if name not in self._has_full_spare and fill_spare(path := self.directory / name, _size(path)):
                 self._has_full_spare.add(name)
+
+
+def _encode_accepted(runs: tuple[str, ...], contents: Iterable[FileContent]) -> bytes:
+    """Encode the contents that fit in a file which the agent can read again."""
+    limit, fitting = limits.AGENT_STATE_FILE, []
+    size = len(msgspec.json.encode(_AcceptedFiles(runs)))
+    for content in contents:
+        try:
+            larger = size + len(msgspec.json.encode(content)) + len(",")
+        except UnicodeEncodeError as error:  # as for a file name that is not UTF-8
+            log.warning("%s is not saved for restarts: %s", content.file, error)
+            continue
+        if larger <= limit.size:
+            fitting.append(content)
+            size = larger
+        else:
+            log.warning("%s is not saved for restarts: the accepted files exceed %s", content.file, limit.amount)
+    return msgspec.json.encode(_AcceptedFiles(runs, tuple(fitting)))
 
 
 def _write_on_full_disk(path: Path, content: bytes) -> None:

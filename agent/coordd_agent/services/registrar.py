@@ -21,10 +21,11 @@ from typing import NamedTuple, TypeAlias
 from coordd import limits
 from coordd.errors import BusyError, CoorddError, DiskFullError, RequestError, StorageError
 from coordd.messages.validation import dns_fault
-from coordd_agent.services.file_definitions import apply_files
+from coordd_agent.services.file_definitions import apply_files, restore_files
 from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
+    FileContent,
     LocalCheck,
     LocalService,
     Registrations,
@@ -70,7 +71,10 @@ class Registrar:
         saved = persistence.registrations
         known = from_bytes(saved) if saved else NO_REGISTRATIONS
         self._saved = to_bytes(known)
+        self._saved_contents: list[FileContent] | None = None
+        """The accepted contents of files as this run last saved them."""
         self._refusal = "not loaded"
+        known = restore_files(known, persistence.accepted_files())
         registered = with_successors(self._change_for_files(files)(known))
         _warn_of_invalid_dns_names(registered, NO_REGISTRATIONS)
         registry.adopt(registered)
@@ -97,6 +101,7 @@ class Registrar:
             await self.change(self._change_for_files(files))
 
     async def run(self) -> None:
+        await self._save_accepted_files()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_RETRY_S if self._dirty else None):
@@ -126,10 +131,13 @@ class Registrar:
                 log.error("a change of the registrations was refused: %s", error)
             if self._dirty and registered != self._registry.registered:
                 log.error("a change is in effect, but a restart undoes it until it can be saved: %s", error)
+        is_reloaded = registered.files is not self._registry.registered.files
         if registered is not self._registry.registered:
             _warn_of_invalid_dns_names(registered, self._registry.registered)
             _log_changes(registered, self._registry.registered)
             self._registry.adopt(registered)
+        if is_reloaded:
+            await self._save_accepted_files()
         for pending, refusal in zip(waiting, errors, strict=True):
             _resolve(pending.done, refusal)
 
@@ -138,6 +146,12 @@ class Registrar:
         if content != self._saved:
             await self._persistence.save_registrations(content, use_reserve=use_reserve)
         self._saved, self._dirty, self.warnings = content, False, ()
+
+    async def _save_accepted_files(self) -> None:
+        contents = [definitions.content for definitions in self._registry.registered.files.accepted.values()]
+        if contents != self._saved_contents:
+            await self._persistence.save_accepted_files(contents)
+            self._saved_contents = contents
 
     def _refusal_for(self, error: StorageError) -> RequestError:
         if isinstance(error, DiskFullError):

@@ -154,8 +154,8 @@ class FileDefinitions(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class LoadedFiles:
-    """The outcome of the last reload, which requests don't change. It is not saved, and it does not
-    count when registrations are compared."""
+    """The outcome of the last reload, which requests don't change. It is saved separately, and it
+    does not count when registrations are compared."""
 
     accepted: Mapping[str, FileDefinitions] = field(default_factory=dict, compare=False)
     """The last accepted content of each file."""

@@ -12,6 +12,7 @@ from coordd.messages.check import CheckSpec
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.services.registrar import Registrar
+from coordd_agent.services.registrations import FileContent
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.services_files import Files
 from coordd_agent.settings import ContainerSettings
@@ -32,6 +33,12 @@ class Disk:
         if self.error:
             raise self.error
         self.registrations = content
+
+    def accepted_files(self) -> tuple[FileContent, ...]:
+        return ()
+
+    async def save_accepted_files(self, contents: Iterable[FileContent]) -> None:
+        pass
 
 
 class Follower:
