@@ -157,6 +157,8 @@ def _service(
     address, reached = endpoint
     checked_port = reached or _port_to_check(container, labels)
     fields, check, meta = _read_labels(container, labelled, host, checked_port)
+    if not check and (label := registrator_labels.empty_check_label(container.labels, port)):
+        raise ConfigError(f"{label} is empty: give it a value, add another check, or remove the label")
     values = {"address": address} | fields
     values |= {"id": _service_id(container, port, protocol), "port": reached}
     if is_udp and _UDP not in values.get("tags", ()):

@@ -16,6 +16,7 @@ _FIELDS = ("id", "name", "tags", "port", "ignore")
 _CHECK = "registrator_check."
 """Temporary prefix of check settings, until `with_check` translates them."""
 _KINDS = ("http", "https", "cmd", "script", "ttl", "tcp", "grpc")
+_KIND_NAMES = frozenset(_CHECK + kind for kind in _KINDS)
 _RENAMED = {
     "http_method": "method",
     "https_method": "method",
@@ -48,6 +49,17 @@ def read(labels: Mapping[str, str]) -> Iterator[tuple[int, str, str]]:
         elif name not in _FIELDS:
             name = f"meta.{name}"
         yield int(parts[1] or 0), name, text
+
+
+def empty_check_label(labels: Mapping[str, str], port: int) -> str:
+    """Return a label that selects a kind of check for this port if all such labels are empty, or ""."""
+    selecting = {
+        label: text
+        for label, text in labels.items()
+        for number, name, _ in read({label: text})
+        if number in (0, port) and name in _KIND_NAMES
+    }
+    return "" if any(selecting.values()) else next(iter(selecting), "")
 
 
 def with_check(labels: Mapping[str, str], container: str, host: str, port: int) -> dict[str, str]:

@@ -225,6 +225,20 @@ def test_registrator_check_labels_are_supported(labels: dict[str, str], expected
         assert getattr(checks[0], name) == value
 
 
+@pytest.mark.parametrize("label", ["SERVICE_CHECK_HTTP", "SERVICE_8080_CHECK_TCP", "coordd.check.http"])
+def test_empty_check_label_is_refused(label: str) -> None:
+    with pytest.raises(ConfigError, match="empty"):
+        services({"SERVICE_NAME": "web", label: ""}, PUBLISHED)
+
+
+@pytest.mark.parametrize(
+    ("other", "count"), [("SERVICE_CHECK_HTTP", 0), ("SERVICE_CHECK_TCP", 1), ("coordd.check.http", 1)]
+)
+def test_empty_registrator_label_may_override_a_general_check_or_accompany_another(other: str, count: int) -> None:
+    web = services({"SERVICE_NAME": "web", "SERVICE_8080_CHECK_HTTP": "", other: "/"}, PUBLISHED)["web"]
+    assert len(web.checks) == count
+
+
 def test_registrator_labels_allow_escaped_commas_and_treat_region_as_metadata() -> None:
     labels = {"SERVICE_NAME": "web", "SERVICE_TAGS": r"rule=a\,b, blue", "SERVICE_REGION": "us2"}
     web = services(labels, PUBLISHED)["web"]
