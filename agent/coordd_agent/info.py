@@ -28,6 +28,7 @@ from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.services.registry import Registry
+from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import DnsSettings
 
 _MAX_VIEWS_SHOWN = 50
@@ -45,6 +46,7 @@ class Metrics:
     heartbeats: Heartbeats
     permissions: OwnToken
     registry: Registry
+    unused: UnusedDefinitions
     anti_entropy: AntiEntropy
     cache: Cache
     resolver: Resolver
@@ -82,9 +84,10 @@ class Metrics:
 
     @property
     def _rejected_files(self) -> str:
-        """Return a message if service files are rejected, or "". It omits the errors, which may quote secrets."""
+        """Return a message if service files are rejected or have no effect, or "". It omits the errors
+        of rejected files, which may quote secrets."""
         if not (files := self.registry.registered.files.rejected):
-            return ""
+            return self.unused.problem(self.registry.registered)
         more = f" and {len(files) - 1} more" if len(files) > 1 else ""
         return f"rejected in services_dir: {files[0]}{more}; `coordctl reload` shows why"
 

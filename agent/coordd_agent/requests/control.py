@@ -16,8 +16,9 @@ from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.log_monitor import RecentLog
-from coordd_agent.services.registrar import Registrar
+from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registry import Registry
+from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings_file import SettingsFile
 
 log = logging.getLogger(__name__)
@@ -38,6 +39,7 @@ class Control:
     permissions: OwnToken
     registry: Registry
     registrar: Registrar
+    unused: UnusedDefinitions
     anti_entropy: AntiEntropy
     heartbeats: Heartbeats
     cache: Cache
@@ -61,13 +63,15 @@ class Control:
         return self.registrar.file_errors
 
     async def reload_or_raise(self) -> None:
-        """Reload, and raise InvalidError with one line for each file that has errors."""
+        """Reload, and raise InvalidError with one line for each file that has errors, and for each
+        definition that has no effect."""
         try:
             errors = await self.reload()
         except (ConfigError, StorageError) as error:
             raise InvalidError(f"not reloaded: {error}") from error
-        if errors:
-            raise InvalidError("\n".join(f"not reloaded: {file}: {reason}" for file, reason in sorted(errors.items())))
+        lines = [f"not reloaded: {file}: {reason}" for file, reason in sorted(errors.items())]
+        if lines := lines + self._report_unused():
+            raise InvalidError("\n".join(lines))
 
     async def reload_and_log(self) -> None:
         """Reload on SIGHUP, logging any errors."""
@@ -75,6 +79,15 @@ class Control:
             await self.reload()
         except CoorddError as error:
             log.error("not reloaded: %s", error)
+        else:
+            self._report_unused()
+
+    def _report_unused(self) -> list[str]:
+        """Log and return the first errors of definitions that have no effect."""
+        errors = self.unused.errors(self.registry.registered)[:MAX_LINES]
+        for error in errors:
+            log.error("%s", error)
+        return errors
 
     def set_token(self, token: str, use: Use = "agent") -> None:
         self.tokens.set(use, token)

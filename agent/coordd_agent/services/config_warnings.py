@@ -13,7 +13,6 @@ from typing import TypeVar
 
 from coordd.errors import InvalidError
 from coordd.messages.validation import dns_fault
-from coordd.services.check_kinds import kind_of
 from coordd_agent.services.registrations import Registrations
 
 T = TypeVar("T")
@@ -73,16 +72,10 @@ def _limited(warnings: list[str]) -> tuple[str, ...]:
     return tuple(unique)
 
 
-def definition_warnings(registered: Registrations, *, scripts_off: bool) -> list[str]:
-    """Return a warning for each service from a file that DNS can't find, and for each check from a
-    file that may not run."""
-    warnings = [
+def definition_warnings(registered: Registrations) -> list[str]:
+    """Return a warning for each service from a file that DNS can't find."""
+    return [
         f"{service.file}: {problem}"
         for service in registered.services.values()
         if service.file and (problem := dns_fault(service.definition.name))
     ]
-    for check_id, check in registered.checks.items():
-        if scripts_off and check.file and kind_of(check.spec).files_only:
-            effect = "keeps its service out of DNS" if check.service_id else "is ignored"
-            warnings.append(f"{check.file}: check {check_id} is not run and {effect}: checks.scripts is off")
-    return warnings

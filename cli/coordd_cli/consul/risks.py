@@ -17,6 +17,8 @@ from coordd_cli.consul.config_files import Definitions, Instance
 from coordd_cli.consul.output_files import SERVICE_USER, NewFile
 
 _DOCKER = Path("/var/run/docker.sock")
+_FORBIDDEN_SCRIPT = ': set checks.scripts = "files"'
+"""Part of the agent's error for a script check that may not run."""
 
 
 class Risk(NamedTuple):
@@ -120,6 +122,9 @@ def validated(
         errors, warnings = validate(temporary / "agent.toml")
     refused = []
     for problem in errors:
+        if _FORBIDDEN_SCRIPT in problem:  # the agent loads the file, and `risks` names the service
+            warnings.append(problem)
+            continue
         its_own, _, of_file = problem.partition(f"{temporary}/")
         file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")
         service = "all of this host" if file == "agent.toml" else f"all of {file}"

@@ -100,10 +100,7 @@ def test_error_in_a_services_file_names_its_cause(
 
 def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: Environment) -> None:
     file = etc / "services.d" / "a.hcl"
-    file.write_text(
-        'service { name = "a.b", socket_path = "/s", check { id = "c", args = ["true"], interval = "1s" } }\n'
-        'cheks = [{ id = "x", name = "x", ttl = "10s" }]\n'
-    )
+    file.write_text('service { name = "a.b", socket_path = "/s" }\ncheks = [{ id = "x", name = "x", ttl = "10s" }]\n')
     (etc / "token").write_text("secret")
     (etc / "token").chmod(0o644)
     (etc / "agent.toml").write_text("token_file = 'token'\n" + AGENT.replace("10.0.0.1", "0.0.0.0"))
@@ -115,12 +112,11 @@ def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: E
         f"{file}: only services and checks are read; ignoring cheks (did you mean checks?)",
         f"{file}: service: ignoring socket_path",
         f"{file}: DNS can't find 'a.b'",
-        f"{file}: check c is not run and keeps its service out of DNS",
     )
     for line, start in zip(done.stderr.splitlines(), expected, strict=True):
         assert line.startswith(f"warning: {start}")
     (report,) = json.loads(coordctl("validate", str(file), "-o", "json", environment=environment).stdout)
-    assert (report["faults"], len(report["warnings"])) == ([], 3)  # without agent.toml, scripts may be on
+    assert (report["faults"], len(report["warnings"])) == ([], 3)
 
 
 def test_initial_files_only_cause_warnings(tmp_path: Path, environment: Environment) -> None:
