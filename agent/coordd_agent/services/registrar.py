@@ -21,17 +21,17 @@ from typing import NamedTuple, TypeAlias
 from coordd import limits
 from coordd.errors import BusyError, CoorddError, DiskFullError, RequestError, StorageError
 from coordd.messages.validation import dns_fault
-from coordd_agent.services.file_definitions import apply_files
+from coordd_agent.services.file_definitions import apply_files, restore_files
 from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
+    FileContent,
     LocalCheck,
     LocalService,
     Registrations,
     describe_owner,
     from_bytes,
     only_withdraws,
-    remove_service,
     suspend_service,
     to_bytes,
 )
@@ -49,7 +49,6 @@ MIN_CRITICAL_S = 60.0
 """Minimum time before a critical service is deregistered, as in Consul. The service may only be
 restarting."""
 REAP_INTERVAL_S = 5.0
-_MAINTENANCE_ENDED = "maintenance of service %s ended with its deregistration; it returns to DNS if it registers again"
 
 
 class _Waiting(NamedTuple):
@@ -72,7 +71,10 @@ class Registrar:
         saved = persistence.registrations
         known = from_bytes(saved) if saved else NO_REGISTRATIONS
         self._saved = to_bytes(known)
+        self._saved_contents: list[FileContent] | None = None
+        """The accepted contents of files as this run last saved them."""
         self._refusal = "not loaded"
+        known = restore_files(known, persistence.accepted_files())
         registered = with_successors(self._change_for_files(files)(known))
         _warn_of_invalid_dns_names(registered, NO_REGISTRATIONS)
         registry.adopt(registered)
@@ -99,6 +101,7 @@ class Registrar:
             await self.change(self._change_for_files(files))
 
     async def run(self) -> None:
+        await self._save_accepted_files()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_RETRY_S if self._dirty else None):
@@ -128,10 +131,13 @@ class Registrar:
                 log.error("a change of the registrations was refused: %s", error)
             if self._dirty and registered != self._registry.registered:
                 log.error("a change is in effect, but a restart undoes it until it can be saved: %s", error)
+        is_reloaded = registered.files is not self._registry.registered.files
         if registered is not self._registry.registered:
             _warn_of_invalid_dns_names(registered, self._registry.registered)
             _log_changes(registered, self._registry.registered)
             self._registry.adopt(registered)
+        if is_reloaded:
+            await self._save_accepted_files()
         for pending, refusal in zip(waiting, errors, strict=True):
             _resolve(pending.done, refusal)
 
@@ -140,6 +146,12 @@ class Registrar:
         if content != self._saved:
             await self._persistence.save_registrations(content, use_reserve=use_reserve)
         self._saved, self._dirty, self.warnings = content, False, ()
+
+    async def _save_accepted_files(self) -> None:
+        contents = [definitions.content for definitions in self._registry.registered.files.accepted.values()]
+        if contents != self._saved_contents:
+            await self._persistence.save_accepted_files(contents)
+            self._saved_contents = contents
 
     def _refusal_for(self, error: StorageError) -> RequestError:
         if isinstance(error, DiskFullError):
@@ -214,9 +226,9 @@ def _log_changes(registered: Registrations, before: Registrations) -> None:
         log.info("service %s %s", key, what)
     if len(changed) > MAX_LINES:
         log.info("%d more services registered or deregistered", len(changed) - MAX_LINES)
-    ended = [key for key in before.maintenance if key in was and key not in now and before.services[key].container]
-    for key in ended[:MAX_LINES]:
-        log.warning(_MAINTENANCE_ENDED, key)
+    returned = [key for key in registered.maintenance if key in now and key not in was]
+    for key in returned[:MAX_LINES]:
+        log.info("service %s is still in maintenance", key)
     resumed = [key for key in before.maintenance if key in now and key not in registered.maintenance]
     for key in resumed[:MAX_LINES]:
         log.info("maintenance of service %s ended", key)
@@ -289,21 +301,14 @@ class CriticalServices:
 
     async def _deregister(self, service_id: str, check_id: str) -> None:
         """Deregister a service, unless it recovers or registers again while the change waits in the queue."""
-        is_removed = ends_maintenance = False
+        is_removed = False
 
         def change(known: Registrations) -> Registrations:
-            nonlocal is_removed, ends_maintenance
+            nonlocal is_removed
             timer = self._timers.get(check_id)
             is_removed = timer is not None and timer.is_current(known) and timer.is_due(time.monotonic())
-            if not is_removed:
-                return known
-            if known.services[service_id].holders:
-                return suspend_service(known, service_id)
-            ends_maintenance = service_id in known.maintenance
-            return remove_service(known, service_id)
+            return suspend_service(known, service_id) if is_removed else known
 
         await self._registrar.change(change)
         if is_removed:
             log.warning("service %s deregistered: its check %s was critical for too long", service_id, check_id)
-            if ends_maintenance:
-                log.warning(_MAINTENANCE_ENDED, service_id)
