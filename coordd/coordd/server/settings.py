@@ -384,13 +384,15 @@ class ServerSettings(JoinPortSettings):
         form=NAME,
     )
     bootstrap: bool = setting(
-        "bootstrap the cluster of [[servers]] at the first start, instead of by `coordctl operator raft bootstrap`",
+        "create an empty cluster of [[servers]] whenever all their data directories are empty, even after a loss of"
+        " data; by default they wait for `coordctl operator raft bootstrap`",
         default=False,
     )
-    auto_bootstrap: bool = setting(
-        "let the servers in `expect` bootstrap a cluster whenever all their data directories are empty; if false, they"
-        " wait for `coordctl operator raft bootstrap`",
-        default=True,
+    auto_bootstrap: bool | None = setting(
+        "if true, the servers in `expect` create an empty cluster whenever all their data directories are empty, even"
+        " after a loss of data; by default they wait for `coordctl operator raft bootstrap`; if false, a server in"
+        " [[servers]] also refuses another server's `bootstrap`",
+        default=None,
     )
     bootstrap_wait_ms: int = setting(
         "how long after its start a server with `expect`, or the only one in [[servers]], waits to hear from an existing"
@@ -408,8 +410,8 @@ class ServerSettings(JoinPortSettings):
     )
     upgrade_hold: bool = setting(
         "after an upgrade, keep the feature level until `coordctl operator upgrade finalize`, so that servers can return to"
-        " the previous version",
-        default=False,
+        " the previous version; if false on all servers, the level rises as soon as they are all upgraded",
+        default=True,
     )
     log_format: str = setting("format of log lines", default="text", choices=("text", "json"))
     log_level: str = setting("minimum level to log", default="info", choices=("debug", "info", "warning", "error"))
@@ -457,7 +459,13 @@ class ServerSettings(JoinPortSettings):
     @property
     def bootstraps_by_itself(self) -> bool:
         """Return whether this server begins a bootstrap without an operator's request."""
-        return self.bootstrap or (self.auto_bootstrap and self.name in self.expected_names)
+        return self.bootstrap or (bool(self.auto_bootstrap) and self.name in self.expected_names)
+
+    @property
+    def needs_operator(self) -> bool:
+        """Return whether this server refuses a bootstrap that another server's settings begin. In
+        [[servers]], one server with `bootstrap` is enough, unless another one forbids it."""
+        return self.auto_bootstrap is False if self.servers else not self.auto_bootstrap
 
     @property
     def bootstraps_alone(self) -> bool:
@@ -497,7 +505,7 @@ class ServerSettings(JoinPortSettings):
             yield "join", "can't be combined with [[servers]]: a server either bootstraps a cluster or joins one"
         if self.join is not None and self.bootstrap:
             yield "bootstrap", "= True: must be false with [join]: a server either bootstraps a cluster or joins one"
-        if self.bootstrap and not self.auto_bootstrap:
+        if self.bootstrap and self.auto_bootstrap is False:
             yield "bootstrap", "= True: can't be combined with auto_bootstrap = false: remove one of them"
         if self.admit and not self.has_secret:
             yield "admit", "= True: needs secret_file: only servers that share a secret can be admitted"

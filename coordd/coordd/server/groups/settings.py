@@ -26,6 +26,8 @@ class FirstCluster:
 @table
 class GroupSettings(ServerSettings):
     first_cluster: FirstCluster = setting("the cluster that this group belongs to")
+    auto_bootstrap: bool | None = setting("the parent sets `expect` only while the group is new", default=True)
+    upgrade_hold: bool = setting("a group follows its root cluster, whose hold covers it", default=False)
 
     @property
     def log_names(self) -> dict[str, str]:

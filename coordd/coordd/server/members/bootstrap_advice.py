@@ -25,7 +25,7 @@ def bootstraps_alone(name: str) -> str:
 
 
 def waits_for_operator(name: str) -> str:
-    return f"server {name} has auto_bootstrap = false, and waits for `coordctl operator raft bootstrap`"
+    return f"server {name} does not bootstrap automatically, and waits for `coordctl operator raft bootstrap`"
 
 
 def has_heard_of(name: str, cluster_name: str, cluster_id: str) -> str:
