@@ -16,14 +16,18 @@ def initial_acl(directory: Path) -> dict[str, Path]:
 
 
 def share_secret(cluster: ServerCluster, expect: int = 3, **settings: object) -> tuple[list[str], ClusterSecret]:
-    """Give all servers the same settings apart from their addresses, and return the `join` list and the secret."""
+    """Give all servers the same settings apart from their addresses, and return the `join` list and the secret.
+
+    The servers bootstrap by themselves, unless `settings` has another `auto_bootstrap`. None omits a setting.
+    """
     ports = own_ports(len(cluster.servers))
     names = [f"{server.name}=127.0.0.1:{port}" for server, port in zip(cluster.servers, ports, strict=True)]
     secret, text = cluster.directory / "secret", ClusterSecret.generate()
     secret.write_text(text)
     for server, port in zip(cluster.servers, ports, strict=True):
         own = {"secret_file": secret, "expect": expect, "join": names, "meeting_address": f"127.0.0.1:{port}"}
-        server.configure("test", own | {"bootstrap_wait_ms": 0} | cluster.settings | settings)
+        values = own | {"auto_bootstrap": True, "bootstrap_wait_ms": 0} | cluster.settings | settings
+        server.configure("test", {key: value for key, value in values.items() if value is not None})
     return names, ClusterSecret(text)
 
 
