@@ -403,8 +403,8 @@ class ServerSettings(JoinPortSettings):
         maximum=600_000,
     )
     admit: bool = setting(
-        "admit servers that know the secret: new ones as standbys, and those that lost their disks as replacements; any"
-        " leader stores this in the cluster until autopilot's settings are first written; change it later with"
+        "admit servers that know the secret: new ones as standbys, and those that lost their disks as replacements; only"
+        " a new cluster's first leader stores this, so set it on all initial servers; change it later with"
         " `coordctl operator autopilot set-config --admit`; anyone with the secret can then get a copy of all data",
         default=False,
     )

@@ -150,7 +150,6 @@ _LEVELS = {
     "state lost": "error",
     "acknowledged entries are missing": "error",
     "two hosts use one identity": "error",
-    "admission turned on": "warning",
     "backing off from leadership": "warning",
     "checkpoint failed": "warning",
     "clock is wrong": "error",

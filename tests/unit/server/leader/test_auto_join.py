@@ -198,17 +198,14 @@ def test_replaced_server_logs_it_once(server: RequestHarness) -> None:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_leader_applies_the_admit_setting_until_autopilot_is_configured(server: RequestHarness, is_first: bool) -> None:
-    """A later leader warns, because the cluster has run without admission."""
-    events: list[str] = []
-    server.node.on_event = lambda event: events.append(event.name)
+def test_only_the_first_leader_applies_the_admit_setting(server: RequestHarness, is_first: bool) -> None:
     if not is_first:
         server.depose()
         server.become_leader()
     server.duties._admit = server.duties._admission_due = True
     allow(server, admit=None)
-    run_until(server, lambda: admits(server))
-    assert events.count("admission turned on") == (not is_first)
+    server.advance(1.0)
+    assert admits(server) == is_first
     server.write(SetAutopilot(Autopilot(), admit=False))
     server.duties._admission_due = True
     server.advance(1.0)

@@ -202,7 +202,6 @@ REACTIONS: dict[str, Reaction] = {
     r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
     r"^dropped message: cluster id or incarnation differs": nothing,
     r"^this server has an empty log: .*no action is needed$": nothing,
-    r"^admission turned on": nothing,  # the files of all servers ask for it
     r"^time of the cluster is wrong": nothing,  # `idle` steps the wall clocks
     # Autopilot.
     r"^[\w ]+ ago: transfer of leadership": nothing,
