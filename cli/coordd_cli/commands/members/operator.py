@@ -34,6 +34,7 @@ from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.members import autopilot_config, upgrade
 from coordd_cli.commands.members.can_stop import can_stop
 from coordd_cli.commands.members.promote import promote
+from coordd_cli.exits import ExitCode
 from coordd_cli.explanations import explain, quorum_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import Noun, noun
@@ -231,11 +232,20 @@ def add_peer(
     replaces: Annotated[str, typer.Option(metavar="NAME", help="The server to remove once this one is a voter.")] = "",
     force: Force = False,
 ) -> None:
-    """Add a server that was started with [join]. It becomes a voter when it has caught up."""
+    """Add a server that was started with [join]. It becomes a voter when it has caught up.
+
+    Exits with 9 if the leader can't connect to the server, which then stays a learner without data.
+    """
+    from coordd.server.members.bootstrap_advice import UNREACHABLE
+
     body = AddServerRequest(
         name, raft_address, client_address, public_key, learner or standby, replaces, force, standby
     )
     reply = call.link.request(body, Ok)
+    if any(warning.startswith(UNREACHABLE) for warning in reply.warnings):
+        text = f"{name} was added, and stays a learner until it is reached or removed: {'; '.join(reply.warnings)}"
+        call.render.error(text, "not-now", ExitCode.NOT_NOW, "")
+        raise typer.Exit(ExitCode.NOT_NOW)
     done = f"{name} stands by" if standby else f"{name} is a learner of the cluster"
     call.render.done(done, name=name, index=reply.index)
     _warn(call, reply)

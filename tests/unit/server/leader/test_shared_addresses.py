@@ -176,15 +176,15 @@ def test_successor_of_a_permanent_learner_removes_a_voter_only_if_it_has_its_add
 
 @pytest.mark.parametrize(
     ("connects_after", "budget_ms", "warns"),
-    [(0.0, 10_000, False), (1.5, 10_000, False), (9, 10_000, True), (9, 900, False)],
+    [(0.0, 10_000, False), (4.5, 10_000, False), (9, 10_000, True), (9, 900, True)],
 )
-def test_addition_succeeds_with_a_warning_if_the_leader_cannot_connect_for_two_seconds(
+def test_addition_succeeds_with_a_warning_if_the_leader_cannot_connect_in_time(
     leader: RequestHarness, connects_after: float, budget_ms: int, warns: bool
 ) -> None:
     leader.links.unreachable.add((new := at(sid("s4"), "10.0.0.4")).id)
     request = leader.send(addition(new), budget_ms=budget_ms)
     shake_hands(leader, new)
-    leader.advance(min(connects_after, 2.5))
+    leader.advance(min(connects_after, 5.5))
     leader.links.unreachable.clear()
     leader.advance(0.3)
     (reply,) = leader.replies.to(request)
