@@ -120,6 +120,14 @@ def test_initial_server_is_closed_and_waits_for_the_command() -> None:
     assert replace(after(plan.plan_server(SERVERS, NEW)), host_name="localhost").name == "alpha"
 
 
+def test_server_file_omits_defaults_and_a_file_with_them_is_accepted() -> None:
+    facts = after(plan.plan_server(SERVERS, NEW))
+    earlier = {"auto_bootstrap": False, "upgrade_hold": True}
+    assert facts.settings.keys().isdisjoint(earlier)
+    for settings in (facts.settings, {**facts.settings, **earlier}):
+        assert not plan.plan_server(SERVERS, replace(facts, settings=settings)).files
+
+
 @pytest.mark.parametrize("backup_token", ["backup", ""])
 def test_interrupted_restore_continues_and_cannot_bootstrap(backup_token: str) -> None:
     ticket = msgspec.structs.replace(SERVERS, restored="c" * 32)
@@ -193,7 +201,7 @@ def test_name_without_an_ipv4_address_only_warns(monkeypatch: pytest.MonkeyPatch
 
 def test_new_agent_caches_the_names_of_a_daily_job() -> None:
     facts = replace(NEW, daemon=AGENT)
-    assert after(plan.plan_agent(AGENTS, facts), facts).settings["cache"]["idle_s"] > 25 * 3600
+    assert "cache" not in after(plan.plan_agent(AGENTS, facts), facts).settings
 
 
 def test_agent_file_with_literal_deletions_stays_as_it_is() -> None:
