@@ -44,6 +44,9 @@ _SERVER: dict[str, Value] = {
     "coordd_state_damaged_at_start": 0,
     "coordd_entries_forgotten": 0,
     "coordd_scrub_age_seconds": 86_400,
+    "coordd_feature_level": 17,
+    "coordd_feature_level_supported": 17,
+    "coordd_upgrade_held": 1,
     "coordd_backup_age_seconds": 25 * 3600,
     "coordd_archiver_polls_total": 60,
     "coordd_digests_differed_total": 0,
@@ -193,6 +196,9 @@ CASES = {
     "old-data": Case(on("b", {"coordd_entries_forgotten": 7, "coordd_uptime_seconds": 60}), ("CoorddOldData name=b",)),
     "damaged-long-ago": Case(on("b", {"coordd_state_damaged_at_start": 1, "coordd_entries_forgotten": 7})),
     "scrub-overdue": Case(on("b", {"coordd_scrub_age_seconds": 2 * 86_400}), ("CoorddScrubOverdue name=b",)),
+    "upgrade-held-briefly": Case(
+        on("abc", {"coordd_feature_level": 17, "coordd_feature_level_supported": 18, "coordd_upgrade_held": 1})
+    ),
     "backup-overdue": Case(on("abc", {"coordd_backup_age_seconds": 27 * 3600}), ("CoorddBackupOverdue",)),
     "lagging-server-missed-a-backup": Case(on("c", {"coordd_backup_age_seconds": 49 * 3600})),
     "backups-are-not-recorded-yet": Case(on("abc", {"coordd_backup_age_seconds": None})),

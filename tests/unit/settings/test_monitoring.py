@@ -214,8 +214,36 @@ def test_election_and_upgrade_do_not_raise_the_archiver_alert(tmp_path: Path) ->
     promtool_test(tmp_path, series, checks)
 
 
+@pytest.mark.needs("promtool")
+def test_hold_fires_after_a_week_below_the_level_that_all_servers_support(tmp_path: Path) -> None:
+    """There is a sample every six hours. Server a is upgraded after a day, and b as the case says."""
+    old, upgraded = "17x40", "17x3 18x36"
+    cases = {
+        "forgotten": (old, upgraded),
+        "finalized": ("17x35 18x4", upgraded),
+        "half-upgraded": (old, old),
+        "rolled-back": (old, "17x3 18x8 17x27"),
+    }
+    series = leader_series(
+        "current", {"coordd_feature_level": old, "coordd_feature_level_supported": old, "coordd_upgrade_held": "1x40"}
+    )
+    for cluster, (level, supported) in cases.items():
+        held = {"coordd_feature_level": level, "coordd_upgrade_held": "1x40"}
+        series += leader_series(cluster, held | {"coordd_feature_level_supported": upgraded})
+        series += leader_series(cluster, held | {"coordd_feature_level_supported": supported}, "b")
+    name, day = {"alertname": "CoorddUpgradeNotFinalized"}, 24 * 60
+    forgotten, finalized = (name | {"cluster": cluster} for cluster in ("forgotten", "finalized"))
+    checks = [
+        firing(8 * day - 360, [], name),
+        firing(8 * day + 720, [forgotten, finalized], name),
+        firing(10 * day, [forgotten], name),
+    ]
+    promtool_test(tmp_path, series, checks, "6h")
+
+
 def test_each_rule_has_a_case_with_the_labels_that_its_annotations_use() -> None:
     raised = dict(parse(alert) for case in CASES.values() for alert in case.alerts)
+    raised["CoorddUpgradeNotFinalized"] = {}  # it takes a week, so it has its own test
     assert raised.keys() == rules().keys()
     for name, text in rules().items():
         assert set(re.findall(r"\$labels\.(\w+)", text)) <= {"job", *raised[name]}, name

@@ -346,6 +346,25 @@ groups:
           description: "Damage to its file may go unnoticed. Look for `scrub failed` in its log."
           runbook_url: docs/troubleshooting.md#a-scrub-is-overdue
 
+      # Every server holds the next upgrade, so only a level below the one that all servers support counts.
+      # The offset, unlike a long `for`, is not reset by a failed scrape.
+      - alert: CoorddUpgradeNotFinalized
+        expr: |
+          max without (instance, name) (coordd_feature_level)
+            < min without (instance, name) (coordd_feature_level_supported)
+          and
+          max without (instance, name) (coordd_feature_level)
+            < min without (instance, name) (last_over_time(coordd_feature_level_supported[1h] offset 7d))
+          and
+          max without (instance, name) (coordd_upgrade_held) == 1
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "An upgrade has been held at feature level {{ $value }} for seven days"
+          description: "Features and fixes that need the new level wait for `coordctl operator upgrade finalize`."
+          runbook_url: docs/troubleshooting.md#an-upgrade-is-not-finalized
+
       # Daily backups have two hours to spare, as do those of targets with the label `backups: hourly`.
       # `min` ignores a server that lags.
       - alert: CoorddBackupOverdue
