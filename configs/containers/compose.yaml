@@ -17,6 +17,8 @@ x-server: &server
   environment:
     COORDD_CLUSTER_NAME: main
     COORDD_EXPECT: 3
+    # Only for development: servers on empty volumes create an empty cluster, even after a loss of data.
+    COORDD_AUTO_BOOTSTRAP: "true"
     COORDD_JOIN: s1,s2,s3
     COORDD_SECRET_FILE: /secret/cluster
     # Everything is allowed, unless you create the files as in docs/containers.md, and uncomment these and the agent's line:

@@ -73,7 +73,9 @@ def configure(servers: Sequence[LocalServer], datacenter: str) -> None:
     alone = {"bootstrap_wait_ms": 0, "raft": SINGLE_SERVER_RAFT} if len(servers) == 1 else {}
     entries = [server.entry for server in servers]
     for server in servers:
-        server.configure(cluster_name, {"bootstrap": server is servers[0], **alone, "servers": entries})
+        # Nobody finalizes an upgrade of a kept data directory.
+        own = {"bootstrap": server is servers[0], "upgrade_hold": False}
+        server.configure(cluster_name, {**own, **alone, "servers": entries})
 
 
 def forget(servers: Sequence[LocalServer], keep: Collection[Path] = ()) -> None:

@@ -12,7 +12,7 @@ from coordd import limits
 from coordd.access.token_file import AROUND, named_secrets, secret_in, without_comments
 
 MIN_LENGTH = 16
-"""A shorter secret gets a warning."""
+"""A shorter secret is refused for the management token, and gets a warning for other tokens."""
 ADVICE = "write only a random secret into it, such as a UUID"
 _MAX_LINES = 20
 """How many lines of a file are examined."""

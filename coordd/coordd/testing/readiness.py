@@ -29,7 +29,8 @@ def find_pending(servers: Sequence[Metrics] = (), agents: Sequence[Metrics] = ()
 
 
 def _has_final_level(servers: Sequence[Metrics]) -> bool:
+    active = [server.get("feature_level", levels.FIRST) for server in servers]
     if any(server.get("upgrade_held") for server in servers):
-        return True
+        return len(set(active)) == 1
     supported = min((server.get("feature_level_supported", levels.FIRST) for server in servers), default=0)
-    return all(server.get("feature_level", levels.FIRST) >= supported for server in servers)
+    return all(level >= supported for level in active)

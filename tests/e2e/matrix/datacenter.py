@@ -36,10 +36,13 @@ class Process(LocalProgram):
         """The PYTHONPATH of another version, or "" for this one."""
         self.clock_offset_s = 0
         self.should_run = False
+        self.variables: dict[str, str] = {}
+        """Settings that an earlier release would refuse in its file."""
 
     def start(self) -> None:
         preload = [shift_clock(self.clock_offset_s)] if self.clock_offset_s else []
-        self.launcher = python_launcher(clean_environment(self.directory), preload=preload, source=self.source)
+        environment = clean_environment(self.directory) | ({} if self.source else self.variables)
+        self.launcher = python_launcher(environment, preload=preload, source=self.source)
         super().start()
         self.should_run = True
         self.wait_ready(TIMEOUT_S)
@@ -129,7 +132,11 @@ class Datacenter:
         own = {"name": f"s{number}", "data_dir": f"s{number}", "raft_address": raft, "client_address": client}
         own |= {"cluster_name": self.name} | ({"meeting_address": join_address} if "join" in bootstrap else {})
         more = {"storage": {"reserve_mib": 1}, "raft": {"compact_after_entries": 20, "trailing_entries": 5}}
-        return ServerProcess(write_toml(self.directory / f"s{number}.toml", own | bootstrap | more), source)
+        server = ServerProcess(write_toml(self.directory / f"s{number}.toml", own | bootstrap | more), source)
+        server.variables["COORDD_UPGRADE_HOLD"] = "false"  # only the state `held` holds, by the command
+        if "auto_bootstrap" not in bootstrap:
+            server.variables["COORDD_AUTO_BOOTSTRAP"] = "true"
+        return server
 
     def _agent(self, discovery: dict[str, Any], source: str) -> Process:
         own = {"node": "h1", "address": "127.0.0.1", "data_dir": "agent", "local_socket": "sock", "token_file": "token"}

@@ -145,7 +145,7 @@ def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_pa
         secret = tmp_path / "secret"
         secret.write_text(ClusterSecret.generate())
         join = [f"{server.name}={hosts[server.name]}:{port}" for server in initial]
-        shared = {"secret_file": secret, "expect": 3, "join": join} | cluster.settings
+        shared = {"secret_file": secret, "expect": 3, "auto_bootstrap": True, "join": join} | cluster.settings
         for server in cluster.servers:
             server.configure("test", shared | {"join_listen_address": f"{hosts[server.name]}:{port}"})
         if not same_port:

@@ -96,7 +96,7 @@ def test_cluster_waits_for_the_command_and_again_after_all_disks_are_lost(tmp_pa
         assert not bootstrapped_ids(cluster)
 
 
-def test_placeholder_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> None:
+def test_placeholder_or_short_secret_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> None:
     """The server has the settings of docs/install.md."""
     with ServerCluster(tmp_path, 1) as cluster:
         [name], secret = share_secret(cluster, 1, auto_bootstrap=False, initial_acl=initial_acl(tmp_path))
@@ -107,8 +107,11 @@ def test_placeholder_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> 
         assert reason in bootstrap(cluster, name, secret, token="COORD_TOKEN=").stderr
         assert reason in server.run("--check").stderr
 
-        file.write_text("r00t\n")
-        assert bootstrap(cluster, name, secret, token="r00t").returncode == 0
+        file.write_text("r00t-0123456789\n")
+        assert "fewer than 16 characters" in bootstrap(cluster, name, secret, token="r00t-0123456789").stderr
+
+        file.write_text(TOKEN)
+        assert bootstrap(cluster, name, secret).returncode == 0
         wait_for_log(server, "event=bootstrapped")
         assert [server.log.count(text) for text in (reason, "fewer than 16", "r00t")] == [1, 1, 0]
 
@@ -116,7 +119,7 @@ def test_placeholder_refuses_the_bootstrap_but_not_a_restart(tmp_path: Path) -> 
         assert "initial_acl" not in server.run("--check").stderr
         server.kill()
         server.start()
-        with cluster.client(token="r00t") as client:
+        with cluster.client(token=TOKEN) as client:
             put(client, "a", b"1")
         assert "holds a placeholder" not in server.log
 
@@ -129,10 +132,9 @@ def test_automatic_bootstrap_logs_its_refusal_and_resumes_after_the_fix(tmp_path
         for server in cluster.servers:
             wait_for_log(server, "holds a placeholder")
         assert not bootstrapped_ids(cluster)
-        (tmp_path / "management.token").write_text("r00t\n")
+        (tmp_path / "management.token").write_text(TOKEN)
         for server in cluster.servers:
             wait_for_log(server, "event=bootstrapped")
-            assert server.log.count("fewer than 16") == 1
 
 
 @pytest.mark.parametrize("follows_plan", [True, False])
@@ -232,9 +234,10 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
 def test_server_of_0_3_takes_part_only_without_initial_acl(tmp_path: Path, older: str) -> None:
     (source := tmp_path / "released").mkdir()
     with ServerCluster(tmp_path / "cluster", 2) as cluster:
-        share_secret(cluster, expect=2)
+        share_secret(cluster, expect=2, auto_bootstrap=None)  # 0.3.0 lacks the setting
         old, (new,) = cluster.named(older), [server for server in cluster.servers if server.name != older]
         old.environment["PYTHONPATH"] = released.unpack(source, "0.3.0")
+        edit(new, "auto_bootstrap = true")
         new.environment["COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE"] = str(
             initial_acl(tmp_path)["management_token_file"]
         )

@@ -21,7 +21,13 @@ def configure(cluster: ServerCluster, **settings: object) -> str:
     """Give all servers the file of a single server, and return that server's entry for clients."""
     ports, secret = own_ports(len(cluster.servers)), ClusterSecret.generate()
     shared = (
-        {"secret": secret, "expect": 1, "bootstrap_wait_ms": 0, "join": [f"s1=127.0.0.1:{ports[0]}"]}
+        {
+            "secret": secret,
+            "expect": 1,
+            "auto_bootstrap": True,
+            "bootstrap_wait_ms": 0,
+            "join": [f"s1=127.0.0.1:{ports[0]}"],
+        }
         | settings
         | cluster.settings
     )

@@ -44,7 +44,8 @@ def test_missing_file_is_temporary_if_the_server_has_used_it(tmp_path: Path, set
     (mount := tmp_path / "mount").mkdir()
     server.key_file = server.key_file.rename(mount / "key")
     own = f"127.0.0.1:{join}"
-    server.configure("c", {"secret_file": secret, "join_listen_address": own, "join": [f"s1={own}"], "expect": 1})
+    alone = {"join": [f"s1={own}"], "expect": 1, "auto_bootstrap": True}
+    server.configure("c", {"secret_file": secret, "join_listen_address": own, **alone})
     server.start()
     assert server.process.wait(TIMEOUT_S) == 2  # at the first start, the setting is probably wrong
     secret.write_text("0" * 64)

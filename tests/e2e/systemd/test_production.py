@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.manual.pages import BY_HAND, snippet
 from tests.e2e.state_files import corrupt
 from tests.e2e.systemd import cron_guide, login_guide, setup_guide
 from tests.e2e.systemd.guide import NUMBERS, SERVERS, blocks, secret_in, set_up_cluster
@@ -27,9 +26,6 @@ pytestmark = [
 def follow_checklist(hosts: dict[str, Container], *, by_hand: bool) -> str:
     """Run the blocks, and return their output."""
     printed = ""
-    if by_hand:
-        for name in SERVERS:
-            hosts[name].shell(snippet(BY_HAND, "8. Hold upgrades and enable backups"))
     pages = ("production.md", "backup.md", "agents.md", "monitoring.md")
     for names, lines in (block for page in pages for block in blocks(page)):
         if not by_hand and re.search("backup(?!s: hourly)", lines):

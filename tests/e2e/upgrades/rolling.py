@@ -246,8 +246,6 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
                     cluster.make_leader(server)
                     progress(f"leader {server.name}, before it is {stage}")
                     _restart_as_leader(cluster, server, environment)
-                    if stage == "upgraded" and server is cluster.servers[0]:
-                        run_coordctl(cluster, "operator", "upgrade", "hold")
                     progress(f"leader {server.name}, {stage}")
                     for agent in agents if old_level < KEY_EXPIRY else ():
                         agent.assert_ttl_is_refused()

@@ -146,9 +146,9 @@ def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
 
 @pytest.mark.gate
 @pytest.mark.parametrize("release", [LAST_RELEASE_OF_A_LOWER_LEVEL])
-def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
+def test_upgrade_held_by_default_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:
-        upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="true")
+        upgrade.restart(server, old=False)
     upgrade.wait_for_writes(200)
     assert (upgrade.levels(), upgrade.group_level()) == ({upgrade.old_level}, upgrade.old_level)
     assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
@@ -169,12 +169,12 @@ def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade
     first, *others = upgrade.cluster.servers
     refused = coordctl(upgrade.cluster, "operator", "upgrade", "hold")
     assert refused.returncode != 0
-    assert "upgrade_hold = true" in refused.stderr
-    upgrade.restart(first, old=False)
+    assert "upgraded servers hold it" in refused.stderr
+    upgrade.restart(first, old=False, COORDD_UPGRADE_HOLD="false")
     assert "held by s1." in upgrade.run("operator", "upgrade", "hold")
     assert "upgrade s2, s3" in coordctl(upgrade.cluster, "operator", "upgrade", "finalize").stderr
     for server in (*others, first):  # the first holder restarts last, so another server leads
-        upgrade.restart(server, old=False)
+        upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="false")
 
     def holds() -> list[tuple[int, bool]]:
         rows = json.loads(upgrade.run("--output", "json", "operator", "upgrade", "status"))

@@ -8,7 +8,7 @@ from coordd.client import Client
 from coordd.messages import query as q
 from package_version import HISTORY
 from tests.e2e.saved_data_dirs import DIRECTORY, KEYS, LOCK, NODE, POLICY, SavedCluster
-from tests.support.agents import coordctl
+from tests.support.agents import coordctl, run_coordctl
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
@@ -22,6 +22,10 @@ def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, commit: str)
         cluster.start()
         cluster.leader()
         with cluster.client(timeout=TIMEOUT_S) as client:
+            _assert_has_all_data(client)
+            client.kv_put("written", b"during the hold")
+            client.kv_delete("written")
+            run_coordctl(cluster, "operator", "upgrade", "finalize")
             _assert_has_all_data(client)
             client.kv_put("written", b"later")
         cluster.converged()

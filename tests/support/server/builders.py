@@ -37,9 +37,10 @@ def hello(server: ServerId, *, cluster: str = "", cluster_name: str = "test", la
 
 
 def settings(directory: Path, **overrides: Any) -> ServerSettings:
-    """Return the settings of server s1."""
+    """Return the settings of server s1. It holds no upgrade, so the feature level rises by itself."""
     defaults = {"raft_address": "10.0.0.1:8310", "client_address": "10.0.0.1:8311", "key_file": directory / "key"}
-    return ServerSettings(name="s1", cluster_name="test", data_dir=directory, **{**defaults, **overrides})
+    values = {**defaults, "upgrade_hold": False, **overrides}
+    return ServerSettings(name="s1", cluster_name="test", data_dir=directory, **values)
 
 
 def literal() -> Resolver:

@@ -43,7 +43,11 @@ def initial_acl(secret: str = "s", padding: int = 0) -> int:
     """Read the files of `[initial_acl]`, and return the size of their commands."""
     with TemporaryDirectory() as directory:
         management, token, rules = (Path(directory, name) for name in "mtr")
-        for path, text in ((management, "m"), (token, secret), (rules, 'operator = "read"' + " " * padding)):
+        for path, text in (
+            (management, "the-management-token"),
+            (token, secret),
+            (rules, 'operator = "read"' + " " * padding),
+        ):
             path.write_text(text)
         tokens = (InitialToken(name="t", token_file=token, rules_file=rules),)
         acl = read_initial_acl(InitialAclSettings(management_token_file=management, tokens=tokens))

@@ -49,7 +49,6 @@ EXAMPLES = {
             "key_file": "/etc/coordd/server.key",
             "raft_address": "10.0.0.1:8310",
             "client_address": "10.0.0.1:8311",
-            "auto_bootstrap": False,
             "initial_acl.management_token_file": "/etc/coordd/management.token",
             "servers[].name": "alpha",
             "servers[].raft_address": "10.0.0.1:8310",
@@ -57,6 +56,7 @@ EXAMPLES = {
             "servers[].public_key": _SERVER_KEY,
         },
         shown={
+            "auto_bootstrap": False,
             "join": ("s1", "s2", "s3"),
             "secret_file": "/etc/coordd/cluster.secret",
             "join.address": "10.0.0.1:8311",

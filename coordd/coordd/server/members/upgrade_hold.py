@@ -4,7 +4,7 @@ The level rises only if every member agrees, so a hold needs no consensus, and n
 version could not read. Each server stores its own hold in the file `upgrade_hold`, and advertises it
 in its hellos. One holding member is enough.
 
-A server holds after `coordctl operator upgrade hold`, or if it has the setting `upgrade_hold`.
+A server holds after `coordctl operator upgrade hold`, or by the setting `upgrade_hold` (the default).
 `finalize` ends both for the level that the server supports now, so the setting holds the next
 upgrade again.
 

@@ -404,6 +404,7 @@ class VirtualServer:
                 compare_every_entries=tuning.compare_entries,
             ),
             admit=self.env.options.admit,
+            upgrade_hold=False,
             clients=ClientSettings(expiry_s=600, reap_after_s=600),
             limits=LimitSettings(
                 pending_writes=1000, pending_reads=1000, watches=1000, watch_idle_ms=5_000, watch_wait_ms=10_000

@@ -22,7 +22,9 @@ from tests.support.server.harness import member
 def advice(directory: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:
     """Return the advice for s1, whose directory is new or, if it has a cluster id, was emptied by --refill."""
     target = JoinSettings(address="10.0.0.2:8311", public_key=key("s2"))
-    given = settings(directory, join=target if join else ("s1", "s2", "s3") if expect else None, expect=expect)
+    given = settings(
+        directory, join=target if join else ("s1", "s2", "s3") if expect else None, expect=expect, auto_bootstrap=True
+    )
     return next_step(given, sid("s1"), key("s1"), cluster_id, members)
 
 
@@ -126,7 +128,10 @@ def sole_server(
     directory: Path, *, has_refused_peer: bool = False, is_forced: bool = False
 ) -> tuple[driver.BootstrapDriver, Mock, Mock]:
     """Return the driver of an empty server with `expect = 1`, its node, and its discovery."""
-    parts, deps = Mock(), Mock(me=ME, settings=settings(directory, join=("s1",), expect=1), is_group=False)
+    parts, deps = (
+        Mock(),
+        Mock(me=ME, settings=settings(directory, join=("s1",), expect=1, auto_bootstrap=True), is_group=False),
+    )
     parts.node.configuration = parts.node.raft.replica.vote = parts.node.raft.replica.leading = None
     parts.node.raft.replica.leader_contact, parts.node.raft.replica.election_timeout = -100.0, 0.3
     parts.bootstrap.is_requested, parts.bootstrap.is_forced, parts.bootstrap.refusal = is_forced, is_forced, ""

@@ -16,8 +16,8 @@ replacements add no voter, and that the cluster serves after `can-stop` has allo
 **The exemption.** Released settings can't tell a first start from a lost disk. So servers with
 `expect` may bootstrap again, and their cluster may be open, if no server of the real cluster could
 be in contact with them when they started: each was down, cut off or without a disk, or neither side
-had the other's address. The exemption does not apply to servers that were started on advice, or with
-`auto_bootstrap = false`. It never applies to the agent.
+had the other's address. The exemption does not apply to servers that were started on advice, or without
+`auto_bootstrap`. It never applies to the agent.
 """
 
 import asyncio
@@ -110,7 +110,7 @@ class Invariants:
             self.violated("a second cluster", f"was bootstrapped by {', '.join(names)}")
 
     def _may_bootstrap_again(self, process: ServerProcess) -> bool:
-        return process.settings.auto_bootstrap and process not in self._reached and process not in self.advised
+        return bool(process.settings.auto_bootstrap) and process not in self._reached and process not in self.advised
 
     # --- closed -------------------------------------------------------------------------------------------------------
 

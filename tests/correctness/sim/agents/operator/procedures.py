@@ -24,14 +24,16 @@ _LOST_WRITES = 100
 
 
 def install(admin: Admin, *, servers: int, admit: bool, is_released: bool) -> None:
-    """Install with released settings and `acl bootstrap`, or with `raft bootstrap` and `[initial_acl]`."""
+    """Install with `auto_bootstrap` and `acl bootstrap`, or with `raft bootstrap` and `[initial_acl]`."""
     site, rng = admin.site, admin.rng
     for name in rng.sample(NAMES, servers):
         site.add_host(name, site.new_ip(), {})
     admin.settings = {"expect": servers, "join": [host.seed for host in site.hosts], "admit": admit}
-    if not is_released:
+    if is_released:
+        admin.settings["auto_bootstrap"] = True
+    else:
         site.write_secret(admin.token_file.name, rng.randbytes(16).hex())
-        admin.settings |= {"auto_bootstrap": False, "initial_acl": {"management_token_file": admin.token_file}}
+        admin.settings |= {"initial_acl": {"management_token_file": admin.token_file}}
         admin.invariants.is_closed = True
     for host in site.hosts:
         host.settings = dict(admin.settings)
@@ -50,7 +52,7 @@ def install(admin: Admin, *, servers: int, admit: bool, is_released: bool) -> No
 
 def _bootstrap(admin: Admin) -> None:
     _start_in_any_order(admin, admin.site.hosts)
-    if not admin.settings.get("auto_bootstrap", True):
+    if not admin.settings.get("auto_bootstrap"):
         admin.run("coordctl operator raft bootstrap", on=admin.rng.choice(admin.site.hosts[:3]))
     admin.follow_advice_until(lambda: admin.leader, "there is a leader")
 
