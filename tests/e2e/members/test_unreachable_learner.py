@@ -20,6 +20,6 @@ def test_add_peer_exits_with_9_and_the_learner_votes_once_it_is_reached(tmp_path
         assert "move-peer s2" in added.stderr
 
         new.kill()
-        new.edit(raft_advertise=new.raft_address)
+        new.environment["COORDD_RAFT_ADVERTISE"] = new.raft_address
         new.start()
         wait_for(lambda: cluster.is_voter(new), "s2 to vote")
