@@ -9,6 +9,7 @@ import typer
 
 from coordd import limits
 from coordd.errors import CoorddError, NoLeaderError
+from coordd.messages.bootstrap import UNREACHABLE
 from coordd.messages.client import (
     AddServerRequest,
     BootstrapRequest,
@@ -236,8 +237,6 @@ def add_peer(
 
     Exits with 9 if the leader can't connect to the server, which then stays a learner without data.
     """
-    from coordd.server.members.bootstrap_advice import UNREACHABLE
-
     body = AddServerRequest(
         name, raft_address, client_address, public_key, learner or standby, replaces, force, standby
     )

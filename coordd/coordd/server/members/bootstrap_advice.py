@@ -14,8 +14,6 @@ CONTACTED_BY_PEERS = (
     " `bootstrap` and [[servers]] with a [join] that names a member, and restart; if there is no such cluster, set"
     " bootstrap_wait_ms = 0"
 )
-UNREACHABLE = "the leader can't connect to"
-"""Begins the leader's warning about a new learner that receives no data, for which `add-peer` fails."""
 
 
 def bootstraps_alone(name: str) -> str:
