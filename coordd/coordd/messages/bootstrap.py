@@ -16,10 +16,10 @@ from coordd.types import Configuration, Member, ServerId
 
 Ballot: TypeAlias = tuple[int, ServerId]
 """The number of a bootstrap attempt, and its proposer. The higher ballot wins."""
+NO_BALLOT: Ballot = (0, ServerId(""))
+
 UNREACHABLE = "the leader can't connect to"
 """Begins the leader's warning about a new learner that receives no data, for which `add-peer` fails."""
-
-NO_BALLOT: Ballot = (0, ServerId(""))
 
 Initiator: TypeAlias = Literal["settings", "operator", "force"]
 """What has started a bootstrap: a server's settings, an operator, or an operator with `--force`."""

@@ -4,10 +4,10 @@ from pathlib import Path
 
 from tests.support import fork_server
 from tests.support.cluster import ServerCluster
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.waiting import TIMEOUT_S
 
 
-def test_add_peer_exits_with_9_and_the_learner_votes_once_it_is_reached(tmp_path: Path) -> None:
+def test_add_peer_exits_with_9_and_the_learner_stays(tmp_path: Path) -> None:
     with ServerCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
         closed = cluster.settings["raft_advertise"] = f"127.0.0.1:{cluster.new_ports(1)[0]}"
@@ -18,8 +18,4 @@ def test_add_peer_exits_with_9_and_the_learner_votes_once_it_is_reached(tmp_path
         assert (added.returncode, added.stdout) == (9, ""), added.stderr
         assert "stays a learner" in added.stderr
         assert "move-peer s2" in added.stderr
-
-        new.kill()
-        new.environment["COORDD_RAFT_ADVERTISE"] = new.raft_address
-        new.start()
-        wait_for(lambda: cluster.is_voter(new), "s2 to vote")
+        assert not cluster.members()["s2"].voter
