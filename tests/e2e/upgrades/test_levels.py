@@ -26,6 +26,7 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.query import Catalog, NodeCatalog
+from tests.support.agents import run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -100,6 +101,19 @@ def test_rule_95_rolling_upgrade_raises_the_level_after_the_last_server(cluster:
     except subprocess.TimeoutExpired:
         pytest.fail("an older version went on with the state of a newer one")
     assert f"is of feature level {NEW}, this version of coordd supports level {OLD}: install" in third.log
+
+
+def test_upgrade_is_held_by_default_until_it_is_finalized(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+        assert levels(cluster) == [OLD]
+        [server] = cluster.servers
+        assert server.stop() == 0
+        server.start(preload=NEXT_VERSION)
+        assert "coordctl operator upgrade finalize" in refusal_of(cluster, server, "tree/")
+        assert levels(cluster) == [OLD]
+        run_coordctl(cluster, "operator", "upgrade", "finalize")
+        assert levels(cluster) == [NEW]
 
 
 PROXY = Register(

@@ -313,6 +313,7 @@ class VirtualServer:
         self.writer.space_changed()
         deps = self._deps()
         parts = self.parts = Parts(deps, machine)
+        self.parts.duties.admits_in_any_term = True  # a fault may depose the first leader before it applies `admit`
         self.node, self.snapshots, self.maintenance = parts.node, parts.snapshots, parts.maintenance
         self.node.on_machine, self.node.apply_some = self._machine_replaced, self._apply_some
         peers = PeerHandler(parts, deps, store, self._set_up_membership(deps), IDLE)
