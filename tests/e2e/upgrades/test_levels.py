@@ -26,6 +26,7 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.query import Catalog, NodeCatalog
+from tests.support.agents import run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -35,6 +36,7 @@ NEXT_VERSION = [
     f"levels.SUPPORTED = {NEW}",
     f"levels.INTRODUCED[command.KvDeleteTree] = {NEW}",
 ]
+NO_HOLD = {"COORDD_UPGRADE_HOLD": "false"}
 UNSUPPORTED = 5
 RELEASED = ["from coordd.messages import levels", "levels.SUPPORTED = 1"]
 RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
@@ -42,6 +44,7 @@ RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 
 def upgrade(cluster: ServerCluster, server: ServerProcess) -> None:
     assert server.stop() == 0
+    server.environment = NO_HOLD
     server.start(preload=NEXT_VERSION)
     wait_for(lambda: cluster.metrics(server).get("feature_level_supported") == NEW, f"{server.name} is up")
 
@@ -100,6 +103,19 @@ def test_rule_95_rolling_upgrade_raises_the_level_after_the_last_server(cluster:
     assert f"is of feature level {NEW}, this version of coordd supports level {OLD}: install" in third.log
 
 
+def test_upgrade_is_held_by_default_until_it_is_finalized(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+        assert levels(cluster) == [OLD]
+        [server] = cluster.servers
+        assert server.stop() == 0
+        server.start(preload=NEXT_VERSION)
+        assert "coordctl operator upgrade finalize" in refusal_of(cluster, server, "tree/")
+        assert levels(cluster) == [OLD]
+        run_coordctl(cluster, "operator", "upgrade", "finalize")
+        assert levels(cluster) == [NEW]
+
+
 PROXY = Register(
     "n1",
     "10.0.0.1",
@@ -143,7 +159,7 @@ def test_catalog_details_are_stored_only_after_the_last_server_is_upgraded(tmp_p
                 cluster.make_leader(cluster.servers[0])
                 assert details(cluster) == ("", "")
             assert server.stop() == 0
-            server.environment = {}
+            server.environment = NO_HOLD
             server.start()
         wait_for(lambda: set(levels(cluster)) == {features.SUPPORTED}, "the new level")
         assert details(cluster) == ("connect-proxy", '{"TCP":"10.0.0.1:20000"}')
