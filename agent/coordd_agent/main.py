@@ -96,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     manager = ServiceManager()
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            runner.run(_run(lambda: read_settings(options.config), manager))
+            runner.run(_run(lambda: read_settings(options.config), manager, options.config))
     except CoorddError as error:
         return _fail(error)
     except BaseExceptionGroup as group:
@@ -147,7 +147,7 @@ def _fail(error: BaseException) -> int:
     return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)
 
 
-def _create_agent(read: Callable[[], "AgentSettings"]) -> "Agent":
+def _create_agent(read: Callable[[], "AgentSettings"], config: Path | None) -> "Agent":
     """Create the agent. Raises: as `Agent`. If an agent that has run before lacks a file, that may be on a file system
     that is mounted late, so the error is an InUseError, after which systemd restarts the agent."""
     from coordd_agent.agent import Agent
@@ -155,15 +155,15 @@ def _create_agent(read: Callable[[], "AgentSettings"]) -> "Agent":
 
     settings = read()
     try:
-        return Agent(settings, read)
+        return Agent(settings, read, config=config)
     except ConfigError as error:
         if isinstance(error.__cause__, FileNotFoundError) and has_run_before(settings.data_dir):
             raise InUseError(f"{error}; mount its file system, or restore it") from error
         raise
 
 
-async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> None:
-    agent = _create_agent(read)
+async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager, config: Path | None) -> None:
+    agent = _create_agent(read, config)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 

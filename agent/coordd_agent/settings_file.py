@@ -24,7 +24,6 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.listen_addresses import require_distinct_addresses
 from coordd_agent.services.config_warnings import definition_warnings
-from coordd_agent.services.consul_paths import consul_paths_warning
 from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from coordd_agent.services.services_files import definition_files, read_all
@@ -51,11 +50,8 @@ _ReadSeeds = Callable[[AgentSettings], dict[str, str]]
 
 def read_settings(file: Path | None) -> AgentSettings:
     """Read the settings for a start or a reload: from the file, if there is one, and from variables.
-    Log a warning if a migration has left Consul's files behind. Raises: ConfigError."""
-    settings = load_settings(AgentSettings, file, AGENT)
-    if file is not None and (warning := consul_paths_warning(file, settings.services_dir)):
-        log.warning("%s", warning)
-    return settings
+    Raises: ConfigError."""
+    return load_settings(AgentSettings, file, AGENT)
 
 
 class StartupFiles(NamedTuple):

@@ -1,56 +1,109 @@
-"""Warns after a migration that Consul's files have no effect, since a configuration manager may
-still write them. `coordd.settings.consul_paths` describes the file that lists them."""
+"""Detects changes to Consul's files after a migration. The agent does not read these files, but
+configuration management may still write them. `coordd.settings.consul_paths` describes their list."""
 
+import math
 import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from coordd.errors import ConfigError
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import read_text
-from coordd.settings.consul_paths import CONSUL_PATHS_FILE
+from coordd.settings.consul_paths import CONSUL_PATHS_FILE, MAX_PATHS
 
-_MAX_PATHS = 100
-"""The event loop waits while the paths are examined."""
+_SUFFIXES = (".json", ".hcl")
+_MAX_FILES = 5000
+"""The event loop waits while the files are examined."""
+_MAX_AGE_S = 10.0
+"""How long `problem` reuses a result, since any client may request the agent's metrics."""
 _MAX_SHOWN = 300
-"""Characters for the paths or an error, so that a reply to a reload has room for the advice."""
+"""Characters for a path or an error, so that a reply to a reload has room for the advice."""
 
 
-def consul_paths_warning(config: Path, services_dir: Path | None) -> str:
-    """Return a warning if Consul's configuration may still exist, or "". `config` is the agent's file."""
-    file = config.absolute().parent / CONSUL_PATHS_FILE
-    try:
-        if not (paths := [str(path) for path in _read_paths(file) if _may_be_ignored(path, services_dir)]):
-            return ""
-        where = f"in {_shortened(', '.join(paths))}"
-    except (ConfigError, OSError) as error:
-        where = f"({_shortened(str(error))})"
-    return (
-        f"Consul's configuration {where} is no longer read: services and checks belong in"
-        f" {services_dir or 'a directory that services_dir names'}; to end this warning, delete {file}"
-    )
+class ConsulPaths:
+    def __init__(self, config: Path | None, services_dir: Path | None) -> None:
+        """`config` is the agent's configuration file."""
+        self._list = config and config.absolute().parent / CONSUL_PATHS_FILE
+        self._services_dir = services_dir
+        self._errors: dict[str, str] = {}
+        self._examined_at = -math.inf
+
+    @property
+    def problem(self) -> str:
+        if time.monotonic() - self._examined_at > _MAX_AGE_S:
+            self.errors()
+        return "".join(f"{path}: {reason}" for path, reason in self._errors.items())
+
+    def errors(self) -> dict[str, str]:
+        """Examine the files, and return the first one that has changed with its error, or {}."""
+        self._errors = self._examine(self._list) if self._list else {}
+        self._examined_at = time.monotonic()
+        return self._errors
+
+    def _examine(self, list_file: Path) -> dict[str, str]:
+        try:
+            if not exists(list_file):
+                return {}
+            paths = [path for path in _read_paths(list_file) if not self._is_read(path)]
+            migrated_at = list_file.stat().st_mtime_ns
+            times = islice((item for path in paths for item in _modification_times(path)), _MAX_FILES)
+            changed = next((path for path, modified_at in times if modified_at > migrated_at), None)
+        except (ConfigError, OSError) as error:
+            reason = _shortened(str(error).removeprefix(f"{list_file}: "))
+            return {str(list_file): f"{reason}; correct or delete this list of Consul's paths"}
+        if changed is None:
+            return {}
+        reason = (
+            "has changed since the migration, but the agent does not read Consul's files: move services and checks to"
+            f" {self._services_dir or 'a directory that services_dir names'}, and then run"
+            f" `{shell_command('touch {}', list_file)}`"
+        )
+        return {_shortened(str(changed)): reason}
+
+    def _is_read(self, path: Path) -> bool:
+        """Return whether a path is the agent's `services_dir`, or a file in it."""
+        directory = path.parent if path.suffix in _SUFFIXES else path
+        with suppress(OSError):
+            return self._services_dir is not None and os.path.samefile(self._services_dir, directory)
+        return False
 
 
 def _read_paths(file: Path) -> list[Path]:
-    """Return the listed paths, or none if the file does not exist. Raises: ConfigError, OSError."""
-    if not exists(file):
-        return []
+    """Raises: ConfigError, OSError."""
     if not is_file(file):  # opening a pipe would block
-        raise ConfigError(f"{file}: is not a regular file")
+        raise ConfigError("is not a regular file")
     stripped = map(str.strip, read_text(file, "text").split("\n"))
     lines = [line for line in dict.fromkeys(stripped) if line and not line.startswith("#")]
-    if len(lines) > _MAX_PATHS or not all(line.startswith("/") for line in lines):
-        raise ConfigError(f"{file}: must have one absolute path on each line, and at most {_MAX_PATHS}")
+    if len(lines) > MAX_PATHS or not all(line.startswith("/") for line in lines):
+        raise ConfigError(f"must have one absolute path on each line, and at most {MAX_PATHS}")
     return [Path(line) for line in lines]
 
 
-def _may_be_ignored(path: Path, services_dir: Path | None) -> bool:
-    """Return False if the path is known to be absent, or if the agent reads it."""
+def _modification_times(path: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the files that Consul would read at a path, with their times. Raises: OSError."""
     try:
-        if not exists(path):
-            return False
-        return services_dir is None or not any(os.path.samefile(services_dir, each) for each in (path, path.parent))
-    except OSError:  # the agent's user may have no access to Consul's directory
-        return True
+        with os.scandir(path) as entries:
+            files = sorted(path / entry.name for entry in islice(entries, _MAX_FILES) if entry.name.endswith(_SUFFIXES))
+    except FileNotFoundError:
+        return
+    except (NotADirectoryError, PermissionError):
+        files = [path]
+    for file in files:
+        yield from _visible_time(file)
+
+
+def _visible_time(path: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the time of a path that exists, or else of the directory that the agent's user may not enter."""
+    try:
+        yield path, path.stat().st_mtime_ns
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except PermissionError:
+        yield from _visible_time(path.parent)
 
 
 def _shortened(text: str) -> str:

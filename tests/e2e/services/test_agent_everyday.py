@@ -3,6 +3,7 @@
 import http.client
 import http.server
 import json
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -256,26 +257,26 @@ def test_reload_prints_what_it_ignored_and_what_needs_a_restart(agent: AgentProc
         (agent.services_dir / "empty.hcl").touch()
 
 
-def test_start_and_each_reload_warn_that_consuls_files_are_not_read(agent: AgentProcess, tmp_path: Path) -> None:
-    def logged() -> list[str]:
-        return [event for event in agent.events("warning") if "no longer read" in event]
+def test_change_to_consuls_files_fails_each_reload_but_not_the_start(agent: AgentProcess, tmp_path: Path) -> None:
+    def problem() -> str:
+        return coordctl(agent.cluster, "info", "problem", agent=agent).stdout.strip()
 
     (old := tmp_path / "consul.d").mkdir()
-    (agent.config.parent / "consul-paths").write_text(f"{old}\n")
+    (listed := agent.config.parent / "consul-paths").write_text(f"{old}\n")
+    os.utime(listed, (0, 0))
+    (changed := old / "web.json").write_text('{"service": {"name": "web"}}')
     agent.start()
-    (warning,) = logged()
-    assert f"{old} is no longer read: services and checks belong in {agent.services_dir};" in warning
-    agent.reload()
-    wait_for(lambda: len(logged()) == 2, "the warning after SIGHUP")
+    assert str(changed) in problem()
+    (agent.services_dir / "db.json").write_text('{"service": {"name": "db"}}')
     with closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S)) as connection:
         connection.request("PUT", "/v1/agent/reload")
-        assert connection.getresponse().status == 200
-    wait_for(lambda: len(logged()) == 3, "the warning after the HTTP request")
-    done = coordctl(agent.cluster, "reload", "-o", "json", agent=agent)
-    assert (done.returncode, done.stderr) == (0, f"warning: {warning}\n")
-    assert json.loads(done.stdout) == {"reloaded": True, "warnings": [warning]}
-    old.rmdir()
-    assert coordctl(agent.cluster, "reload", agent=agent).stderr == ""
+        assert connection.getresponse().status == 500
+    assert "db" in coordctl(agent.cluster, "services", "list", "--local", agent=agent).stdout
+    done = coordctl(agent.cluster, "reload", agent=agent)
+    assert (done.returncode, str(changed) in done.stderr, str(agent.services_dir) in done.stderr) == (1, True, True)
+    changed.rename(agent.services_dir / changed.name)
+    done = coordctl(agent.cluster, "reload", agent=agent)
+    assert (done.returncode, done.stderr, problem()) == (0, "", "")
 
 
 def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
