@@ -88,13 +88,15 @@ class ConsulConfig(NamedTuple):
     """The settings, by name in lower case."""
     definitions: list[Definitions]
     left_out: list[str]
-    """Warnings about what was not read."""
+    """Warnings about the directories that were not read."""
+    token_errors: list[str]
+    """The reasons why the tokens that Consul has saved could not be read."""
 
 
 def read_directories(paths: Iterable[Path], encoding: str = "", overrides: Iterable[str] = ()) -> ConsulConfig:
     """Read these files and directories, using this encoding for files that are not UTF-8, and then the
     texts in `overrides`, which stand for Consul's flags. Raises: ConfigError."""
-    config, paths = ConsulConfig(settings={}, definitions=[], left_out=[]), list(paths)
+    config, paths = ConsulConfig(settings={}, definitions=[], left_out=[], token_errors=[]), list(paths)
     for place in paths:
         files, inner = _files(place)
         config.left_out.extend(
@@ -131,7 +133,7 @@ def _add_kept_tokens(config: ConsulConfig) -> None:
     if not isinstance(acl, dict) or str(acl.get("enable_token_persistence")).lower() != "true":
         return
     if not config.settings.get("data_dir"):
-        config.left_out.append(
+        config.token_errors.append(
             "no file sets `data_dir`, so the tokens that Consul has saved there are not imported: write the value of"
             " its flag -data-dir into a file, and pass that file too"
         )
@@ -144,7 +146,7 @@ def _add_kept_tokens(config: ConsulConfig) -> None:
     except FileNotFoundError:
         pass  # the agent has not been given any
     except (OSError, ValueError, AttributeError) as error:
-        config.left_out.append(f"{file} can't be read, so the agent may lack its token: {error}")
+        config.token_errors.append(f"{file} can't be read, so the agent may lack its token: {error}")
 
 
 def read_certificates(directory: str) -> str:

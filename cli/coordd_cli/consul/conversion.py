@@ -78,7 +78,7 @@ class Converted(NamedTuple):
     service_token: str
     """Token for services whose definition has none. Empty if that is the agent's own."""
     remarks: list[Remark]
-    warnings: tuple[str, ...] = ()
+    lost_protections: tuple[str, ...] = ()
     """Protections that Consul had, and that the new files lack."""
 
 
@@ -152,8 +152,7 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     remarks = [remark for remark in remarks if remark.part != TAKEN or remark.setting not in explained] + more
     remarks.sort(key=lambda remark: (TAKEN, DIFFERS, MISSING).index(remark.part))
     server = files["server"] if has_server else None
-    warnings = tuple(warning for _, warning in lost)
-    return Converted(files["agent"], server, secrets, service_token, remarks, warnings)
+    return Converted(files["agent"], server, secrets, service_token, remarks, tuple(text for _, text in lost))
 
 
 def against_existing(remark: Remark, file: str, wanted: Mapping[str, Any], existing: Mapping[str, Any]) -> Remark:
@@ -201,14 +200,14 @@ def _rated(remark: Remark, given: _Given, agent: Mapping[str, Any], protections:
 
 
 def _lost_protections(given: _Given, agent: Mapping[str, Any]) -> Iterator[tuple[list[str], str]]:
-    """Yield the settings of each protection that the new files lack, and a warning."""
+    """Yield the settings of each protection that the new files lack, and a description of the loss."""
     tls = agent["http"].get("tls")
     overridden = next((name for name in VERIFY_INCOMING if _is_set(given, name)), "")
     if tls and overridden and "client_ca_file" not in tls:
         warning = (
             f"HTTPS will accept clients without a certificate: {given.first(*VERIFY_INCOMING)} overrides {overridden},"
             " as in Consul 1.12 and later. Older versions require a certificate if either is true; to require one,"
-            " set `http.tls.client_ca_file` in agent.toml"
+            f" set {given.first(*VERIFY_INCOMING)} to true in Consul's files"
         )
         yield [name for name in VERIFY_INCOMING if _is_set(given, name)], warning
     if _is_set(given, *(names := ["acl.enable_key_list_policy", "acl_enable_key_list_policy"])):
@@ -502,7 +501,7 @@ def _complete_server(host: Host, files: Mapping[str, dict[str, Any]]) -> None:
         server["join"] = {"address": first, "public_key": key}
         return
     own = {name: server[name] for name in ("name", "raft_address", "client_address")}
-    server |= {"bootstrap": True, "servers": [{**own, "public_key": host.public_key}]}
+    server["servers"] = [{**own, "public_key": host.public_key}]
 
 
 def joined(address: str, port: int) -> str:

@@ -24,6 +24,7 @@ from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli import progress
 from coordd_cli.backups.policy import is_backup_token
 from coordd_cli.connect import Link
+from coordd_cli.consul.nomad import with_nomad_policy
 from coordd_cli.consul.settings import node_name
 from coordd_cli.consul.source_state import ConsulApi, Document, OldState, read_node, read_state
 from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
@@ -46,7 +47,7 @@ class Source(NamedTuple):
 def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool) -> Source:
     """Read what is to be copied. `servers` has the nodes of Consul's servers, which count as alive, because the
     switch kills them first. Raises: CoorddError."""
-    old = read_state(consul, with_autopilot=has_leader)
+    old = with_nomad_policy(read_state(consul, with_autopilot=has_leader))
     external, agents = {node["Node"] for node in old.nodes}, []
     nodes = [part for node in old.nodes for part in _in_parts(node)]
     for listed in progress.counted([node for node in consul.get("catalog/nodes") if node["Node"] not in external]):

@@ -54,7 +54,6 @@ def possible_losses(old: OldState) -> Iterator[str]:
             )
     if old.autopilot is None:
         yield "Consul's autopilot settings can't be read: compare them with `consul operator autopilot get-config`"
-    yield from nomad_warnings(old)
     yield from monitor_warnings(old)
 
 
@@ -66,20 +65,6 @@ def monitor_warnings(old: OldState) -> Iterator[str]:
             f"no agent runs the checks of the external {nodes}, so they keep their status unless a program"
             f" such as {MONITOR} updates them; {ADVICE}"
         )
-
-
-def nomad_warnings(old: OldState) -> Iterator[str]:
-    owners = [f"role {role['Name']}" for role in old.roles if _is_nomad_client(role)]
-    owners += [f"token {token['AccessorID']}" for token in old.tokens if _is_nomad_client(token)]
-    if owners:
-        yield (
-            'the templated policy builtin/nomad-client lacks the rule key_prefix "" { policy = "read" } in coordd:'
-            f" if Nomad's templates read keys, add a policy with that rule to {', '.join(owners)}"
-        )
-
-
-def _is_nomad_client(owner: Document) -> bool:
-    return any(policy.get("TemplateName") == "builtin/nomad-client" for policy in owner.get("TemplatedPolicies") or ())
 
 
 def is_maintenance(check: Document) -> bool:

@@ -3,7 +3,7 @@ next commands to run."""
 
 import os
 import pwd
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -14,6 +14,7 @@ from coordd.limits.reader import has_content
 from coordd.processes.advice import shell_command
 from coordd.processes.children import toml_lines
 from coordd.processes.file_access import exists, is_file
+from coordd.settings.consul_paths import CONSUL_PATHS_FILE, consul_paths_text
 from coordd_cli.consul.config_files import Definitions
 from coordd_cli.consul.conversion import Converted
 from coordd_cli.files import write_new
@@ -21,6 +22,7 @@ from coordd_cli.files import write_new
 SERVICE_USER = "coordd"
 """The user of the packaged systemd units."""
 _FOR_ALL, _SECRET = 0o644, 0o600
+_UNCHANGED, _LEFT_ALONE = "unchanged", "left alone: it is there already, and differs"
 
 
 class NewFile(NamedTuple):
@@ -48,6 +50,10 @@ def new_files(directory: Path, converted: Converted, definitions: Iterable[Defin
     return files
 
 
+def paths_file(directory: Path, paths: Iterable[Path]) -> NewFile:
+    return NewFile(directory / CONSUL_PATHS_FILE, consul_paths_text(paths), _FOR_ALL)
+
+
 def _toml(values: Mapping[str, object]) -> str:
     return "\n".join(
         ("# Made by `coordctl import consul`. The examples in configs/ have all settings.", *toml_lines(values), "")
@@ -68,14 +74,30 @@ def write_file(file: NewFile, *, dry_run: bool = False) -> str:
     try:
         if exists(file.path):
             same = is_file(file.path) and has_content(file.path, file.content.encode())
-            return "unchanged" if same else "left alone: it is there already, and differs"
+            return _UNCHANGED if same else _LEFT_ALONE
         if dry_run:
             return "would be written"
         write_new(file.path, file.content.encode(), file.mode)
         give_to_service(file.path)
     except OSError as error:
-        raise ConfigError(f"{file.path} can't be written: {(error.strerror or str(error)).lower()}") from error
+        raise _write_error(file, error) from error
     return "written"
+
+
+def write_files(files: Sequence[NewFile], listed_paths: NewFile, *, dry_run: bool) -> dict[Path, str]:
+    """Write the files and the list of Consul's paths, and return their outcomes. Raises: ConfigError."""
+    outcomes = {file.path: write_file(file, dry_run=dry_run) for file in (*files, listed_paths)}
+    has_old_services = any(path.parent.name == "services.d" and outcomes[path] == _LEFT_ALONE for path in outcomes)
+    if not dry_run and outcomes[listed_paths.path] == _UNCHANGED and not has_old_services:
+        try:
+            os.utime(listed_paths.path)  # the agent reports Consul's files that are newer
+        except OSError as error:
+            raise _write_error(listed_paths, error) from error
+    return outcomes
+
+
+def _write_error(file: NewFile, error: OSError) -> ConfigError:
+    return ConfigError(f"{file.path} can't be written: {(error.strerror or str(error)).lower()}")
 
 
 def give_to_service(path: Path) -> None:
@@ -151,6 +173,8 @@ def next_steps(
         first = f"{join['address']}@{join['public_key']}"
         yield Step("on a server of the cluster", shell_command(add, *own, first) + token, 2)
     else:
+        bootstrap = shell_command("coordctl operator raft bootstrap --server {}", f"{client}@{public_key}")
+        yield Step("here", bootstrap + token, 2)
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
         when = "once all servers have joined, and all writers and lock holders have stopped"
         yield Step("here", shell_command("coordctl import consul --from {}", source) + token, 4, when)

@@ -29,6 +29,9 @@ from coordd.services.service import PORTS, SERVICE, Described, describe
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Document, Key, OldState
 
+EXPIRED = "it has expired"
+"""The reason to refuse a token that Consul would refuse too."""
+
 
 class Present(NamedTuple):
     keys: Mapping[str, Key]
@@ -226,7 +229,7 @@ def _token_refusal(token: Document, old: OldState) -> str:
     if token.get("AuthMethod"):
         return f"it was made by a login with {token['AuthMethod']}: log in again"
     if 0 < _nanoseconds(token.get("ExpirationTime")) < time.time_ns():
-        return "it has expired"
+        return EXPIRED
     if token["SecretID"] == HIDDEN:
         return "its secret is hidden: read from Consul with a token that may write ACLs"
     if token.get("Rules") and old.acl_default == "allow":

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from coordd.access.token_file import secret_of
 from coordd.backups.log_file import complete_until, log_of
-from coordd.errors import BusyError, ConfigError, CoorddError, DeniedError, InvalidError, NoLeaderError
+from coordd.errors import BusyError, ConfigError, ConflictError, CoorddError, DeniedError, InvalidError, NoLeaderError
 from coordd.messages.query import ListPolicies, Policies
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists
@@ -84,14 +84,16 @@ def set_up_backups(run: Run, copy_to: str = "") -> None:
 
 def ensure_backups(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str = "") -> None:
     """Start and verify the backups, as the last step of `setup cluster`. The ticket has the management token.
-    An operator may have changed backups that were set up before, so their problems are only warnings.
+    An operator may have changed backups that were set up before, so only a rejected token is an error there.
     After a restore, a failed verification is an error: the host may have the lost cluster's files and units."""
     if not copy_to and exists(COPY_ENV) and host.has_systemd() and not host.is_enabled(_COPY_TIMER):
         run.warn(f"off-site copies are off: `coordctl setup backups` turns them on, with the remote in {COPY_ENV}")
     keeps_token = exists(plan.BACKUP_TOKEN) and not copy_to
     if keeps_token and backups_of(plan.BACKUPS, cluster_id) and _needs_token(ticket):
-        run.warn(f"the cluster rejects {plan.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`")
-        return
+        raise ConflictError(
+            f"the cluster rejects {plan.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`, or delete that"
+            " file if this host should save no backups"
+        )
     is_repeated = keeps_token and exists(plan.BACKUP_ENV)
     only_warns = is_repeated and not run.result["changed"] and host.has_systemd() and host.is_enabled(_SAVE_TIMER)
     try:

@@ -13,7 +13,7 @@ from coordd.settings.formats import is_ip, split_host_port, with_port
 from coordd_cli.consul.conversion import MISSING, Converted, Remark
 from coordd_cli.consul.settings import node_name
 
-Loss: TypeAlias = Literal["addresses", "default-token", "names", "runtime-files"]
+Loss: TypeAlias = Literal["addresses", "default-token", "names", "protections", "runtime-files"]
 LOSSES: tuple[Loss, ...] = get_args(Loss)
 """The values of `--accept-loss`."""
 
@@ -39,6 +39,7 @@ class Difference(NamedTuple):
 
 def differences(observed: Observed, converted: Converted, agent: Mapping[str, Any]) -> Iterator[Difference]:
     """Yield what the switch would lose. `agent` is agent.toml as it will be, with the operator's edits."""
+    yield from (Difference("protections", text) for text in converted.lost_protections)
     if observed.default_token not in ("", converted.secrets.get("http.token", ANONYMOUS_SECRET)):
         yield Difference(
             "default-token",

@@ -16,7 +16,7 @@ import psutil
 from msgspec.structs import replace
 
 from coordd import limits
-from coordd.errors import ConfigError, CoorddError, NoLeaderError
+from coordd.errors import ConfigError, ConflictError, CoorddError, NoLeaderError
 from coordd.limits.reader import read_file
 from coordd.messages.durations import parse_duration
 from coordd.processes.file_access import exists, is_directory, is_file
@@ -178,19 +178,18 @@ def config_paths(process: Process) -> list[Path]:
     return read_flags(process.arguments, Path(process.directory)).paths
 
 
-def rejoin_warning(consul: Remembered) -> str:
-    """Return a warning if this server has been off for too long to start. Older versions save no such time."""
+def require_rejoinable(consul: Remembered) -> None:
+    """Raise ConflictError if this server has been off for too long to start. Older versions save no such time."""
     limit = _REJOIN_AGE_MAX
     with suppress(ConfigError):
         limit = str(read_consul(consul.process, skips_missing=True).config.settings.get("server_rejoin_age_max", limit))
     with suppress(ConfigError, ValueError, KeyError, TypeError, RecursionError):
         text = read_text(consul.data_dir / "server_metadata.json", "JSON", limit=limits.CREDENTIAL_FILE)
         if (age_s := time.time() - json.loads(text)["last_seen_unix"]) * 10**9 > parse_duration(limit):
-            return (
-                f"Consul has been off for {age_s / 3600:.0f} hours, so it will refuse to start: raise its"
-                f" `server_rejoin_age_max`, which is {limit}, on every server, and don't delete its data"
+            raise ConflictError(
+                f"Consul has been off for {age_s / 3600:.0f} hours, so it would refuse to start: on every server, raise"
+                f" its `server_rejoin_age_max`, which is {limit}, and repeat this command; don't delete its data"
             )
-    return ""
 
 
 # --- the API ------------------------------------------------------------------------------------------------------------

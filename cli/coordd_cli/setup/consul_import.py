@@ -4,7 +4,7 @@
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from coordd_cli.connect import Link
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.exact_copy import NODES, Source
-from coordd_cli.consul.losses import monitor_warnings, nomad_warnings, not_imported
+from coordd_cli.consul.losses import monitor_warnings, not_imported
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import ConsulApi, OldState
 from coordd_cli.consul.state_changes import Change
@@ -49,7 +49,8 @@ class _Import(NamedTuple):
         return self.target.read_token()
 
 
-def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> None:
+def import_state(run: Run, read_consul_token: Callable[[], str], *, drops_auth_methods: bool) -> None:
+    """Consul's token is read only while Consul is needed, because its file may vanish with Consul's process."""
     facts, record = migration.read_host(host.read_facts(layout.SERVER))
     if record is None or not record.is_first or facts.root_token not in facts.files:
         raise not_first_host(facts)
@@ -64,7 +65,8 @@ def import_state(run: Run, consul_token: str, *, drops_auth_methods: bool) -> No
             if is_killed and not record.other_servers and not run.dry_run:  # its settings may exist only while it runs
                 consul_host.start(run, consul_host.remembered(record))
             consul = consul_host.read_consul(prepare.current_process(record), skips_missing=is_killed)
-            job = _Import(run, record, consul, consul_token, link, cluster.settings_for(ticket, token, FOR_DAEMONS_S))
+            target = cluster.settings_for(ticket, token, FOR_DAEMONS_S)
+            job = _Import(run, record, consul, read_consul_token(), link, target)
             _import(job, is_copied=stage == "copied", is_killed=is_killed, drops_auth_methods=drops_auth_methods)
     run.result["finished"] = stage == "final" or not run.dry_run
 
@@ -192,7 +194,6 @@ def _warnings(old: OldState) -> Iterator[str]:
             yield f"{loss.name} is not copied: {loss.reason}"
     for row in dropped_fields(old):
         yield f"the field {row.field} is not copied for {shortened(' '.join(row.names))}"
-    yield from nomad_warnings(old)
     yield from monitor_warnings(old)
 
 

@@ -215,7 +215,7 @@ def check(run: Run, record: Record, *, asks_consul: bool, is_new: bool = False, 
         elif any(instance.programs for each in definitions for instance in each.instances()):
             warnings += scripts.try_scripts(staged, records, consul_host.unhealthy_checks(run, consul))
     important, harmless = behaviour.setting_warnings(consul.converted)
-    warnings += [*consul.converted.warnings, *changes.warnings, *notes, *consul.config.left_out]
+    warnings += [*changes.warnings, *notes, *consul.config.left_out, *consul.config.token_errors]
     if consul.converted.service_token:
         warnings.append(
             f"service files that you later write to {SERVICES} need a `token`: without one they get the agent's token,"

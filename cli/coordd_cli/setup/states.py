@@ -186,7 +186,7 @@ Action: TypeAlias = Literal["run", "skip", "first", "resume", "finish", "verify"
 | finish | `switch` kills Consul, converts its records, and starts the agent |
 | verify | `switch` only starts the agent, and waits for it |
 | abandon | `back` disables coordd, without reading the stage |
-| leave | the same, but with `--wait` a client first waits until coordd has lost its quorum |
+| leave | the same, but a client first waits until coordd has lost its quorum |
 | undo | unless Consul may have a quorum, `switch` enables what `back` has disabled, and continues |
 """
 _Rule: TypeAlias = Action | Callable[[Facts], CoorddError]

@@ -15,7 +15,7 @@ from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.messages.results import CatalogEntry
 from coordd.processes.file_access import exists, is_directory
 from coordd.settings.config import read_text
-from coordd.settings.consul_paths import CONSUL_PATHS_FILE
+from coordd.settings.consul_paths import CONSUL_PATHS_FILE, consul_paths_text
 from coordd.settings.formats import split_seed
 from coordd_cli import progress
 from coordd_cli.render import listed
@@ -68,9 +68,7 @@ def switch_host(run: Run) -> None:
 
 
 def _paths_file(record: Record) -> File:
-    lines = ["# While one of Consul's paths exists, each reload of the agent warns that it is not read."]
-    lines += map(str, consul_host.config_paths(record.process))
-    return File(layout.ETC / CONSUL_PATHS_FILE, "".join(f"{line}\n" for line in lines))
+    return File(layout.ETC / CONSUL_PATHS_FILE, consul_paths_text(consul_host.config_paths(record.process)))
 
 
 def _decide(command: Command) -> tuple[Action, Record]:
@@ -188,16 +186,16 @@ def _await_agents(run: Run, record: Record) -> None:
 # --- going back ---------------------------------------------------------------------------------------------------------
 
 
-def switch_back(run: Run, *, waits: bool = False) -> None:
-    """Return this host to Consul. With `waits`, a switched client does so only once coordd has lost its quorum."""
+def switch_back(run: Run) -> None:
+    """Return this host to Consul. A switched client does so only once coordd has lost its quorum."""
     action, record = _decide("back")
     unit, consul = record.process.unit, consul_host.remembered(record)
     # If the stage is unknown, a server must assume the worst: the others may have gone back already.
     stage = _stage_if_known(run, record) if action == "run" else "final"
     is_final = stage == "final" or (stage is None and record.is_server)
-    client_waits = action == "leave" and waits and not record.is_server
+    client_waits = action == "leave" and not record.is_server
     if record.is_server and not consul_host.is_running(unit):
-        run.warn(consul_host.rejoin_warning(consul))
+        consul_host.require_rejoinable(consul)
     if run.dry_run:
         when = "once coordd has lost its quorum, " if client_waits else ""
         disabled = "coordd would be disabled on this host for good, and " if is_final else ""

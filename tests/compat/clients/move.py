@@ -40,6 +40,9 @@ def run() -> bool:
             _coordctl(directory, "import", "consul", *sources, "--out", str(directory / "etc"), "--encoding", "cp1252")
             _use_test_paths(directory / "etc", *others[3:])
             stack.enter_context(_running("coordd", directory))
+            (own,) = tomllib.loads((directory / "etc/server.toml").read_text(encoding="utf-8"))["servers"]
+            server = f"{own['client_address']}@{own['public_key']}"
+            _coordctl(directory, "operator", "raft", "bootstrap", "--server", server, "--timeout", f"{TIMEOUT_S:g}")
             _coordctl(
                 directory, "import", "consul", "--from", f"http://127.0.0.1:{http}", "--out", str(directory / "etc")
             )

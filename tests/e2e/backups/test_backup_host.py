@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordd.errors import ConfigError, TimedOutError
+from coordd.errors import ConfigError, ConflictError, TimedOutError
 from coordd.processes.children import program
 from coordd.transport.security import ClusterSecret
 from coordd_cli.setup import backups, cluster, host, plan
@@ -113,6 +113,8 @@ def test_backup_host_gets_copies_and_is_repaired(units: Units, tmp_path: Path, m
 
     revoked = plan.BACKUP_TOKEN.read_text().strip()
     as_root("acl", "token", "delete", cluster._accessor(revoked))
+    with pytest.raises(ConflictError, match="coordctl setup backups"):
+        backups.ensure_backups(run, ServerTicket("test", (), restored.secret), restored.restored)
     assert set_up()
     assert plan.BACKUP_TOKEN.read_text().strip() != revoked
     assert plan.BACKUP_ENV.read_text() == edited

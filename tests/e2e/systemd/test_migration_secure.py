@@ -216,7 +216,11 @@ def test_switch_needs_no_file_that_vanishes_with_consul(hosts: Hosts) -> None:
 
 def test_reload_says_where_service_files_belong(hosts: Hosts) -> None:
     h1 = hosts["h1"]
-    assert "/etc/coordd/services.d" in h1.shell("env -u CONSUL_HTTP_ADDR coordctl reload")
+    reload = "env -u CONSUL_HTTP_ADDR coordctl reload"
+    h1.shell(reload)
+    (h1.root / "etc/consul.d/later.json").write_text("{}")
+    assert "/etc/coordd/services.d" in h1.shell(reload, 1)
+    h1.shell(f"touch /etc/coordd/consul-paths; {reload}")
 
 
 def test_agent_starts_after_the_certificates_got_their_owner_back(hosts: Hosts) -> None:
@@ -226,7 +230,10 @@ def test_agent_starts_after_the_certificates_got_their_owner_back(hosts: Hosts) 
 
 def test_client_that_went_back_alone_is_switched_again(hosts: Hosts) -> None:
     h1 = hosts["h1"]
+    hosts["solo"].shell("systemctl stop coordd")  # a client goes back only while coordd has no quorum
     assert result(h1, BACK)["abandoned"]
+    hosts["solo"].shell("systemctl start coordd")
+    wait_for(lambda: request(hosts["solo"], "catalog/service/works?consistent"), "a leader")
     assert result(h1, SWITCH)["finished"]
     assert resolve(h1, "works") == [h1.address]
 
@@ -235,8 +242,8 @@ def test_going_back_needs_no_file_that_has_vanished(hosts: Hosts) -> None:
     solo, h1 = hosts.values()
     metadata = solo.root / "var/lib/consul/server_metadata.json"  # as Consul 1.15.3 and later write it
     metadata.write_text(json.dumps({"last_seen_unix": int(time.time()) - 8 * 86_400}))
-    assert "server_rejoin_age_max" in run(solo, f"{BACK} --dry-run")
+    assert "server_rejoin_age_max" in run(solo, BACK, "", 1)
     metadata.unlink()
-    for host in (h1, solo):  # as in 0.8.0, a client does not wait for the servers
+    for host in (solo, h1):
         assert result(host, BACK)["abandoned"]
     wait_for(lambda: resolve(h1, "sandbox") == [h1.address], "Consul's answer", timeout_s=SYNC_S)

@@ -109,10 +109,11 @@ def moved(
         copy_for_consul(directories, host.root / "srv" / "utf-8")
         start_consul(host, consul_package, "/srv/utf-8")
         query_as_team(host, "before", answers)
-        own = [command for command in commands() if command.host == "alpha" and "operator raft" not in command.line]
+        own = [command for command in commands() if command.host == "alpha" and "-peer" not in command.line]
         assert "--encoding" in host.shell(f"{own[1].line} || true"), "one file is in a code page of Windows"
         operator = Operator({"alpha": host})
         operator.placeholders["/etc/consul.d"] = "/etc/consul.d --encoding cp1252"
+        operator.placeholders["10.0.0.1:8311"] = "127.0.0.1:8311"
         for command in own:
             operator.run(command)
         host.shell("unset COORD_TOKEN_FILE")  # the tests use Consul's management token
@@ -200,7 +201,7 @@ def migration(programs: Path, consul_package: Path, tmp_path_factory: pytest.Tem
         operator, without_quorum, step_began = Operator(hosts), [], {}
         for command in commands():
             step_began.setdefault(command.step, time.monotonic())
-            if command == (2, "alpha", "systemctl enable --now coordd"):
+            if "raft bootstrap" in command.line:
                 address = f"{hosts['alpha'].address}:8311"
                 with anonymous.polling(hosts["h1"], operator.placeholders["KEY OF ALPHA"], [address]):
                     operator.run(command)
@@ -237,7 +238,7 @@ def test_drained_instance_never_returns_to_dns(migration: Migration) -> None:
 def test_printed_commands_are_those_of_the_page(migration: Migration) -> None:
     """The page exports the token, which the printed commands pass as an option."""
     suggested = {line.removesuffix(" --token-file ~/root.token") for line in migration.operator.suggested}
-    assert len(suggested) == 9
+    assert len(suggested) == 10
     assert suggested <= set(migration.operator.typed)
 
 

@@ -163,9 +163,10 @@ def test_deleted_tokens_stay_deleted(site: Hosts, tickets: Tickets) -> None:
     alpha = site["alpha"]
     for accessor in re.findall(r"^(\S+) +(?:Join token|Backups)", alpha.shell("coordctl acl token list"), re.MULTILINE):
         alpha.shell(f"coordctl acl token delete {accessor}")
-    for name in ("backup.env", "backup.token"):
-        alpha.shell(f"rm /etc/coordd/{name}")
-        assert "agent_ticket" not in result(alpha, SETUP_CLUSTER)
+    alpha.shell("rm /etc/coordd/backup.env")
+    assert "run `coordctl setup backups`" in run(alpha, SETUP_CLUSTER, status=1)
+    alpha.shell("rm /etc/coordd/backup.token")
+    assert "agent_ticket" not in result(alpha, SETUP_CLUSTER)
     assert not re.search("Join token|Backups", alpha.shell("coordctl acl token list"))
 
 

@@ -30,7 +30,8 @@ AcceptLoss = Annotated[
     list[str] | None,
     typer.Option(
         metavar="KIND",
-        help="In a migration: accept a loss that a refusal names: addresses, default-token, names or runtime-files.",
+        help="In a migration: accept a loss that a refusal names: addresses, default-token, names, protections or"
+        " runtime-files.",
     ),
 ]
 SkipScripts = Annotated[
@@ -182,8 +183,11 @@ def import_(
     from coordd_cli.setup.consul_import import import_state
     from coordd_cli.setup.run import Run
 
+    given = consul_secret(source_token, call) if source_token else None
     with Run(call, dry_run=dry_run) as run:
-        import_state(run, consul_secret(source_token, call), drops_auth_methods=drop_auth_methods)
+        import_state(
+            run, lambda: consul_secret(None, call) if given is None else given, drops_auth_methods=drop_auth_methods
+        )
 
 
 @app.command("switch")
@@ -195,9 +199,7 @@ def switch(
         typer.Option("--back", help="Return this host to Consul. Once the migration is final, all hosts must do that."),
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the host, and change nothing.")] = False,
-    wait: Annotated[
-        bool, typer.Option("--wait", help="With --back on a client: keep serving until coordd has lost its quorum.")
-    ] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Has no effect: --back always waits for its turn.")] = False,
 ) -> None:
     """Replace this host's Consul with coordd's agent, which takes over its services, checks and maintenance.
 
@@ -210,7 +212,7 @@ def switch(
         raise UsageError("--wait requires --back")
     with Run(call, dry_run=dry_run) as run:
         if back:
-            switch_back(run, waits=wait)
+            switch_back(run)
         else:
             switch_host(run)
 

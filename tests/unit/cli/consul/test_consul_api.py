@@ -14,7 +14,7 @@ from coordd.errors import TransportError
 from coordd_cli.commands.imports import consul_secret
 from coordd_cli.consul.source_state import ConsulApi, connected
 from tests.support.certificates import issue
-from tests.unit.cli.consul.recorded import RECORDED, WITHOUT_ACL, consul
+from tests.unit.cli.consul.recorded import RECORDED, consul
 from tests.unit.cli.small_cluster import coordctl
 
 TOKEN, TOKEN_FILE = "CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE"
@@ -91,16 +91,6 @@ def test_token_comes_from_the_option_then_the_variable_then_its_file(
     assert consul_secret(None) == "file"
     monkeypatch.setenv(TOKEN, "variable")
     assert (consul_secret(None), consul_secret(tmp_path / "option")) == ("variable", "option")
-
-
-@pytest.mark.processes
-def test_unreadable_token_file_does_not_fail_an_import_that_needs_no_token(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
-    variables = environment | {"COORD_TOKEN": "ours", TOKEN_FILE: str(tmp_path / "missing")}
-    with consul(WITHOUT_ACL) as address:
-        done = coordctl("import", "consul", "--from", address, "--dry-run", environment=variables)
-    assert (done.returncode, done.stderr.count(f"({TOKEN_FILE}) can't be read")) == (0, 1), done.stderr
 
 
 @pytest.mark.processes

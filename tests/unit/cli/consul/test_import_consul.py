@@ -45,6 +45,7 @@ from tests.unit.cli.small_cluster import SmallCluster, coordctl
 from tests.unit.cli.support import Cli
 
 DIRECTORIES = [str(TEAM / "consul.d"), str(TEAM / "services")]
+LOSE_SERVICES = "--accept-loss=services"
 Run: TypeAlias = Callable[..., dict[str, Any]]
 
 
@@ -79,7 +80,12 @@ def test_settings_table_matches_the_settings_and_the_manual() -> None:
 def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, tmp_path: Path) -> None:
     report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
-    assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == ("shop-1", "fra1", "warning", True)
+    assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == (
+        "shop-1",
+        "fra1",
+        "warning",
+        False,
+    )
     assert agent.servers[0].public_key == server.servers[0].public_key
     assert agent.meta == {"rack": "r12", "Owner": "shop team"}
     assert agent.dns.domains == ("consul", "coord")
@@ -137,7 +143,7 @@ def test_dry_run_writes_nothing_and_lists_services_that_would_leave_dns(run: Run
         '{"service": {"name": "web", "check": {"args": ["/bin/true"], "interval": "1s"}}}'
     )
     out = tmp_path / "out"
-    report = run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)
+    report = run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER, LOSE_SERVICES)
     assert not out.exists()
     ((service, file, reason),) = [row.values() for row in report["leaves_dns"]]
     assert (service, file) == ("web", "web.json")
@@ -151,7 +157,7 @@ def test_settings_that_the_agent_would_refuse_are_reported(run: Run, tmp_path: P
     (tmp_path / "web.json").write_text('{"service": {"name": "web", "port": "8080"}}')
     (tmp_path / "tls.hcl").write_text('ports { https = 8501 }\ntls { https { cert_file = "/no/such.pem" } }')
     options = ("--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)
-    reasons = {row["file"]: row["reason"] for row in run(str(tmp_path), *options)["leaves_dns"]}
+    reasons = {row["file"]: row["reason"] for row in run(str(tmp_path), *options, LOSE_SERVICES)["leaves_dns"]}
     assert reasons.keys() == {"agent.toml"}
     assert "/no/such.pem" in reasons["agent.toml"]
     (tmp_path / "tls.hcl").unlink()
@@ -171,7 +177,9 @@ def test_check_program_that_the_service_user_cannot_run_is_reported(run: Run, tm
             {"enable_script_checks": True, "checks": [check, {"name": "b", "args": ["/no/such"], "interval": "1s"}]}
         )
     )
-    rows = run(str(tmp_path), "--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)["leaves_dns"]
+    rows = run(str(tmp_path), "--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER, LOSE_SERVICES)[
+        "leaves_dns"
+    ]
     assert [row["service"] for row in rows] == ["all of this host"] * 2
     assert "the user coordd may not" in rows[0]["reason"]
     assert "no such program" in rows[1]["reason"]
@@ -193,8 +201,8 @@ def test_client_host_needs_the_server_option(run: Run, environment: dict[str, st
 def test_next_steps_name_this_server() -> None:
     first = converted({"server": True}, public_key=KEY)
     steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")]))
-    assert [step.command.split()[0] for step in steps] == ["systemctl", "coordctl", "systemctl", "coordctl"]
-    assert [step.where for step in steps] == ["here", "here", "here", "on the other hosts"]
+    assert [step.command.split()[0] for step in steps] == ["systemctl", "coordctl", "coordctl", "systemctl", "coordctl"]
+    assert [step.where for step in steps] == [*["here"] * 4, "on the other hosts"]
     assert [step.step for step in steps if "stopped" in step.when] == [4]
     assert steps[-1].command == f"coordctl import consul /etc/consul.d --server '10.0.0.5:8311@{KEY}'"
     second = converted({"server": True}, public_key=KEY, servers=(("10.0.0.1:8311", KEY),))
@@ -254,7 +262,7 @@ def test_service_defined_in_two_files_is_reported_with_their_names(run: Run, tmp
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "10.0.0.5"}')
     for name in ("b.json", "c.json"):
         (tmp_path / name).write_text('{"service": {"name": "web"}}')
-    (row,) = run(str(tmp_path), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    (row,) = run(str(tmp_path), "--dry-run", LOSE_SERVICES, "--out", str(tmp_path / "out"))["leaves_dns"]
     assert (row["file"], row["reason"]) == ("c.json", "service web is defined in services.d/b.json too")
 
 
@@ -439,7 +447,15 @@ def test_ca_directory_becomes_a_file(run: Run, tmp_path: Path) -> None:
         (directory / f"{name}.pem").write_text(f"-- {name} --\n")
     given = {"server": True, "ca_path": str(directory), "verify_incoming": True, "ports": {"https": 8501}}
     (tmp_path / "a.json").write_text(json.dumps(given))
-    run(str(tmp_path / "a.json"), "--out", str(tmp_path / "out"), "--address", "10.0.0.5")
+    run(
+        str(tmp_path / "a.json"),
+        "--out",
+        str(tmp_path / "out"),
+        "--address",
+        "10.0.0.5",
+        LOSE_SERVICES,
+        "--accept-loss=protections",
+    )
     assert (
         load(AgentSettings, tmp_path / "out" / "agent.toml").http.tls.client_ca_file.read_text() == "-- a --\n-- b --\n"
     )
@@ -539,7 +555,7 @@ def test_persisted_tokens_override_those_of_the_settings(tmp_path: Path) -> None
     assert tokens() == {"agent.token": "new", "dns.token": "d"}
     kept.write_text("[")
     assert tokens()["agent.token"] == "old"
-    assert "acl-tokens.json can't be read" in read_directories([tmp_path / "a.hcl"]).left_out[0]
+    assert "acl-tokens.json can't be read" in read_directories([tmp_path / "a.hcl"]).token_errors[0]
 
 
 def test_unreadable_file_is_reported_with_its_position(tmp_path: Path) -> None:
@@ -696,7 +712,9 @@ def test_old_token_permissions_show_which_services_would_leave_dns(run: Run, tmp
         )
     )
     # The cluster does not exist yet.
-    rows = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    rows = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", LOSE_SERVICES, "--out", str(tmp_path / "out"))[
+        "leaves_dns"
+    ]
     assert [row["service"] for row in rows] == ["all of this host", "other"]
     assert "may not register the node h1" in rows[0]["reason"]
 
@@ -706,7 +724,9 @@ def test_agent_without_a_token_is_reported(run: Run, tmp_path: Path) -> None:
     """Consul's servers register a client's node, so its agent needs no token."""
     given = {"node_name": "h1", "server": True, "service": {"name": "web", "token": MANAGEMENT}}
     (tmp_path / "a.json").write_text(json.dumps(given))
-    (row,) = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    (row,) = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", LOSE_SERVICES, "--out", str(tmp_path / "out"))[
+        "leaves_dns"
+    ]
     assert row["service"] == "all of this host"
     assert "acl.tokens.agent" in row["reason"]
 
@@ -856,7 +876,9 @@ def test_http_import_fails_if_access_control_is_on_but_its_api_is_missing() -> N
 def test_services_registered_over_http_are_reported(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "service": {"id": "w1", "name": "web"}}')
     with consul(WITHOUT_ACL) as address:
-        rows = run(str(tmp_path), "--from", address, "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+        rows = run(str(tmp_path), "--from", address, "--dry-run", LOSE_SERVICES, "--out", str(tmp_path / "out"))[
+            "leaves_dns"
+        ]
     assert [(row["service"], "over HTTP" in row["reason"]) for row in rows] == [("by hand", True)]
 
 

@@ -25,7 +25,7 @@ from coordd_cli.consul.transfer import target, transfer
 from coordd_cli.settings import resolve
 from coordd_cli.setup import consul_import
 from coordd_cli.setup.cluster import create_backup_token, find_token
-from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, WITHOUT_ACL, consul
+from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, consul
 from tests.unit.cli.consul.reports import DOCUMENTED, HTTPS, converted, report_of
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 
@@ -87,26 +87,26 @@ def test_every_reported_key_is_written() -> None:
 def test_client_certificates_follow_newer_consul(given: dict[str, bool], is_required: bool, warns: bool) -> None:
     result = converted(HTTPS | given)
     assert ("client_ca_file" in result.agent["http"]["tls"]) == is_required
-    assert ["without a certificate" in warning for warning in result.warnings] == [True] * warns
+    assert ["without a certificate" in warning for warning in result.lost_protections] == [True] * warns
 
 
 @pytest.mark.parametrize("name", ["acl.enable_key_list_policy", "acl_enable_key_list_policy"])
-def test_key_list_policy_is_a_warning(name: str) -> None:
-    assert ["may also list" in warning for warning in converted({name: True}).warnings] == [True]
-    assert converted({name: False}).warnings == ()
+def test_key_list_policy_is_a_lost_protection(name: str) -> None:
+    assert ["may also list" in warning for warning in converted({name: True}).lost_protections] == [True]
+    assert converted({name: False}).lost_protections == ()
 
 
 @pytest.mark.parametrize("name", ["http_config.allow_write_http_from", "http_config.block_endpoints"])
-def test_restriction_of_the_http_api_is_a_warning(name: str) -> None:
-    assert [name in warning for warning in converted({name: ["x"]}).warnings] == [True]
-    assert converted({name: []}).warnings == ()
+def test_restriction_of_the_http_api_is_a_lost_protection(name: str) -> None:
+    assert [name in warning for warning in converted({name: ["x"]}).lost_protections] == [True]
+    assert converted({name: []}).lost_protections == ()
 
 
 @pytest.mark.parametrize("name", ["verify_incoming", "verify_incoming_rpc", "tls.internal_rpc.verify_incoming"])
-def test_server_that_only_certificates_protect_gets_a_warning(name: str) -> None:
+def test_server_that_only_certificates_protect_loses_that_protection(name: str) -> None:
     given = {"server": True, name: True}
-    assert ["8311" in warning for warning in converted(given).warnings] == [True]
-    assert converted(given | {"acl.enabled": True}).warnings == ()
+    assert ["8311" in warning for warning in converted(given).lost_protections] == [True]
+    assert converted(given | {"acl.enabled": True}).lost_protections == ()
 
 
 def test_dropped_protections_are_not_called_harmless() -> None:
@@ -246,7 +246,7 @@ def test_tokens_and_roles_do_not_get_another_policy_of_the_same_name(
 
 
 @pytest.mark.processes
-def test_refusals_are_predicted_and_cause_a_warning(server: SmallCluster, environment: dict[str, str]) -> None:
+def test_refusals_are_predicted(server: SmallCluster, environment: dict[str, str]) -> None:
     ((path, policy),) = [
         (path, body) for path, (_, body) in WITH_ACL.items() if "/policy/" in path and body["Name"] == "agent"
     ]
@@ -256,8 +256,11 @@ def test_refusals_are_predicted_and_cause_a_warning(server: SmallCluster, enviro
     with consul(WITH_ACL | {path: (200, policy | {"Rules": "key {"})}) as address:
         for options in (("--dry-run",), ()):
             with_token = environment | {"CONSUL_HTTP_TOKEN": manager["SecretID"]}
-            report = report_of(with_token, *server.option, "--from", address, *options)
-            assert "warning: objects were refused (policies: 1, tokens: 1)" in report["stderr"]
+            report = report_of(with_token, *server.option, "--from", address, "--accept-loss=objects", *options)
+            assert {row["kind"]: row["refused"] for row in report["state"] if row["refused"]} == {
+                "policies": 1,
+                "tokens": 1,
+            }
 
 
 @pytest.mark.processes
@@ -310,16 +313,6 @@ def test_default_policy_is_that_of_the_servers_and_not_of_a_consul_client(
     assert (coordctl("kv", "put", "a", "x", *server.option, environment=environment).returncode == 0) == is_open
 
 
-@pytest.mark.processes
-@pytest.mark.parametrize("probe", [(200, {}), (403, "rpc error making call: ACL not found")])
-def test_consul_client_that_hides_the_acls_of_its_servers_is_reported(
-    server: SmallCluster, environment: dict[str, str], probe: tuple[int, Any]
-) -> None:
-    with consul(through_client(WITHOUT_ACL, False, probe)) as address:
-        report = report_of(environment, "--from", address, "--dry-run", *server.option)
-    assert ("its servers enforce ACLs" in str(report["warnings"])) == (probe[0] == 403)
-
-
 @pytest.mark.parametrize("warnings", [possible_losses, consul_import._warnings], ids=["import consul", "setup import"])
 def test_checks_that_need_a_monitor_get_a_warning(warnings: Callable[[OldState], Iterator[str]]) -> None:
     def about(*definitions: Any) -> list[str]:
@@ -334,25 +327,12 @@ def test_checks_that_need_a_monitor_get_a_warning(warnings: Callable[[OldState],
     assert "external nodes n0 and 1 more" in about({"HTTP": "http://h/"}, {"TCP": "h:1"})[0]
 
 
-@pytest.mark.processes
-def test_nomad_client_template_gets_a_warning(server: SmallCluster, environment: dict[str, str]) -> None:
-    ((path, token),) = [
-        (path, body) for path, (_, body) in WITH_ACL.items() if "/token/" in path and "Master" in str(body)
-    ]
-    token = token | {"TemplatedPolicies": [{"TemplateName": "builtin/nomad-client"}]}
-    with consul(WITH_ACL | {path: (200, token)}) as address:
-        report = report_of(environment | {"CONSUL_HTTP_TOKEN": token["SecretID"]}, "--from", address, *server.option)
-    (warning,) = (row["warning"] for row in report["warnings"] if "builtin/nomad-client" in row["warning"])
-    assert 'key_prefix "" { policy = "read" }' in warning
-    assert token["AccessorID"] in warning
-
-
 def test_clients_dry_run_names_its_real_problems(environment: dict[str, str], tmp_path: Path) -> None:
     """No server exists yet. `tmp_path` is private, so the agent's user can't read the files in it."""
 
     def report(settings: dict[str, Any]) -> dict[str, Any]:
         (tmp_path / "a.json").write_text(json.dumps(settings))
-        return report_of(environment, tmp_path, "--out", tmp_path / "out", "--dry-run")
+        return report_of(environment, tmp_path, "--out", tmp_path / "out", "--dry-run", "--accept-loss=services")
 
     assert report({"node_name": "h1"})["leaves_dns"] == []
     assert "cert_file" in str(report({"ports": {"https": 8501}, "auto_encrypt": {"tls": True}})["leaves_dns"])
@@ -360,7 +340,7 @@ def test_clients_dry_run_names_its_real_problems(environment: dict[str, str], tm
     assert [row for row in for_checks["leaves_dns"] if "the user coordd may not" in row["reason"]]
     script = {"name": "a", "args": ["/bin/true"], "interval": "1s"}
     assert "as the user coordd" in str(report({"enable_script_checks": True, "check": script})["warnings"])
-    assert "-data-dir" in report({"acl": {"enable_token_persistence": True}})["stderr"]
+    assert "-data-dir" in str(report({"acl": {"enable_token_persistence": True}})["leaves_dns"])
 
 
 @pytest.mark.processes
@@ -373,8 +353,8 @@ def test_overridden_tags_and_ttl_results_are_reported(
     (tmp_path / "a.json").write_text(json.dumps({"node_name": healthy[0]["Node"], "service": service}))
     with consul(responses | {"health/state/any": (200, healthy)}) as address:
         arguments = (*server.option, str(tmp_path), "--from", address, "--dry-run", "--out", str(tmp_path / "out"))
-        report = report_of(environment, *arguments)
-        assert coordctl("import", "consul", *arguments, "--strict", environment=environment).returncode == 1
+        report = report_of(environment, *arguments, "--accept-loss=services")
+        assert coordctl("import", "consul", *arguments, environment=environment).returncode == 1
     assert [row["service"] for row in report["leaves_dns"] if "[replica]" in row["reason"]] == ["web"]
     assert "the TTL check service:w1 loses its result" in str(report["warnings"])
 
