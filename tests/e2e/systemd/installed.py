@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tests.e2e.systemd.guide import first_block
 from tests.e2e.systemd.hosts import Container, chrooted, hosts, layer
+from tests.support.released import unpack
 
 ROOT = Path(__file__).parents[3]
 LINES_FOR_ALL = 3
@@ -19,11 +20,15 @@ def _commands() -> list[str]:
 
 
 @contextmanager
-def programs(directory: Path) -> Iterator[Path]:
-    """Yield a file system layer with the installed programs, which all hosts share."""
+def programs(directory: Path, revision: str = "") -> Iterator[Path]:
+    """Yield a file system layer with the programs of this checkout or of a commit, which all hosts share."""
     lines = _commands()[:LINES_FOR_ALL]
     with layer(directory) as below:
-        copy_sources(below / "srv" / "clone")
+        (clone := below / "srv" / "clone").mkdir(parents=True)
+        if revision:
+            unpack(clone, revision)
+        else:
+            copy_sources(clone)
         chrooted(below, "\n".join(["cd /srv/clone", *lines]), PIP_CONSTRAINT="/srv/clone/requirements.lock")
         yield below.parent / "upper"
 
