@@ -157,8 +157,8 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting(
         "bootstrap bootstrap_expect",
-        "server.bootstrap",
-        "the first server bootstraps; others are added",
+        "server.servers",
+        "you bootstrap the first server with a command, and add the others",
         harmless_if=harmless.always,
     ),
     Setting(

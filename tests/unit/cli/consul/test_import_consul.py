@@ -161,7 +161,7 @@ def test_settings_that_the_agent_would_refuse_are_reported(run: Run, tmp_path: P
     assert reasons.keys() == {"agent.toml"}
     assert "/no/such.pem" in reasons["agent.toml"]
     (tmp_path / "tls.hcl").unlink()
-    ((service, file, reason),) = [row.values() for row in run(str(tmp_path), *options)["leaves_dns"]]
+    ((service, file, reason),) = [row.values() for row in run(str(tmp_path), *options, LOSE_SERVICES)["leaves_dns"]]
     assert (service, file) == ("all of services.d/web.json", "web.json")
     assert 'port = "8080": must be a whole number' in reason
 
