@@ -5,7 +5,11 @@
 #     openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic coordd --from-file=cluster=/dev/stdin
 #     kubectl apply -f configs/containers/kubernetes.yaml
 #
-# Set `image`, in three places, to the image that you have built and pushed. docs/kubernetes.md has the rest.
+# When the servers' pods run, bootstrap the cluster, once:
+#
+#     kubectl exec coordd-0 -- sh /etc/coordd/bootstrap.sh
+#
+# Set `image`, in four places, to the image that you have built and pushed. docs/reference/helm.md has the rest.
 # Everything is allowed, unless you first add the tokens and variables of its section "Access control without Helm".
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -32,6 +36,12 @@ data:
     data_dir = "/data"
     expect = 3
     join = ["coordd-0.coordd", "coordd-1.coordd", "coordd-2.coordd"]
+  # For an operator, in a server's pod: docs/reference/helm.md
+  bootstrap.sh: |
+    set -e
+    KEY=$(coordctl keygen cluster --secret-file /secret/cluster)
+    [ ! -e /tokens/management ] || export COORD_TOKEN_FILE=/tokens/management
+    COORD_SERVERS="localhost:8312@$KEY" exec coordctl --timeout 2m operator raft bootstrap "$@"
   agent.json: '{"node_prefix": {"": "write"}, "service_prefix": {"": "write"}}'
 ---
 apiVersion: v1
@@ -80,6 +90,19 @@ spec:
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
 ---
+# The service for keys and locks: any agent, so that clients continue while their node's agent is replaced.
+apiVersion: v1
+kind: Service
+metadata:
+  name: coordd-any-agent
+  labels:
+    app.kubernetes.io/instance: coordd
+    app.kubernetes.io/name: coordd
+spec:
+  selector: {app: coordd-agent}
+  ports:
+    - {name: http, port: 8500, targetPort: http}
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -109,6 +132,15 @@ spec:
           securityContext:
             {runAsUser: 0, runAsNonRoot: false, readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}}
           volumeMounts: [{name: data, mountPath: /data}]
+        - name: cluster-key # the agent gets only the public key of the servers' secret
+          image: coordd
+          command: [sh, -c, "coordctl keygen cluster --secret-file /secret/cluster > /cluster-key/key"]
+          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"50m","memory":"128Mi"}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: cluster-key, mountPath: /cluster-key}
       containers:
         - name: agent
           image: coordd
@@ -116,9 +148,9 @@ spec:
           env:
             - {name: COORDD_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            - {name: COORDD_AGENT_HTTP_HOSTS, value: "coordd-agent.$(NAMESPACE),coordd-agent.$(NAMESPACE).svc,coordd-agent.$(NAMESPACE).svc.cluster.local"}
+            - {name: COORDD_AGENT_CLUSTER_KEY_FILE, value: "/cluster-key/key"}
+            - {name: COORDD_AGENT_HTTP_HOSTS, value: "coordd-agent.$(NAMESPACE),coordd-agent.$(NAMESPACE).svc,coordd-agent.$(NAMESPACE).svc.cluster.local,coordd-any-agent.$(NAMESPACE),coordd-any-agent.$(NAMESPACE).svc,coordd-any-agent.$(NAMESPACE).svc.cluster.local"}
             - {name: COORDD_AGENT_JOIN, value: "coordd"}
-            - {name: COORDD_AGENT_SECRET_FILE, value: "/secret/cluster"}
           ports:
             - {name: http, containerPort: 8500}
             - {name: dns, containerPort: 8600, protocol: UDP}
@@ -137,7 +169,7 @@ spec:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
             - {name: token, mountPath: /token, readOnly: true}
-            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: cluster-key, mountPath: /cluster-key, readOnly: true}
       volumes:
         # Services registered at the agent, and its token: they outlive the pod.
         - {name: data, hostPath: {path: /var/lib/coordd-agent, type: DirectoryOrCreate}}
@@ -146,6 +178,7 @@ spec:
         # The agents' token: docs/kubernetes.md
         - {name: token, secret: {secretName: coordd-agent, defaultMode: 0440, optional: true}}
         - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
+        - {name: cluster-key, emptyDir: {}}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

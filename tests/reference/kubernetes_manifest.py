@@ -7,6 +7,7 @@ from tests.support.helm import render
 
 MANIFEST = Path(__file__).parents[2] / "configs" / "containers" / "kubernetes.yaml"
 _VALUES = (
+    "acl.enabled=false",
     "secrets.create=false",
     "agents.useToken=false",
     "agents.hostPath=/var/lib/coordd-agent",
@@ -21,13 +22,17 @@ _HEADER = """\
 #     openssl rand -hex 32 | tr -d '\\n' | kubectl create secret generic coordd --from-file=cluster=/dev/stdin
 #     kubectl apply -f configs/containers/kubernetes.yaml
 #
-# Set `image`, in three places, to the image that you have built and pushed. docs/kubernetes.md has the rest.
+# When the servers' pods run, bootstrap the cluster, once:
+#
+#     kubectl exec coordd-0 -- sh /etc/coordd/bootstrap.sh
+#
+# Set `image`, in four places, to the image that you have built and pushed. docs/reference/helm.md has the rest.
 # Everything is allowed, unless you first add the tokens and variables of its section "Access control without Helm".
 """
 
 
 def manifest() -> str:
-    return _HEADER + "---\n".join(render(*_VALUES))
+    return _HEADER + "---\n".join(render(*_VALUES, existing=None))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,8 @@ commonAnnotations: {}
 clusterName: main
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
-# The public key of the existing Secret NAME, from `coordctl keygen cluster`. With it, only the servers mount that Secret.
+# The public key of the existing Secret NAME, from `coordctl keygen cluster`. With it, only the servers' nodes get that
+# Secret. Without it, the jobs and an init container of each agent mount the Secret to compute the key.
 clusterKey: ""
 
 # The user and group of all pods. The group is also their fsGroup. Set them before the installation, because existing
@@ -30,14 +31,12 @@ user:
 
 secrets:
   # Generate the Secrets that do not exist yet. Helm never changes or deletes them afterwards.
-  # `helm template` can't see which exist: with it, or with Argo CD, set this to false and create them yourself.
+  # `helm template` and Argo CD can't see which exist, so they require false: create the Secrets yourself.
   create: true
 
 servers:
   # Remove servers from the cluster before you lower this number.
   replicas: 3
-  # Keep the feature level until `coordctl operator upgrade finalize`, so that `helm rollback` can return to an older version.
-  upgradeHold: false
   # Start the pods without their servers, for `coordctl operator recover`.
   stopped: false
   # Servers are always spread evenly over the nodes, and over zones if possible. `required` never puts two on one node.
@@ -78,7 +77,7 @@ agents:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 512Mi}
-  # Only for a DaemonSet: the resources of its init container.
+  # Only for a DaemonSet: the resources of the init container that prepares the agent's directory.
   initResources: {}
   # Settings as variables, such as COORDD_AGENT_LOG_FORMAT: json
   env: {}
@@ -94,9 +93,7 @@ agents:
   serviceAnnotations: {}
 
 anyAgent:
-  # Serve Consul's API of all agents at NAME-any-agent, so that locks outlast the replacement of an agent's pod.
-  # Don't register services there. Changing this restarts the agents.
-  enabled: false
+  # Of the Service NAME-any-agent, which reaches all agents, so that locks outlast the replacement of an agent's pod.
   serviceAnnotations: {}
 
 dns:
@@ -119,9 +116,11 @@ tls:
   verifyClients: false
 
 acl:
-  # Enable access control, with the management token in the Secret NAME-management. A new cluster has it from its
-  # first request. Setting this to false again, or rolling back, leaves access control on in the existing cluster.
-  enabled: false
+  # Required. True enables access control, with the management token in the Secret NAME-management. A new cluster has it
+  # from its first request. With false, every pod may read and change everything in a new cluster. Setting this to false
+  # later, or rolling back, leaves access control on in the existing cluster.
+  # enabled: true
+
   # For requests that no rule matches. In a cluster that is in use, start with `allow`.
   defaultPolicy: deny
 
@@ -142,9 +141,9 @@ backup:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 512Mi}
 
-# The pods of the hooks and of the backups.
+# The pods of the bootstrap, the hooks and the backups.
 jobs:
-  # Only for the hooks. Backups have backup.resources.
+  # Only for the bootstrap and the hooks. Backups have backup.resources.
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {memory: 256Mi}

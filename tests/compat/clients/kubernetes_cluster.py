@@ -60,7 +60,7 @@ NEEDS = (
 PROGRAMS = DIRECTORY / "kubernetes" / "bin"
 MANIFEST, SERVERS = ROOT / "configs" / "containers" / "kubernetes.yaml", 3
 IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:next", "localhost/coordd-pause:1"
-VOLUMES = 50
+VOLUMES = 80
 """A volume whose claim was deleted is not used again."""
 GROUP = "coordd-tests"
 """The control group of all pods."""
@@ -332,7 +332,10 @@ class Operator:
     def work(self) -> None:
         released = f"git show {LAST_RELEASE}:{MANIFEST.relative_to(ROOT)}"
         self._write_manifest(self._node.shell(released) if is_in_history() else MANIFEST.read_text())
-        self.type("Install without Helm", "kubectl rollout status daemonset/coordd-agent")
+        self.type("Install without Helm")
+        if "bootstrap.sh" in self._manifest.read_text():
+            self.type("Bootstrap by hand")
+        self._await_rollouts()
         self.ctl("services register web --port 80")
         self.ctl("kv put limit 10")
         self._replace_all()
@@ -348,11 +351,14 @@ class Operator:
     def _write_manifest(self, text: str) -> None:
         self._manifest.write_text(text.replace("image: coordd\n", f"image: {IMAGE}\n"))
 
+    def _await_rollouts(self) -> None:
+        for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
+            self._node.shell(f"kubectl rollout status {pods}")
+
     def _apply_current_manifest(self) -> None:
         self._write_manifest(MANIFEST.read_text())
         self._node.shell(f"kubectl apply -f {self._manifest}")
-        for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
-            self._node.shell(f"kubectl rollout status {pods}")
+        self._await_rollouts()
         assert "/token/token" in self._node.shell("kubectl set env daemonset/coordd-agent --list")
         self.assert_data_intact()
         print("the current manifest is applied over the released one, and all is there", flush=True)

@@ -1,10 +1,13 @@
 """The Helm chart on real servers: their rendered settings, and the scripts of its hooks."""
 
 import hashlib
+import os
 import re
 import runpy
 import shutil
 import socket
+import subprocess
+import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from coordd.client import Client
-from coordd.errors import DeniedError
+from coordd.errors import DeniedError, NoLeaderError
 from coordd.messages.query import ListTokens
 from coordd.processes.children import clean_environment, write_toml
 from coordd.testing import Cluster
@@ -49,7 +52,7 @@ def add_tokens(directory: Path, *names: str) -> None:
 
 
 @contextmanager
-def rendered_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
+def empty_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
     """Start empty servers with the chart's file and variables, but local paths and ports. Yield `COORD_SERVERS`."""
     text = "".join(render("acl.enabled=true", "prometheus.enabled=true", f"servers.replicas={replicas}"))
     values = server_settings(text)
@@ -70,8 +73,39 @@ def rendered_servers(directory: Path, replicas: int, source: str = "") -> Iterat
         yield ",".join(f"{address}@{ClusterSecret(secret).pair.public}" for address in join)
 
 
+def run_bootstrap_job(servers: str, directory: Path) -> None:
+    script = [sys.executable, CHART / "files" / "bootstrap.py", directory / "bootstrapped", directory / "management"]
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = clean_environment(directory, COORD_SERVERS=servers, PATH=path)
+    subprocess.run(script, env=environment, timeout=2 * TIMEOUT_S, check=True)
+
+
+@contextmanager
+def rendered_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
+    """Yield `COORD_SERVERS` for the cluster that the chart's job has bootstrapped from `empty_servers`."""
+    with empty_servers(directory, replicas, source) as servers:
+        run_bootstrap_job(servers, directory)
+        yield servers
+
+
 def connect(servers: str, token_file: Path | None = None) -> Client:
     return Client(servers.split(","), token=token_file.read_text() if token_file else "", timeout=TIMEOUT_S)
+
+
+@pytest.mark.needs("helm")
+def test_bootstrap_job_creates_a_cluster_only_for_a_release_that_has_had_none(tmp_path: Path) -> None:
+    add_tokens(tmp_path, *NAMES)
+    with empty_servers(tmp_path, 3) as servers:
+        (tmp_path / "bootstrapped").touch()
+        run_bootstrap_job(servers, tmp_path)
+        with Client(servers.split(","), timeout=3) as client, pytest.raises(NoLeaderError, match="no cluster yet"):
+            client.kv_get("a")
+        (tmp_path / "bootstrapped").unlink()
+        run_bootstrap_job(servers, tmp_path)
+        with connect(servers, tmp_path / "management") as manager:
+            manager.kv_put("a", "1")
+            run_bootstrap_job(servers, tmp_path)
+            assert manager.kv_get("a") is not None
 
 
 def test_job_is_idempotent_and_needs_the_management_token(tmp_path: Path) -> None:

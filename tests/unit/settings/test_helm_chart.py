@@ -25,7 +25,6 @@ EVERYTHING = (
     "backup.enabled=true",
     "backup.existingClaim=files",
     "etcd.enabled=true",
-    "anyAgent.enabled=true",
     "networkPolicy.enabled=true",
 )
 DEPLOYMENT, TLS = "agents.kind=Deployment", "tls.secretName=certificate"
@@ -46,7 +45,20 @@ def test_mounted_secrets_are_generated_outside_the_release() -> None:
     secrets = of_kind("Secret", documents)
     used = re.findall(r"(?:secretName:|secret: \{name:|credentials: \{name:) ([\w-]+)", "".join(documents))
     assert set(used) == set(re.findall(r"^  name: (.+)", "".join(secrets), re.MULTILINE))
-    assert all("helm.sh/hook: pre-install,pre-upgrade" in secret for secret in secrets)
+    assert all("helm.sh/hook: pre-install,pre-upgrade" in secret for secret in secrets if "bootstrapped" not in secret)
+
+
+def test_secrets_are_generated_only_if_helm_sees_which_exist() -> None:
+    with pytest.raises(ValueError, match=r"would replace coordd, coordd-agent\. .* secrets\.create=false"):
+        render(existing=None)
+    assert not of_kind("Secret", render("secrets.create=false", existing=None))
+    assert not of_kind("Secret", render(WITH_KEY, "agents.useToken=false", existing=None))
+    assert "Secret/coordd" not in objects(existing=[{"kind": "Secret", "metadata": {"name": "coordd"}}])
+
+
+def test_access_control_has_no_default() -> None:
+    command = ["helm", "template", "coordd", CHART, "--set=secrets.create=false"]
+    assert "acl.enabled is not set" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 
 @pytest.mark.parametrize(
@@ -63,7 +75,8 @@ def test_releases_share_no_object_or_directory(values: tuple[str, ...], name: st
 
 def test_longest_name_fits_every_object() -> None:
     for rendered in objects(*EVERYTHING, release="a" * 52).values():
-        assert len(rendered["metadata"]["name"]) <= (52 if rendered["kind"] == "CronJob" else 63)
+        assert len(rendered["metadata"]["name"]) <= {"CronJob": 52, "Secret": 253}.get(rendered["kind"], 63)
+        assert len(rendered["metadata"]["labels"].get("app", "")) <= 63
 
 
 def test_subchart_can_be_renamed_and_switched_off(tmp_path: Path) -> None:
@@ -102,7 +115,7 @@ def test_spread_skips_tainted_nodes_only_for_many_servers(replicas: int, policy:
 
 
 def test_hooks_before_a_sync_start_without_secrets() -> None:
-    for key, pod in pods(objects(*EVERYTHING)).items():
+    for key, pod in pods(objects(*EVERYTHING, "secrets.create=false", existing=None)).items():
         if key.startswith("Job/"):
             assert set(re.findall(r"'optional': (\w+)", str(pod))) == {str(key != "Job/coordd-acl")}, key
 
@@ -117,7 +130,7 @@ def test_changed_job_has_another_name() -> None:
         rendered = objects("acl.enabled=true", "secrets.create=false", f"image={image}")
         return {job["metadata"]["name"] for key, job in rendered.items() if key.startswith("Job/")}
 
-    assert len(names("a")) == 3
+    assert len(names("a")) == 5
     assert names("a") == names("a")
     assert not names("a") & names("b")
 
@@ -137,14 +150,26 @@ def test_only_servers_mount_the_secret_of_a_given_key() -> None:
             assert [value for name, value in variables(pod).items() if name.endswith("CLUSTER_KEY")] == [KEY]
 
 
+@pytest.mark.parametrize("kind", ["DaemonSet", "Deployment"])
+def test_agent_gets_only_the_public_key_from_an_init_container(kind: str) -> None:
+    pod = pods(objects(f"agents.kind={kind}", "agents.env.COORDD_AGENT_CLUSTER_KEY=old"))[f"{kind}/coordd-agent"]
+    spec = pod["spec"]
+    with_secret = [c["name"] for c in spec.get("initContainers", []) + spec["containers"] if "'/secret'" in str(c)]
+    assert with_secret == ["cluster-key"]
+    keys = {name: value for name, value in variables(pod).items() if "KEY" in name or "SECRET" in name}
+    assert keys == {"COORDD_AGENT_CLUSTER_KEY_FILE": spec["initContainers"][-1]["command"][-1].split()[-1]}
+
+
 def test_deployment_meets_the_restricted_standard() -> None:
     for key, pod in pods(objects(*EVERYTHING, DEPLOYMENT, TLS)).items():
         spec = pod["spec"]
         kinds = {kind for volume in spec["volumes"] for kind in volume} - {"name"}
         assert kinds <= {"configMap", "emptyDir", "persistentVolumeClaim", "projected", "secret"}, key
         assert spec["securityContext"]["runAsNonRoot"]
-        assert not spec.keys() & {"initContainers", "tolerations"}
-        assert spec["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+        assert "tolerations" not in spec
+        for container in spec.get("initContainers", []) + spec["containers"]:
+            assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+            assert "runAsUser" not in container["securityContext"]
 
 
 @pytest.mark.parametrize(
@@ -171,9 +196,9 @@ def test_services_have_exactly_the_ports_that_agents_open(values: tuple[str, ...
     assert {declared[port["targetPort"]] for port in rendered[ANY_AGENT]["spec"]["ports"]} == ports - {2379}
 
 
-def test_optional_service_reaches_any_agent_under_allowed_names() -> None:
-    assert ANY_AGENT not in objects()
-    rendered = objects("anyAgent.enabled=true", "anyAgent.serviceAnnotations.mesh=off", "clusterDomain=k8s.example")
+def test_service_reaches_any_agent_under_allowed_names() -> None:
+    assert ANY_AGENT in objects("anyAgent.enabled=false")  # as `--reuse-values` passes it from earlier charts
+    rendered = objects("anyAgent.serviceAnnotations.mesh=off", "clusterDomain=k8s.example")
     local, service = rendered["Service/coordd-agent"], rendered[ANY_AGENT]
     assert (local["spec"]["internalTrafficPolicy"], service["spec"].get("internalTrafficPolicy")) == ("Local", None)
     assert service["spec"]["selector"] == local["spec"]["selector"]
@@ -203,7 +228,8 @@ def test_values_set_the_resources_of_every_container() -> None:
     rendered = containers(*CPU_LIMITS, "agents.initResources.limits.memory=64Mi")
     limits = {name: container["resources"]["limits"] for name, container in rendered.items()}
     assert all(limit.keys() == {"cpu", "memory"} for limit in limits.values())
-    expected = {"coordd": 1, "agent": 2, "own-data": 3, "check": 4, "tokens": 4, "acl": 4, "backup": 5, "files": 5}
+    expected = {"coordd": 1, "agent": 2, "cluster-key": 2, "own-data": 3, "backup": 5, "files": 5}
+    expected |= dict.fromkeys(("bootstrap", "await", "check", "tokens", "acl"), 4)
     assert {name: limit["cpu"] for name, limit in limits.items()} == expected
 
 

@@ -8,7 +8,9 @@
 {{- if .Values.clusterKey -}}
   {{- $_ := set $variables "COORDD_AGENT_CLUSTER_KEY" (include "coordd.clusterKey" .) -}}
 {{- else -}}
-  {{- $_ := set $variables "COORDD_AGENT_SECRET_FILE" "/secret/cluster" -}}
+  {{- /* An agent does not start with both forms of a variable. */ -}}
+  {{- $own = omit $own "COORDD_AGENT_CLUSTER_KEY" -}}
+  {{- $_ := set $variables "COORDD_AGENT_CLUSTER_KEY_FILE" "/cluster-key/key" -}}
 {{- end -}}
 {{- if .Values.agents.useToken -}}
   {{- $_ := set $variables "COORDD_AGENT_TOKEN_FILE" "/token/token" -}}
@@ -20,8 +22,7 @@
   {{- if $tls.verifyClients }}{{ $_ := set $variables "COORDD_AGENT_HTTP_TLS_CLIENT_CA_FILE" "/tls/ca.crt" }}{{ end -}}
   {{- if .Values.etcd.enabled }}{{ $_ := set $variables "COORDD_AGENT_ETCD_TLS" "true" }}{{ end -}}
 {{- end -}}
-{{- $services := list "agent" -}}
-{{- if .Values.anyAgent.enabled }}{{ $services = append $services "any-agent" }}{{ end -}}
+{{- $services := list "agent" "any-agent" -}}
 {{- if .Values.etcd.enabled -}}
   {{- $_ := set $variables "COORDD_AGENT_ETCD_ADDRESS" "0.0.0.0:2379" -}}
   {{- /* A shared certificate can't name pods. `merge` would replace an empty value in agents.env. */ -}}

@@ -22,6 +22,8 @@ Fill in the defaults of missing values, and validate all values. Every template 
   {{- fail (printf "invalid release name or name override %q: expected at most 52 letters, digits and hyphens, starting with a letter" $name) -}}
 {{- else if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" $name -}}
   {{- fail (printf "invalid release name or name override %q: YAML does not read it as a string" $name) -}}
+{{- else if not (kindIs "bool" $values.acl.enabled) -}}
+  {{- fail "acl.enabled is not set. Set it to true for access control, or to false if every pod may read and change everything. In an upgrade, false leaves the cluster as it is" -}}
 {{- else if and $values.acl.enabled (not $values.agents.useToken) -}}
   {{- fail "acl.enabled requires agents.useToken" -}}
 {{- else if and $values.user.unset (eq $values.agents.kind "DaemonSet") -}}

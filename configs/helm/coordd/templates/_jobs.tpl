@@ -60,22 +60,27 @@ that may run before the Secrets exist, as when Argo CD creates them in the same 
 {{- end -}}
 
 {{/*
-A hook. Takes its `events`, `weight` and `retries`, and the arguments of coordd.jobPod. Kubernetes refuses to change a
-Job, so the name has a hash of the pod: `helm template | kubectl apply` then creates another Job.
+A Job. Takes its `retries`, the arguments of coordd.jobPod, and for a hook its `events` and `weight`. Kubernetes refuses
+to change a Job, so the name has a hash of the pod: `helm template | kubectl apply` then creates another Job.
 */}}
-{{- define "coordd.hook" -}}
+{{- define "coordd.job" -}}
 {{- $pod := include "coordd.jobPod" . -}}
-{{- $name := printf "%s-%s-%s" (include "coordd.name" .root | trunc 48) .role (sha256sum $pod | trunc 6) -}}
-{{- $annotations := dict "helm.sh/hook" .events "helm.sh/hook-weight" .weight -}}
-{{- $_ := set $annotations "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" -}}
-{{- $_ := set $annotations "helm.sh/hook-output-log-policy" "hook-failed" -}}
+{{- $name := printf "%s-%s-%s" (include "coordd.name" .root | trunc 46) .role (sha256sum $pod | trunc 6) -}}
+{{- $annotations := dict -}}
+{{- if .events -}}
+  {{- $annotations = dict "helm.sh/hook" .events "helm.sh/hook-weight" .weight -}}
+  {{- $_ := set $annotations "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" -}}
+  {{- $_ := set $annotations "helm.sh/hook-output-log-policy" "hook-failed" -}}
+{{- end -}}
 apiVersion: batch/v1
 kind: Job
 {{ include "coordd.metadata" (dict "root" .root "name" $name "labels" (dict "app" (printf "%s-%s" (include "coordd.name" .root) .role)) "annotations" $annotations) }}
 spec:
   backoffLimit: {{ .retries }}
+  {{- if .events }}
   activeDeadlineSeconds: 900 # a job whose pod can't start would never finish, and so never be deleted
   ttlSecondsAfterFinished: 300
+  {{- end }}
   template:
     {{- $pod | nindent 4 }}
 {{- end -}}

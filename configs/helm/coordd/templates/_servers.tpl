@@ -33,6 +33,7 @@ join = [{{ join ", " $hosts }}]
 {{- range $name, $value := .Values.servers.env -}}
 {{- if not (kindIs "invalid" $value) }}{{ $_ := set $own $name $value }}{{ end -}}
 {{- end -}}
+{{- /* False turns nothing off, because `--reuse-values` brings it along as the default of earlier charts. */ -}}
 {{- if .Values.servers.upgradeHold -}}
 {{- $_ := set $variables "COORDD_UPGRADE_HOLD" true -}}
 {{- end -}}

@@ -42,6 +42,9 @@ agent{{ if .Values.prometheus.enabled }} metrics{{ end }}{{ if .Values.backup.en
       {{- $_ := set $.newSecrets $secret $data -}}
     {{- end -}}
   {{- end -}}
+  {{- if and .newSecrets (not (include "coordd.isConnected" .)) -}}
+    {{- fail (printf "Helm can't look up which Secrets exist, so each rendering would replace %s. With `helm template` or Argo CD, set secrets.create=false, and create the Secrets yourself (docs/reference/helm.md). For a preview, add --dry-run=server" (keys .newSecrets | sortAlpha | join ", ")) -}}
+  {{- end -}}
 {{- end -}}
 {{- toJson .newSecrets -}}
 {{- end -}}

@@ -22,7 +22,7 @@ waits for that. The hook `acl` turns access control on, and revokes replaced tok
 {{- $script := list "python3" "-c" (.Files.Get "files/setup_acl.py") "/tokens" }}
 {{- $finish := concat $script (list .Values.acl.defaultPolicy (include "coordd.agentTokenChecksum" .)) }}
 {{- $early := dict "isEarly" true "volumes" (include "coordd.hookTokens" (list . true)) }}
-{{ include "coordd.hook" (merge (dict "role" "tokens" "events" "pre-upgrade,pre-rollback" "command" $script) $early $shared) }}
+{{ include "coordd.job" (merge (dict "role" "tokens" "events" "pre-upgrade,pre-rollback" "command" $script) $early $shared) }}
 ---
-{{ include "coordd.hook" (merge (dict "role" "acl" "events" "post-install,post-upgrade,post-rollback" "command" $finish) $shared) }}
+{{ include "coordd.job" (merge (dict "role" "acl" "events" "post-install,post-upgrade,post-rollback" "command" $finish) $shared) }}
 {{- end }}

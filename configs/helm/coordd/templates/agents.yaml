@@ -30,8 +30,10 @@ spec:
   selector: {matchLabels: {app: {{ $name }}-agent}}
   template:
     {{- include "coordd.pod" (dict "root" . "app" (print $name "-agent") "values" $agents "annotations" $annotations) | nindent 4 }}
-      {{- if $isDaemonSet }}
+      {{- if or $isDaemonSet (not .Values.clusterKey) }}
       initContainers:
+      {{- end }}
+        {{- if $isDaemonSet }}
         - name: own-data # a directory of the node belongs to root
           {{- include "coordd.image" . | nindent 10 }}
           command: [sh, -c, "chown {{ int .Values.user.uid }}:{{ int .Values.user.gid }} /data && chmod 700 /data"]
@@ -41,7 +43,19 @@ spec:
           resources: {{ toJson . }}
           {{- end }}
           volumeMounts: [{name: data, mountPath: /data}]
-      {{- else }}
+        {{- end }}
+        {{- if not .Values.clusterKey }}
+        - name: cluster-key # the agent gets only the public key of the servers' secret
+          {{- include "coordd.image" . | nindent 10 }}
+          command: [sh, -c, "coordctl keygen cluster --secret-file /secret/cluster > /cluster-key/key"]
+          securityContext: {{ include "coordd.containerSecurity" . }}
+          resources: {{ toJson $agents.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: cluster-key, mountPath: /cluster-key}
+        {{- end }}
+      {{- if not $isDaemonSet }}
       topologySpreadConstraints:
         - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app: {{ $name }}-agent}}}
       {{- end }}
@@ -91,7 +105,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
             - {name: token, mountPath: /token, readOnly: true}
             {{- if not .Values.clusterKey }}
-            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: cluster-key, mountPath: /cluster-key, readOnly: true}
             {{- end }}
             {{- if $tls.secretName }}
             - {name: tls, mountPath: /tls, readOnly: true}
@@ -112,6 +126,7 @@ spec:
         - {name: token, secret: {secretName: {{ $name }}-agent, defaultMode: 0440, optional: {{ not $agents.useToken }}}}
         {{- if not .Values.clusterKey }}
         - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
+        - {name: cluster-key, emptyDir: {}}
         {{- end }}
         {{- with $tls.secretName }}
         - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}

@@ -13,7 +13,7 @@ spec:
     - from:
         - podSelector:
             matchExpressions:
-              - {key: app, operator: In, values: [{{ $name }}{{ range list "agent" "acl" "tokens" "check" "backup" }}, {{ $name }}-{{ . }}{{ end }}]}
+              - {key: app, operator: In, values: [{{ $name }}{{ range list "agent" "bootstrap" "await" "acl" "tokens" "check" "backup" }}, {{ $name }}-{{ . }}{{ end }}]}
     {{- with .Values.networkPolicy.serverClients }}
     - from: {{ toJson . }}
     {{- end }}

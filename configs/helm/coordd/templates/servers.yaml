@@ -22,6 +22,12 @@ data:
   server.toml: |
     {{- include "coordd.serverSettings" . | nindent 4 }}
     {{- include "coordd.bootstrapSettings" . | nindent 4 }}
+  # For an operator, in a server's pod: docs/reference/helm.md
+  bootstrap.sh: |
+    set -e
+    KEY=$(coordctl keygen cluster --secret-file /secret/cluster)
+    [ ! -e /tokens/management ] || export COORD_TOKEN_FILE=/tokens/management
+    COORD_SERVERS="localhost:8312@$KEY" exec coordctl --timeout 2m operator raft bootstrap "$@"
   {{- range $file, $rules := include "coordd.rules" . | fromJson }}
   {{ $file }}: {{ squote $rules }}
   {{- end }}

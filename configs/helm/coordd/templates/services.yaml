@@ -25,7 +25,6 @@ spec:
   ports:
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
-{{- if .Values.anyAgent.enabled }}
 ---
 # The service for keys and locks: any agent, so that clients continue while their node's agent is replaced.
 apiVersion: v1
@@ -35,7 +34,6 @@ spec:
   selector: {app: {{ $name }}-agent}
   ports:
     {{- include "coordd.httpPorts" . | trim | nindent 4 }}
-{{- end }}
 {{- if .Values.etcd.enabled }}
 ---
 # The service for etcd's clients: any agent, because that API has no state on a node.

@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.compat.clients.helm import applications, locks, recovery, scheduling, upgrades
+from tests.compat.clients.helm import applications, bootstrap, locks, recovery, scheduling, upgrades
 from tests.compat.clients.helm.release import namespace
 from tests.compat.clients.kubernetes_cluster import Node, on_node
 
@@ -13,6 +13,8 @@ SCENARIOS = {
     "upgrade": upgrades.upgrade_three_servers,
     "single": upgrades.upgrade_one_server,
     "template": upgrades.apply_template,
+    "bootstrap": bootstrap.bootstrap_once,
+    "manifest": bootstrap.apply_manifest,
     "pods": applications.register_pods,
     "restricted": applications.use_restricted_namespace,
     "locks": locks.replace_agent_under_lock,

@@ -44,12 +44,11 @@ def _exit_code(release: Release, pod: str) -> str:
 def replace_agent_under_lock(release: Release) -> None:
     """A job that uses `coordd-any-agent` outlasts its node's agent. A job that uses `coordd-agent` does not."""
     release.install()
-    release.follow("Run a locked job", 0)
     _start_remote_agent(release)
     start_client(release, "local", "coordctl lock app/local -- sh -c 'echo holding; sleep infinity'")
     release.await_shell("kubectl logs local | grep -q holding")
     until_done = "sed 's|sleep 60|until [ -e /tmp/done ]; do sleep 0.2; done|' | kubectl apply"
-    release.shell(MANUAL["Run a locked job"][1].replace("kubectl apply", until_done))
+    release.shell(MANUAL["Run a locked job"][0].replace("kubectl apply", until_done))
     release.await_shell("kubectl logs job/report | grep -q 'fencing token'")
     for host in ("coordd-any-agent.locks", "coordd-any-agent.locks.svc.cluster.local"):
         release.shell(f"kubectl exec job/report -- env COORD_HTTP=http://{host}:8500 coordctl lock list")

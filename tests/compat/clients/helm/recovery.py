@@ -11,7 +11,7 @@ from tests.support.waiting import wait_for
 
 SERVERS = ("coordd-0", "coordd-1", "coordd-2")
 DEFAULT_TTL_S = 15
-STOPPED = "--set servers.stopped=true --set servers.env.COORDD_AUTO_BOOTSTRAP=false"
+STOPPED = "--set servers.stopped=true"
 SERVER_CTL = f"{MANUAL['Commands without an agent'][0]}server_ctl"
 
 
@@ -60,7 +60,6 @@ def restore_backup(release: Release) -> None:
     No client is stopped for the first restore. Only the writes between the backup and the loss may be lost.
     """
     release.install()
-    release.follow("Turn off the automatic bootstrap")
     anonymous, writer = release.start_writer(""), release.start_writer()
     release.follow("Scheduled backups", 0)
     release.follow("Keep the Secrets", 0)

@@ -27,7 +27,7 @@ def _add_node(release: Release, name: str, *taints: str) -> None:
 def _install(release: Release, replicas: int) -> Counter[str]:
     """Return the number of servers on each node."""
     values = json.dumps({"servers": VALUES | {"replicas": replicas}})
-    release.shell(f"echo '{values}' | {INSTALL.removesuffix(' --set acl.enabled=true --wait')} --values -")
+    release.shell(f"echo '{values}' | {INSTALL.removesuffix(' --wait')} --no-hooks --values -")
     nodes = "kubectl get pod -l app=coordd -o jsonpath='{.items[*].spec.nodeName}'"
     release.await_shell(f"test $({nodes} | wc -w) = {replicas}")
     return Counter(release.shell(nodes).split())
