@@ -24,6 +24,7 @@ from coordd.errors import CoorddError, TransportError
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
 from coordd.messages.command import AgentRun
+from coordd.messages.coordinate import Coordinates, ListCoordinates
 from coordd.messages.query import Checks, ListChecks, QueryResult
 from coordd.processes.audit_file import close_all, open_audit
 from coordd.settings.config import split_seed
@@ -46,6 +47,7 @@ from coordd_agent.cluster.disk_cache import LastKnown
 from coordd_agent.cluster.federation import Federation
 from coordd_agent.cluster.guard import ClusterGuard
 from coordd_agent.cluster.join_check import JoinCheck
+from coordd_agent.cluster.prepared_queries import with_own_position
 from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.remote import AnyQuery, JoinedNames
 from coordd_agent.cluster.subscriptions import Subscriptions
@@ -66,12 +68,14 @@ from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.requests.own_drains import OwnDrains
 from coordd_agent.services.check_log import CheckLog
+from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.services.services_files import read_all
+from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import AgentSettings, HttpSettings
 from coordd_agent.settings_file import SettingsFile, load_files
 
@@ -92,12 +96,15 @@ class _StopError(Exception):
 
 class Agent:
     def __init__(
-        self, settings: AgentSettings, read: Callable[[], AgentSettings] | None = None, deps: Deps | None = None
+        self,
+        settings: AgentSettings,
+        read: Callable[[], AgentSettings] | None = None,
+        deps: Deps | None = None,
+        config: Path | None = None,
     ) -> None:
-        """`read` returns the current settings. Raises: ConfigError, StorageError, InUseError."""
+        """`read` returns the current settings from the file `config`. Raises: ConfigError, StorageError, InUseError."""
         self._log = RecentLog()
-        self._settings = settings
-        self._read = read
+        self._settings, self._read, self._config = settings, read, config
         self._must_restart = asyncio.Event()
         self._deps = deps = deps or Deps()
         self._tasks: asyncio.TaskGroup | None = None
@@ -140,9 +147,7 @@ class Agent:
         self._unwritable = UnwritableServices(self._registry, self._authorizers)
         self._open_cache()
         self._heartbeats = self._make_heartbeats(AgentBeat(node.name, node.node_id, run.id))
-        self._here = here = local_location(node.name, settings, settings.dns.zone_key)
-        self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state, rng=deps.rng)
-        self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
+        self._create_resolver(settings)
         self._runner = self._make_runner(node.name)
         self._persistence.load_results(lambda results: self._registry.restore_results(results, time.time()))
         self._registrar = Registrar(self._registry, self._persistence, settings.services_dir, files)
@@ -240,8 +245,15 @@ class Agent:
         on_result = self._persistence.save_results_soon
         return Registry(self._registry_changed, on_result, inherited(settings), CheckLog().changed)
 
-    def _create_request_handlers(self, run: AgentRun) -> None:
-        self._control = Control(
+    def _create_resolver(self, settings: AgentSettings) -> None:
+        self._here = here = local_location(self._host.node.name, settings, settings.dns.zone_key)
+        self._resolver = Resolver(
+            self._cache, settings.dns, here=here, overlay=self._with_own_state, rng=self._deps.rng
+        )
+        self._settings_file = SettingsFile(settings, self._read or (lambda: settings), here.node, self._resolver)
+
+    def _make_control(self, run: AgentRun, consul_paths: ConsulPaths) -> Control:
+        return Control(
             self._host.node.name,
             run.id,
             self._tokens,
@@ -250,12 +262,18 @@ class Agent:
             permissions=self._permissions,
             registry=self._registry,
             registrar=self._registrar,
+            unused=UnusedDefinitions(self._config, self._settings),
             anti_entropy=self._anti_entropy,
             heartbeats=self._heartbeats,
             cache=self._cache,
             log=self._log,
+            consul_paths=consul_paths,
             apply_settings=self._apply_settings,
         )
+
+    def _create_request_handlers(self, run: AgentRun) -> None:
+        consul_paths = ConsulPaths(self._config, self._settings.services_dir)
+        self._control = self._make_control(run, consul_paths)
         self._containers = self._make_container_engine()
         self._local_requests = LocalRequests(
             self._registry,
@@ -284,6 +302,7 @@ class Agent:
             heartbeats=self._heartbeats,
             permissions=self._permissions,
             registry=self._registry,
+            unused=self._control.unused,
             anti_entropy=self._anti_entropy,
             cache=self._cache,
             resolver=self._resolver,
@@ -292,6 +311,7 @@ class Agent:
             subscriptions=self._subscriptions,
             started_at=time.monotonic(),
             unwritable=self._unwritable,
+            consul_paths=consul_paths,
         )
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
@@ -337,7 +357,7 @@ class Agent:
         if stop.is_set():
             return None
         close_all()  # the successor opens the audit log again
-        return Agent(self._settings_file.last_read, self._read, self._deps)
+        return Agent(self._settings_file.last_read, self._read, self._deps, self._config)
 
     def reload(self) -> None:
         """Reload the configuration, token and service files. A file with errors is logged and keeps
@@ -613,6 +633,8 @@ class Agent:
         return self._overlay.answer_locally(query, self._authorizers.known(self._dns_token))
 
     def _with_own_state(self, query: AnyQuery, cached: QueryResult) -> QueryResult:
+        if isinstance(query, ListCoordinates) and query.prepared and isinstance(cached, Coordinates):
+            return with_own_position(cached, self._host.node.name, self._heartbeats.position.coordinate)
         return self._overlay.apply(query, cached, self._authorizers.known(self._dns_token))
 
     def _own_state_changed(self) -> None:
@@ -626,7 +648,7 @@ class Agent:
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(_SWEEP_S)
-            self._cache.sweep(self._resolver.used_queries())
+            self._cache.sweep(self._resolver.used_queries(), self._heartbeats.last_reply.is_short_of_watches)
             await self._publish_servers()  # the DNS token may have been replaced, or not been resolved before
 
     def _registry_changed(self, checks: frozenset[str]) -> None:

@@ -27,6 +27,7 @@ from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.limits import REFUSALS
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import DnsSettings
@@ -53,8 +54,10 @@ class Metrics:
     requests: Requests
     subscriptions: Subscriptions
     replicas: Replicas
+    consul_paths: ConsulPaths
     dns_servers: list[DnsServer] = field(default_factory=list)
     http_servers: list[Sized] = field(default_factory=list)
+    listener_problem: str = ""
     certificates: Certificates | None = None
     enrolment: Enrolment | None = None
     """Set if this agent obtains its token with a join token."""
@@ -92,17 +95,18 @@ class Metrics:
         return f"rejected in services_dir: {files[0]}{more}; `coordctl reload` shows why"
 
     @property
-    def _frozen_view(self) -> str:
+    def _failed_view(self) -> str:
         failures = self.cache.failures().items()
-        return next((f"DNS answers for {_name(query)} are frozen: {error}" for query, error in failures), "")
+        return next((f"DNS can't read {_name(query)}: {error}" for query, error in failures), "")
 
     @property
     def _problem(self) -> str:
         """Return the problem that is most likely the cause of any others, or ""."""
         admission = self.guard.problem or self._enrolment_problem
         catalog = self.anti_entropy.problem or (self.unwritable.problem if self.unwritable is not None else "")
-        servers = self.cache.problem or self._frozen_view or self._detour or self.join_check.problem
-        return admission or catalog or servers or self._rejected_files
+        servers = self.cache.problem or self._failed_view or self._detour or self.join_check.problem
+        files = self._rejected_files or self.consul_paths.problem
+        return admission or catalog or servers or files or self.listener_problem
 
     def info(self) -> Info:
         now = time.monotonic()

@@ -27,6 +27,7 @@ from coordd_agent.services.config_warnings import definition_warnings
 from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from coordd_agent.services.services_files import definition_files, read_all
+from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
 
 log = logging.getLogger(__name__)
@@ -112,19 +113,20 @@ def configuration_errors(file: Path | None, with_files: bool = True) -> list[str
         log.warning("%s", problem)
     if join is not None and os.access(join, os.F_OK) and not os.access(join, os.R_OK):
         log.warning("join_token_file %s can't be read, so the agent can't enrol: change its owner", join)
-    return definition_errors(settings.services_dir, scripts_off=settings.checks.scripts == "off")
+    return definition_errors(settings.services_dir, UnusedDefinitions(file, settings))
 
 
-def definition_errors(path: Path | None, *, scripts_off: bool = False) -> list[str]:
+def definition_errors(path: Path | None, unused: UnusedDefinitions | None = None) -> list[str]:
     """Return the errors in a file or directory of service definitions, and log its warnings."""
     try:
         files = read_all([path] if path is not None and is_file(path) else definition_files(path))
     except ConfigError as error:
         return [str(error)]
     registered, refused = apply_files(NO_REGISTRATIONS, files.contents, files.errors)
-    for warning in definition_warnings(registered, scripts_off=scripts_off):
+    for warning in definition_warnings(registered):
         log.warning("%s", warning)
-    return [f"{file}: {reason}" for file, reason in sorted({**files.errors, **refused}.items())]
+    errors = [f"{file}: {reason}" for file, reason in sorted({**files.errors, **refused}.items())]
+    return errors + (unused.errors(registered) if unused else [])
 
 
 class SettingsFile:

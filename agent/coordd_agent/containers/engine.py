@@ -31,7 +31,7 @@ from coordd_agent.containers.inventory import Described, Host, Inventory, Snapsh
 from coordd_agent.containers.labels import false_ignore_label
 from coordd_agent.containers.replies import Container, Event, Network
 from coordd_agent.services.registrar import MAX_LINES, Registrar
-from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
+from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, suspend_service
 from coordd_agent.settings import ContainerSettings
 
 log = logging.getLogger("coordd_agent.services.container_engine")  # /v1/agent/monitor shows this name
@@ -296,7 +296,7 @@ class ContainerEngine:
         ipv6 = HOST if ":" in node.address else node.tagged_addresses.get("lan_ipv6")
         # Only the networks that matter, because each change of `Host` has all containers described again.
         networks = {name: network for name, network in (self._networks or {}).items() if not can_publish(network)}
-        host = Host(networks, ipv6, self._api.is_podman_4)
+        host = Host(networks, node.address, ipv6, self._api.is_podman_4)
         return Snapshot(dict(self._inventory.containers), dict(self._inventory.uninspected), host)
 
     async def _register(
@@ -320,7 +320,7 @@ class ContainerEngine:
                 or key not in changed.services
                 or changed.services[key].definition != service.definition
             ]
-            return reduce(remove_service, outdated, known)
+            return reduce(suspend_service, outdated, known)
 
         try:
             await self._registrar.change(change)

@@ -16,6 +16,7 @@ from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.log_monitor import RecentLog
+from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.unused_definitions import UnusedDefinitions
@@ -44,6 +45,7 @@ class Control:
     heartbeats: Heartbeats
     cache: Cache
     log: RecentLog
+    consul_paths: ConsulPaths
     close: Callable[[], None] = lambda: None
     apply_settings: Callable[[], None] = lambda: None
     """Passes the reloaded settings on, and reads the certificates again. Raises: ConfigError."""
@@ -60,7 +62,9 @@ class Control:
             log.warning("the agent's token is not valid: %s", self.tokens.renewal())
         self.anti_entropy.request_full_sync()
         log.info("reloaded", extra={"facts": {"services": len(self.registry.services)}})
-        return self.registrar.file_errors
+        for file, reason in (ignored := self.consul_paths.errors()).items():
+            log.error("not reloaded: %s: %s", file, reason)
+        return self.registrar.file_errors | ignored
 
     async def reload_or_raise(self) -> None:
         """Reload, and raise InvalidError with one line for each file that has errors, and for each

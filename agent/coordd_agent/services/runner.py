@@ -54,7 +54,6 @@ class CheckRunner:
     ) -> None:
         self._registry = registry
         self._settings = settings
-        self.scripts_off = settings.scripts == "off"
         self._network = Network(settings.allow_link_local, settings)
         self._start_task = start_task
         self._cluster = cluster

@@ -222,7 +222,10 @@ def test_service_file_takes_over_and_removes_a_registered_service(agent: AgentPr
     wait_for(lambda: not services(agent), "the catalog to follow")
 
 
-def test_start_with_an_invalid_file_and_damaged_results_keeps_maintenance(agent: AgentProcess) -> None:
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_start_with_an_invalid_file_and_damaged_results_keeps_maintenance(
+    agent: AgentProcess, is_upgrade: bool
+) -> None:
     file, results = agent.services_dir / "web.toml", agent.data / "ttl-reports.json"
     file.write_text('[[services]]\nname = "web"\n')
     agent.start()
@@ -230,13 +233,16 @@ def test_start_with_an_invalid_file_and_damaged_results_keeps_maintenance(agent:
     agent.kill()
     file.write_text('[[services]]\nname = "web\n')
     results.write_text("{")
+    if is_upgrade:  # releases up to 0.9 don't write this file
+        (agent.data / "accepted-files.json").unlink()
     agent.start()
+    kept = set() if is_upgrade else {"web"}
     assert any(str(results) in warning for warning in agent.events("warning"))
 
     def problem() -> str:
         return coordctl(agent.cluster, "info", "problem", agent=agent).stdout.strip()
 
-    wait_for(lambda: str(file) in problem() and not services(agent), "the file to be reported")
+    wait_for(lambda: str(file) in problem() and services(agent) == kept, "the file to be reported")
     file.write_text('[[services]]\nname = "web"\n')
     agent.reload()
     wait_for(lambda: services(agent) == {"web"} and not problem(), "the repaired file to be loaded")

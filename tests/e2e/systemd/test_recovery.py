@@ -141,7 +141,7 @@ def restore(site: Site, options: str = "") -> None:
     assert (outcome["changed"], outcome["finished"], state_of(alpha)) == (False, True, before)
     alpha.shell("rm -r ~/copies stored")
     for host in (site.hosts[name] for name in SERVERS):
-        host.shell("grep -x 'upgrade_hold = true' /etc/coordd/server.toml")
+        host.shell("grep -x 'upgrade_hold = false' /etc/coordd/server.toml", 1)
         wait_for(lambda host=host: not re.search("management|ticket", host.shell("ls /etc/coordd")), "the cleanup")
     site.hosts["beta"].shell("coordctl kv put anonymous 1", 4)
 

@@ -393,7 +393,7 @@ def test_ttl_check_updates(agent_cli: Cli, agent: SmallCluster) -> None:
 
 
 def test_maintenance(agent_cli: Cli, agent: SmallCluster) -> None:
-    agent.replies = {SetMaintenance: Ok(7)}
+    agent.replies = {SetMaintenance: Ok(7), ListLocalServices: ReadResult(1, Catalog(()))}
     for words, sentence, request in (
         (("on", "web", "--reason", "new disk"), "maintenance of web is on\n", SetMaintenance("web", "new disk")),
         (("on",), "maintenance of this host is on\n", SetMaintenance("", "")),

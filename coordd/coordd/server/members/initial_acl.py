@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 from coordd import limits
 from coordd.access.builtin import builtin
 from coordd.access.consul_rules import read_rules
-from coordd.access.new_secret import ADVICE, doubt_about, new_secret_in
+from coordd.access.new_secret import ADVICE, MIN_LENGTH, doubt_about, new_secret_in
 from coordd.access.rule_mistakes import check_rules, ignored_note
 from coordd.access.rules import parse_rules
 from coordd.access.sealing import first_token, hash_of, seal_secret, unseal_key
@@ -131,6 +131,8 @@ def _read_secret(path: Path, key: str, warn: _Warn) -> str:
         secret = new_secret_in(text)
     except ValueError as error:
         raise ConfigError(f"{named} {error}; {ADVICE}") from error
+    if key == _MANAGEMENT and len(secret) < MIN_LENGTH:
+        raise ConfigError(f"{named} {doubt_about(secret)}; {ADVICE}")
     if doubt := doubt_about(secret):
         warn(f"{named} {doubt}; before the bootstrap, {ADVICE}; afterwards, replace the token")
     return secret

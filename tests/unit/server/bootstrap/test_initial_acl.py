@@ -25,7 +25,7 @@ from tests.support.server.harness import MakeServer, member
 from tests.support.state.empty import open_state
 from tests.unit.server.requests.examples import BODIES
 
-FILES = {"management": "m-secret\n", "agent": "a-secret\n", "rules": 'node_prefix "" { policy = "write" }'}
+FILES = {"management": "management-secret\n", "agent": "a-secret\n", "rules": 'node_prefix "" { policy = "write" }'}
 
 
 def write_files(directory: Path, **changes: str | None) -> InitialAclSettings:
@@ -47,7 +47,7 @@ def test_first_entries_set_the_level_and_the_tokens(tmp_path: Path, default: str
     applied = machine.apply(1, [(1, entry) for entry in (first, *entries)])
     assert all(expect(Done, each.result).ok for each in applied[1:])
     assert (machine.feature_level, machine.acl_enabled) == (levels.SUPPORTED, True)
-    management, agent, anonymous = (machine.authorizer(secret) for secret in ("m-secret", "a-secret", ""))
+    management, agent, anonymous = (machine.authorizer(secret) for secret in ("management-secret", "a-secret", ""))
     assert management and agent and anonymous  # noqa: PT018
     assert management[1].unrestricted
     assert agent[1].allows("node", "h1", "write")
@@ -67,9 +67,10 @@ def test_first_entries_set_the_level_and_the_tokens(tmp_path: Path, default: str
     [
         ({"management": None}, "management_token_file .* can't be read"),
         ({"management": " \n"}, "management_token_file .* is empty"),
+        ({"management": "r00t-0123456789"}, "management_token_file .* fewer than 16 characters"),
         ({"management": "x" * 257}, "256"),
         ({"agent": ""}, r"tokens\[0\].token_file .* is empty"),
-        ({"agent": "m-secret"}, "the same secret"),
+        ({"agent": "management-secret"}, "the same secret"),
         ({"rules": None}, "can't be read"),
         ({"rules": ""}, "rules_file .* is empty"),
         ({"rules": 'key "a" { policy = "maybe" }'}, "rules_file"),
@@ -176,13 +177,13 @@ def test_generated_secrets_are_not_mistaken_for_placeholders() -> None:
 
 def test_short_secret_and_ignored_rule_are_warnings(tmp_path: Path) -> None:
     rules = 'key_prefix "shop/" { policy = "write" }\nnamespace "shop" { policy = "deny" }'
-    settings = write_files(tmp_path, management="COORD_TOKEN=r00t-0123456789 # 15", agent=f"TOKEN={UUID}", rules=rules)
+    settings = write_files(tmp_path, management=f"TOKEN={UUID}", agent="COORD_TOKEN=r00t-0123456789 # 15", rules=rules)
     acl = read_initial_acl(settings)
     assert acl is not None
-    assert (acl.management_secret, acl.tokens[0].secret) == ("r00t-0123456789", f"TOKEN={UUID}")
-    short, named, ignored = acl.warnings
-    assert f"management_token_file {tmp_path / 'management'} holds a secret of fewer than 16 characters" in short
-    assert f"tokens[0].token_file {tmp_path / 'agent'} has an unknown variable" in named
+    assert (acl.management_secret, acl.tokens[0].secret) == (f"TOKEN={UUID}", "r00t-0123456789")
+    named, short, ignored = acl.warnings
+    assert f"management_token_file {tmp_path / 'management'} has an unknown variable" in named
+    assert f"tokens[0].token_file {tmp_path / 'agent'} holds a secret of fewer than 16 characters" in short
     assert f"rules_file {tmp_path / 'rules'}: these rules have no effect in coordd: namespace" in ignored
     assert not any(secret in warning for secret in ("r00t", UUID) for warning in acl.warnings)
 
@@ -206,6 +207,6 @@ def test_server_without_a_state_serves_no_anonymous_request(make_server: MakeSer
         error = expect(wire.Error, server.request(body))
         assert error.code == ("denied" if isinstance(body, wire.BootstrapRequest) else "no-leader"), body
     assert not server.parts.bootstrap.is_requested
-    assert "acl_enabled" not in expect(wire.Info, server.request(wire.InfoRequest(), token="m-secret")).figures
-    server.send(wire.BootstrapRequest(), token="m-secret")
+    assert "acl_enabled" not in expect(wire.Info, server.request(wire.InfoRequest(), token="management-secret")).figures
+    server.send(wire.BootstrapRequest(), token="management-secret")
     assert server.parts.bootstrap.is_requested
