@@ -36,7 +36,6 @@ NEXT_VERSION = [
     f"levels.SUPPORTED = {NEW}",
     f"levels.INTRODUCED[command.KvDeleteTree] = {NEW}",
 ]
-NO_HOLD = {"COORDD_UPGRADE_HOLD": "false"}
 UNSUPPORTED = 5
 RELEASED = ["from coordd.messages import levels", "levels.SUPPORTED = 1"]
 RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
@@ -44,7 +43,6 @@ RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 
 def upgrade(cluster: ServerCluster, server: ServerProcess) -> None:
     assert server.stop() == 0
-    server.environment = NO_HOLD
     server.start(preload=NEXT_VERSION)
     wait_for(lambda: cluster.metrics(server).get("feature_level_supported") == NEW, f"{server.name} is up")
 
@@ -90,6 +88,7 @@ def test_rule_95_rolling_upgrade_raises_the_level_after_the_last_server(cluster:
     with cluster.client(timeout=TIMEOUT_S) as client:
         assert len(client.kv_list("tree/")) == 3
     upgrade(cluster, third)
+    run_coordctl(cluster, "operator", "upgrade", "finalize")
     wait_for(lambda: levels(cluster) == [NEW] * 3, "all servers at the new level")
     assert delete_tree(cluster, "tree/") == "done"
     cluster.converged()
@@ -159,7 +158,7 @@ def test_catalog_details_are_stored_only_after_the_last_server_is_upgraded(tmp_p
                 cluster.make_leader(cluster.servers[0])
                 assert details(cluster) == ("", "")
             assert server.stop() == 0
-            server.environment = NO_HOLD
+            server.environment = {"COORDD_UPGRADE_HOLD": "false"}
             server.start()
         wait_for(lambda: set(levels(cluster)) == {features.SUPPORTED}, "the new level")
         assert details(cluster) == ("connect-proxy", '{"TCP":"10.0.0.1:20000"}')
