@@ -49,7 +49,7 @@ _OPAQUE = {
     "Link": "A connection that `Server.partition` interrupts.",
     "TokenRotation": "A token file that the library has opened. Applications pass a path instead.",
 }
-_INTERNAL_METHODS = frozenset(("Info.is_from", "Servers.for_remote"))
+_INTERNAL_METHODS = frozenset(("Freshness.on_refusal", "Info.is_from", "Servers.for_remote"))
 _PUBLIC_MEMBERS = {
     "Command": "KvPut | KvDelete | KvDeleteTree | Register | Deregister",
     "Query": "KvGet | KvList | ServiceHealth",
