@@ -51,7 +51,8 @@ class ListCoordinates(Wire, frozen=True, tag="qd"):
     node: str = ""
     prepared: str = ""
     """Instead of `node`: return the positions that this prepared query sorts by, with the permissions of
-    its token. Its `near` node is named `HIDDEN_NEAR`. Older servers ignore this."""
+    its token. Its `near` node has the name that `FindPreparedQuery` shows to the caller, which may be
+    `HIDDEN_NEAR`. Older servers ignore this."""
 
 
 class Coordinates(Wire, frozen=True, tag="ro"):

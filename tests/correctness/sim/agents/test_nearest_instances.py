@@ -39,11 +39,18 @@ async def start_agent(cluster: SimulatedCluster, directory: Path, near: str) -> 
     return host
 
 
-@pytest.mark.parametrize(("near", "expected"), [("_agent", INSTANCES), ("_ip", INSTANCES), ("edge", INSTANCES[::-1])])
-async def test_instances_are_sorted_for_a_caller_without_permissions(
-    cluster: SimulatedCluster, tmp_path: Path, near: str, expected: list[str]
+@pytest.mark.parametrize(
+    ("near", "may_read_query"),
+    [("_agent", False), ("_ip", False), ("edge", False), ("EDGE", False), ("edge", True)],
+)
+async def test_instances_are_sorted_for_a_caller_who_may_read_no_node(
+    cluster: SimulatedCluster, tmp_path: Path, near: str, may_read_query: bool
 ) -> None:
     host = await start_agent(cluster, tmp_path, near)
+    expected = INSTANCES if near.startswith("_") else INSTANCES[::-1]
+    if may_read_query:
+        await cluster.put_token("nothing", {"query": {"best": "read"}})
+        await asyncio.sleep(2)
     for _ in range(3):
         records = (await host.dns("best.query.consul", "SRV")).rr
         nodes = [str(record.rdata.target).partition(".")[0] for record in records]
