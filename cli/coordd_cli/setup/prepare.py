@@ -291,13 +291,22 @@ def _wanted_files(record: Record, consul: Consul) -> list[File]:
     converted = consul.converted._replace(server=None)
     others = (new for new in new_files(ETC, converted, consul.config.definitions) if new.path != AGENT.config)
     settings = {name: value for name, value in converted.agent.items() if name != "servers"}
-    present = read_text(AGENT.config, "text") if exists(AGENT.config) else None
-    if present is not None and "\nliteral_deletions = true\n" in present:  # a file of 0.8 or 0.9 keeps its digest
-        settings["http"] = {**settings.get("http", {}), "literal_deletions": True}
-    file = plan.agent_file(record.ticket, settings)
-    if present is None or _FOLLOWS in present:  # a file of 0.8 keeps its digest
-        file = file._replace(text=f"{HEADER}\n{_FOLLOWS}{file.text[len(HEADER) :]}")
-    return [*(File(*new, USER, USER) for new in others), file]
+    return [*(File(*new, USER, USER) for new in others), _agent_file(record, settings)]
+
+
+def _agent_file(record: Record, settings: Mapping[str, Any]) -> File:
+    """Return agent.toml as an earlier release has written it, unless Consul's settings have changed since.
+    With another digest, `plan_files` would report that an edited file lacks Consul's changes."""
+
+    def with_comment(file: File) -> File:
+        return file._replace(text=f"{HEADER}\n{_FOLLOWS}{file.text[len(HEADER) :]}")
+
+    former = {"cache": {"idle_s": 93_600}, "http": {**settings["http"], "literal_deletions": True}}
+    of_0_8 = plan.agent_file(record.ticket, {**settings, **former})
+    for file in (of_0_8, with_comment(of_0_8)):  # 0.9 added the comment
+        if _digest(file.text) in record.digests.get(str(file.path), ()):
+            return file
+    return with_comment(plan.agent_file(record.ticket, settings))
 
 
 def plan_files(

@@ -1,6 +1,7 @@
 """The decisions of a migration from Consul. tests/e2e/systemd/test_migration.py runs its commands."""
 
 import random
+import re
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing
@@ -139,19 +140,25 @@ def test_files_follow_consuls_unless_an_operator_has_edited_them() -> None:
         assert all(present.get(path) == source.get(path) for path in set(paths) - edited)
 
 
-def test_agent_file_of_an_earlier_release_keeps_its_digest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With another digest, an edited file would be reported as lacking Consul's changes."""
-    converted = convert({}, Host("alpha", lambda text: text or "10.0.0.1"))
-    consul: Any = SimpleNamespace(config=SimpleNamespace(definitions=[]), converted=converted)
-    record: Any = SimpleNamespace(ticket=AGENTS)
-    monkeypatch.setattr(prepare, "exists", lambda _: False)
-    new = prepare._wanted_files(record, consul)[-1].text
-    assert "literal_deletions" not in new
-    earlier = f"{new}literal_deletions = true\n"
-    monkeypatch.setattr(prepare, "exists", lambda _: True)
-    for text in new, earlier:
-        monkeypatch.setattr(prepare, "read_text", lambda *_, text=text: f"{text}# edited\n")
-        assert prepare._wanted_files(record, consul)[-1].text == text
+@pytest.mark.parametrize("release", ["0.8", "0.9"])
+@pytest.mark.parametrize("edit", [("", ""), ("93600", "600"), ("literal_deletions = true\n", "")])
+def test_agent_file_of_an_earlier_release_changes_only_with_consuls_files(release: str, edit: tuple[str, str]) -> None:
+    def wanted(settings: dict[str, Any], digests: dict[str, tuple[str, ...]]) -> list[File]:
+        converted = convert(settings, Host("alpha", lambda text: text or "10.0.0.1"))
+        consul: Any = SimpleNamespace(config=SimpleNamespace(definitions=[]), converted=converted)
+        record: Any = SimpleNamespace(ticket=AGENTS, digests=digests)
+        return prepare._wanted_files(record, consul)
+
+    (new,) = wanted({}, {})
+    assert "literal_deletions" not in new.text
+    written = new.text.replace("\n[http]", "\n[cache]\nidle_s = 93600\n\n[http]") + "literal_deletions = true\n"
+    if release == "0.8":
+        written = re.sub("# The exception is a migration.*\n", "", written)
+    digests = plan_files([new._replace(text=written)], {}, {}).digests
+    present = {AGENT.config: written.replace(*edit)}
+    assert plan_files(wanted({}, digests), present, digests) == ([], [], digests, [])
+    changes = plan_files(wanted({"node_name": "other"}, digests), present, digests)
+    assert (len(changes.written), len(changes.warnings)) == ((0, 1) if edit[0] else (1, 0))
 
 
 def settings_with(server: SmallCluster, token: str) -> Resolved:
