@@ -89,6 +89,15 @@ def test_consul_token_variables_must_agree(tmp_path: Path, content: str, own: st
         Link(resolved).close()
 
 
+@pytest.mark.parametrize("variable", ["CONSUL_NAMESPACE", "CONSUL_PARTITION"])
+@pytest.mark.parametrize(("name", "is_refused"), [("shop", True), ("default", False), ("", False)])
+def test_consul_namespace_or_partition_is_refused(variable: str, name: str, is_refused: bool) -> None:
+    """No request is sent."""
+    resolved = resolve({}, {variable: name, "COORD_HTTP": "h1.invalid:1"}, NOWHERE, NOWHERE)
+    with pytest.raises(ConfigError, match=f"unset {variable}") if is_refused else nullcontext():
+        Link(resolved).close()
+
+
 def test_variable_turns_both_files_off(tmp_path: Path) -> None:
     user, system = write(tmp_path / "user", 'token = "a"'), write(tmp_path / "system", 'datacenter = "east"')
     assert resolve({}, {"COORD_IGNORE_FILES": "true"}, user, system).settings == CliSettings()
