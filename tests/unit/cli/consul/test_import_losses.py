@@ -81,18 +81,21 @@ def test_unknown_kind_of_loss_is_a_usage_error(environment: dict[str, str], tmp_
     assert (done.returncode, "objects, protections, services" in done.stderr) == (2, True)
 
 
-@pytest.mark.parametrize("kind", ["objects", "protections"])
+@pytest.mark.parametrize(
+    ("loss", "kind"), [("policy", "objects"), ("auth method", "objects"), ("key list policy", "protections")]
+)
 def test_loss_in_the_state_is_refused_before_anything_is_imported(
-    server: SmallCluster, environment: dict[str, str], as_manager: dict[str, str], kind: str
+    server: SmallCluster, environment: dict[str, str], as_manager: dict[str, str], loss: str, kind: str
 ) -> None:
     about = WITH_ACL["agent/self"][1]
     changed = {
-        "objects": {AGENT_POLICY: (200, WITH_ACL[AGENT_POLICY][1] | {"Rules": "key {"})},
-        "protections": {
+        "auth method": {"acl/auth-methods": (200, [{"Name": "nomad-workloads", "Type": "jwt"}])},
+        "policy": {AGENT_POLICY: (200, WITH_ACL[AGENT_POLICY][1] | {"Rules": "key {"})},
+        "key list policy": {
             "agent/self": (200, about | {"DebugConfig": about["DebugConfig"] | {"ACLEnableKeyListPolicy": True}})
         },
     }
-    with consul(WITH_ACL | changed[kind]) as address:
+    with consul(WITH_ACL | changed[loss]) as address:
         for options in (("--dry-run",), ("--strict",), ()):
             done = coordctl("import", "consul", "--from", address, *server.option, *options, environment=as_manager)
             assert (done.returncode, f"--accept-loss {kind}" in done.stderr) == (1, True), done.stderr
