@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from coordd.client import Client
+from coordd.client import Client, request_types
 from coordd.errors import DeniedError, NoLeaderError
+from coordd.messages.command import AclPutPolicy
 from coordd.messages.query import ListTokens
 from coordd.processes.children import clean_environment, write_toml
 from coordd.testing import Cluster
@@ -124,6 +125,20 @@ def test_job_is_idempotent_and_needs_the_management_token(tmp_path: Path) -> Non
         with pytest.raises(DeniedError):
             set_up(servers, tmp_path, "allow")
         assert "denied" in coordctl(cluster, "kv", "put", "a", "2").stderr
+
+
+@pytest.mark.parametrize("is_from_earlier_chart", [False, True])
+def test_metrics_token_may_not_list_tokens(tmp_path: Path, is_from_earlier_chart: bool) -> None:
+    add_tokens(tmp_path, *NAMES)
+    with Cluster() as cluster:
+        servers = cluster.environment["COORD_SERVERS"]
+        if is_from_earlier_chart:
+            with connect(servers) as client:
+                client.ask(request_types.write(AclPutPolicy("helm-metrics", (tmp_path / "metrics.json").read_text())))
+        set_up(servers, tmp_path, "deny")
+        run_coordctl(cluster, "--token-file", tmp_path / "metrics", "operator", "autopilot", "get-config")
+        with connect(servers, tmp_path / "metrics") as metrics, pytest.raises(DeniedError):
+            metrics.read(ListTokens())
 
 
 @pytest.mark.needs("helm")

@@ -19,9 +19,9 @@ from pathlib import Path
 from coordd.access.sealing import first_token, hash_of
 from coordd.client import Client, request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError
-from coordd.messages.acl import AclConfigure
-from coordd.messages.command import AclDeleteToken, AclPutPolicy, AclPutToken
-from coordd.messages.query import ListTokens, ResolveToken
+from coordd.messages.acl import AclConfigure, AclSetPolicy
+from coordd.messages.command import AclDeleteToken, AclPutToken
+from coordd.messages.query import ListPolicies, ListTokens, ResolveToken
 
 DEADLINE_S, TOKENS_DEADLINE_S, RETRY_S = 240, 15, 1
 
@@ -31,10 +31,17 @@ def connect(servers: str, token_file: Path | None = None) -> Client:
     return Client.from_environment({"COORD_SERVERS": servers, **token})
 
 
+def set_policy(client: Client, name: str, rules: str) -> None:
+    """Create or replace a policy. With `AclPutPolicy`, an `operator` rule would also grant acl:read."""
+    stored = client.read(ListPolicies(name)).value.policies
+    policy_id = stored[0].id if stored else str(uuid.uuid4())
+    client.ask(request_types.write(AclSetPolicy(policy_id, name, rules, rules)))
+
+
 def configure(client: Client, directory: Path, default: str) -> None:
     for rules in sorted(directory.glob("*.json")):
         policy, secret = f"helm-{rules.stem}", rules.with_suffix("").read_text().strip()
-        client.ask(request_types.write(AclPutPolicy(policy, rules.read_text())))
+        set_policy(client, policy, rules.read_text())
         with contextlib.suppress(ConflictError):  # a token has this secret already
             client.ask(request_types.write(AclPutToken(str(uuid.uuid4()), hash_of(secret), (policy,), policy, False)))
     if default:
