@@ -112,8 +112,11 @@ def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster,
         assert {line.split()[0] for line in (done.stdout + done.stderr).splitlines()} <= deprecated, done.stderr
 
 
-def test_hold_set_through_an_agent_shows_in_the_metrics(running: tuple[ServerCluster, AgentProcess]) -> None:
+def test_status_and_metrics_show_the_default_hold_even_after_finalize(
+    running: tuple[ServerCluster, AgentProcess],
+) -> None:
     cluster, agent = running
-    for action, value in (("hold", 1.0), ("finalize", 0.0)):
+    for action in ("hold", "finalize"):
         run_coordctl(cluster, "operator", "upgrade", action, agent=agent)
-        assert f'coordd_upgrade_held{{name="s1"}} {value}' in scrape(agent, "/metrics/servers")
+        assert "The next upgrade will be held." in run_coordctl(cluster, "operator", "upgrade", "status", agent=agent)
+        assert 'coordd_upgrade_held{name="s1"} 1.0' in scrape(agent, "/metrics/servers")

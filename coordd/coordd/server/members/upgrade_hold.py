@@ -37,7 +37,9 @@ class UpgradeHold:
         if word == _HELD or (word == _ADOPTED and active_level < int(level)):
             return True
         is_new_cluster = self._is_new and active_level == levels.FIRST
-        return self._by_default and self._content != _finalized() and not is_new_cluster
+        # Once the level has risen, the setting holds the next upgrade, and `upgrade status` must say so.
+        is_finalizing = self._content == _finalized() and active_level < levels.SUPPORTED
+        return self._by_default and not is_finalizing and not is_new_cluster
 
     def set(self, *, held: bool) -> None:
         """Hold, or finalize. Raises: StorageError."""

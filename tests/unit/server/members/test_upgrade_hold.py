@@ -23,6 +23,13 @@ def test_setting_holds_each_upgrade_until_it_is_finalized(tmp_path: Path, monkey
     assert restart().applies(OLD + 1)
 
 
+@pytest.mark.parametrize("by_default", [True, False])
+def test_finalized_server_reports_whether_it_holds_the_next_upgrade(tmp_path: Path, by_default: bool) -> None:
+    hold = UpgradeHold(tmp_path, by_default=by_default, is_new=False)
+    hold.set(held=False)
+    assert hold.applies(levels.SUPPORTED) is by_default
+
+
 def test_setting_does_not_hold_a_new_cluster_but_holds_after_joining_an_old_one(tmp_path: Path) -> None:
     new = UpgradeHold(tmp_path, by_default=True, is_new=True)
     assert (new.applies(levels.FIRST), new.applies(OLD)) == (False, True)
