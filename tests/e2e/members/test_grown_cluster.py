@@ -106,3 +106,13 @@ def test_first_server_without_a_secret_does_not_bootstrap_again(tmp_path: Path) 
         cluster.leader()
         add(cluster, cluster.join("s2"))
         wait_for_advice(first, restart_empty(first), "not bootstrapping")
+
+
+def test_first_server_without_a_secret_logs_how_to_join_again(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 1) as cluster:
+        (first,) = cluster.servers
+        cluster.bootstrap()
+        add(cluster, cluster.join("s2"))
+        log = wait_for_advice(first, restart_empty(first), "belongs to no cluster yet")
+        assert "[[servers]] with a [join]" in log
+        assert "add-peer" not in log  # this server would refuse the leader's key

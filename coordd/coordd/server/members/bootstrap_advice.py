@@ -14,6 +14,11 @@ CONTACTED_BY_PEERS = (
     " `bootstrap` and [[servers]] with a [join] that names a member, and restart; if there is no such cluster, set"
     " bootstrap_wait_ms = 0"
 )
+_ONLY_LISTED_SERVER = (
+    "this server belongs to no cluster yet: if its cluster exists, replace any `bootstrap` and [[servers]] with a [join]"
+    " that names a member, and restart; only for a new cluster, run `coordctl operator raft bootstrap`"
+)
+"""Such a server knows no other server's key, so `add-peer` can't reach it."""
 
 
 def bootstraps_alone(name: str) -> str:
@@ -97,6 +102,8 @@ def next_step(
         return has_heard_of(name, settings.cluster_name, heard_of)
     if not by_id and name in settings.expected_names:
         return _awaited(settings)
+    if not by_id and len(settings.servers) == 1:
+        return _ONLY_LISTED_SERVER
     if by_id and settings.has_secret and answer != "":
         return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to admit it"
     earlier = next((member for member in by_id.values() if member.name == name), None)
