@@ -27,7 +27,7 @@ from coordd_agent.services.config_warnings import definition_warnings
 from coordd_agent.services.file_definitions import apply_files
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from coordd_agent.services.services_files import definition_files, read_all
-from coordd_agent.services.unused_definitions import UnusedDefinitions
+from coordd_agent.services.unused_definitions import UnusedDefinitions, misspelled_blocks
 from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
 
 log = logging.getLogger(__name__)
@@ -126,7 +126,7 @@ def definition_errors(path: Path | None, unused: UnusedDefinitions | None = None
     for warning in definition_warnings(registered):
         log.warning("%s", warning)
     errors = [f"{file}: {reason}" for file, reason in sorted({**files.errors, **refused}.items())]
-    return errors + (unused.errors(registered) if unused else [])
+    return [*errors, *(unused.errors(registered) if unused else misspelled_blocks(registered))]
 
 
 class SettingsFile:

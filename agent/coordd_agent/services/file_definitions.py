@@ -8,7 +8,8 @@ content keeps its ids. That content is saved, so a restart works like a reload.
 2. Services come before checks. A check whose service is not registered is an error, but waits for
    that service. Its file is rejected only if one edit both leaves the check without a service and
    removes a definition, as a typo does.
-3. Accepted files replace what requests and containers have registered under the same ids.
+3. Accepted files replace what requests and containers have registered under the same ids. But
+   a file is rejected if it adds a check id that another service would lose.
 
 These functions are pure.
 """
@@ -42,10 +43,11 @@ _T = TypeVar("_T")
 
 
 def apply_files(
-    known: Registrations, contents: Sequence[FileContent], unreadable: Iterable[str] = ()
+    known: Registrations, contents: Sequence[FileContent], unreadable: Iterable[str] = (), *, may_take_ids: bool = True
 ) -> tuple[Registrations, dict[str, str]]:
     """Replace the registrations that came from files. Return the new registrations, and the error
-    of each file in `contents` that has one."""
+    of each file in `contents` that has one. With `may_take_ids`, the check ids of requests and
+    containers reject no file."""
     valid: dict[str, FileDefinitions] = {}
     errors: dict[str, str] = {}
     before = known.files.accepted
@@ -58,7 +60,8 @@ def apply_files(
     invalid = {*errors, *unreadable}
     previous = {file: before[file] for file in before if file in valid or file in invalid}
     other_services = {"", *(key for key, service in known.services.items() if not service.file)}
-    accepted, conflicts = _accept(previous, valid, other_services)
+    requested = {} if may_take_ids else {key: check for key, check in known.checks.items() if not check.file}
+    accepted, conflicts = _accept(previous, valid, other_services, requested)
     changed = _merge(known, accepted, invalid | conflicts.keys())
     errors |= conflicts
     existing = {"", *changed.services}
@@ -115,12 +118,18 @@ def _validated(content: FileContent) -> FileDefinitions:
 # --- which contents apply ---------------------------------------------------------------------------------------------
 
 
-def _accept(accepted: _ByFile, pending: _ByFile, other_services: Set[str]) -> tuple[_ByFile, dict[str, str]]:
+def _accept(
+    accepted: _ByFile, pending: _ByFile, other_services: Set[str], requested: Mapping[str, LocalCheck]
+) -> tuple[_ByFile, dict[str, str]]:
     """Return the content that applies for each file, and the errors of the rejected files."""
     while True:
         candidates, errors = pending, dict[str, str]()
         # A rejected file falls back to its previous content, which can conflict with other candidates.
-        while more := _id_conflicts(accepted, candidates) or _lossy_edits(accepted, candidates, other_services):
+        while (
+            more := _id_conflicts(accepted, candidates)
+            or _lossy_edits(accepted, candidates, other_services)
+            or _taken_checks(accepted, candidates, other_services, requested)
+        ):
             errors |= more
             candidates = {file: definitions for file, definitions in candidates.items() if file not in more}
         accepted = {**accepted, **candidates}
@@ -150,6 +159,27 @@ def _id_conflicts(accepted: _ByFile, candidates: _ByFile) -> dict[str, str]:
             services |= current.services
             checks |= current.checks
     return errors
+
+
+def _taken_checks(
+    accepted: _ByFile, candidates: _ByFile, other_services: Set[str], requested: Mapping[str, LocalCheck]
+) -> dict[str, str]:
+    """Return an error for each candidate that adds the id of a requested check for another service."""
+    from_files = {key for current in {**accepted, **candidates}.values() for key in current.services}
+    staying = {
+        key for file, old in accepted.items() for key in old.services if key in candidates.get(file, old).services
+    }
+    # A service that a file replaces loses its checks anyway, and one that moves would vanish with a rejection.
+    keeping_checks = (other_services - from_files) | (staying - other_services)
+    return {
+        file: _in_use(owner)
+        for file, current in candidates.items()
+        for key, check in current.checks.items()
+        if (owner := requested.get(key))
+        and owner.service_id in keeping_checks
+        and owner.service_id != check.service_id
+        and not (file in accepted and key in accepted[file].checks)
+    }
 
 
 def _lossy_edits(accepted: _ByFile, candidates: _ByFile, other_services: Set[str]) -> dict[str, str]:

@@ -75,7 +75,8 @@ class Registrar:
         """The accepted contents of files as this run last saved them."""
         self._refusal = "not loaded"
         known = restore_files(known, persistence.accepted_files())
-        registered = with_successors(self._change_for_files(files)(known))
+        # Without saved contents, as after an upgrade, a rejection could remove services that were in DNS.
+        registered = with_successors(self._change_for_files(files, may_take_ids=not known.files.accepted)(known))
         _warn_of_invalid_dns_names(registered, NO_REGISTRATIONS)
         registry.adopt(registered)
         self._refusal = "not reloaded"
@@ -158,9 +159,9 @@ class Registrar:
             return RequestError(f"the disk of {self._persistence.directory} on this host is full: nothing was changed")
         return RequestError(f"{error}; nothing was changed")
 
-    def _change_for_files(self, files: Files) -> Change:
+    def _change_for_files(self, files: Files, *, may_take_ids: bool = False) -> Change:
         def change(known: Registrations) -> Registrations:
-            changed, refused = apply_files(known, files.contents, files.errors)
+            changed, refused = apply_files(known, files.contents, files.errors, may_take_ids=may_take_ids)
             errors = {**files.errors, **refused}
             for file, error in errors.items():
                 log.error("%s: %s: %s", self._refusal, file, error)

@@ -140,6 +140,8 @@ class FileContent(msgspec.Struct, frozen=True):
     services: tuple[ServiceWithChecks, ...] = ()
     checks: tuple[LocalCheck, ...] = ()
     """Checks of the host itself, or of a service that may be defined in another file."""
+    misspelled: tuple[str, ...] = ()
+    """The names of ignored blocks that look like definitions, such as `cheks`."""
 
 
 class FileDefinitions(msgspec.Struct, frozen=True):

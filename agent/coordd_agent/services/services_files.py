@@ -118,9 +118,9 @@ def _definitions(path: Path, document: Any) -> FileContent:
     parts = _lowercase_keys(document)
     if "name" in parts and not parts.keys() & _PARTS:
         raise ConfigError(f'{path}: a definition must be wrapped in its type, as in {{"service": {{"name": …}}}}')
-    if others := sorted(parts.keys() - _PARTS):
-        names = [_with_suggestion(key) if isinstance(parts[key], Mapping | list) else key for key in others]
-        log.warning("%s: only services and checks are read; ignoring %s", path, ", ".join(names))
+    misspelled = tuple(key for key in parts if key not in _PARTS and _looks_like_definition(key, parts[key]))
+    if others := sorted(parts.keys() - {*_PARTS, *misspelled}):
+        log.warning("%s: only services and checks are read; ignoring %s", path, ", ".join(others))
     services: list[ServiceWithChecks] = []
     checks: list[LocalCheck] = []
     for part, shape in _PARTS.items():
@@ -141,12 +141,14 @@ def _definitions(path: Path, document: Any) -> FileContent:
                 raise ConfigError(f"{path}: {location}: {error.in_file}{_line(path, error.in_file)}") from error
             except InvalidError as error:
                 raise ConfigError(f"{path}: {location}: {error}") from error
-    return FileContent(str(path), tuple(services), tuple(checks))
+    return FileContent(str(path), tuple(services), tuple(checks), misspelled)
 
 
-def _with_suggestion(key: str) -> str:
-    near = difflib.get_close_matches(key, _PARTS, n=1, cutoff=0.75)
-    return f"{key} (did you mean {near[0]}?)" if near else key
+def _looks_like_definition(key: str, value: Any) -> bool:
+    """Only blocks count, because Consul has settings such as `server` and `check_update_interval`."""
+    if not isinstance(value, Mapping | list):
+        return False
+    return any(part in key for part in _PARTS) or bool(difflib.get_close_matches(key, _PARTS, cutoff=0.75))
 
 
 def _ignored_fields(definition: ConsulService | ConsulCheck) -> list[str]:

@@ -251,10 +251,10 @@ def test_start_with_an_invalid_file_and_damaged_results_keeps_maintenance(
 
 def test_reload_prints_what_it_ignored_and_what_needs_a_restart(agent: AgentProcess) -> None:
     agent.start()
-    (agent.services_dir / "a.hcl").write_text('service { name = "a.b" }\ncheks = []\n')
+    (agent.services_dir / "a.hcl").write_text('service { name = "a.b" }\nwatches = []\n')
     with agent.config.open("a") as file:
         file.write("\n[cache]\nmax_entries = 7\n")
-    expected = ("ignoring cheks", "only after a restart: cache.max_entries", "DNS can't find 'a.b'")
+    expected = ("ignoring watches", "only after a restart: cache.max_entries", "DNS can't find 'a.b'")
     for status in (0, 1):
         done = coordctl(agent.cluster, "reload", agent=agent)
         warnings = [line for line in done.stderr.splitlines() if line.startswith("warning: ")]

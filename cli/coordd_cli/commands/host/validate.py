@@ -2,7 +2,9 @@
 
 import os
 import pwd
+import shlex
 import subprocess
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -13,6 +15,7 @@ from coordd.errors import ConfigError
 from coordd.processes.children import program, unset_environment
 from coordd.processes.file_access import exists, is_directory
 from coordd.settings.config import read_text, read_toml
+from coordd.settings.formats import without_quotes
 from coordd_cli.call import Call, command
 from coordd_cli.render import MAX_LISTED, listed
 from coordd_cli.settings import resolve
@@ -28,6 +31,8 @@ _OF_AGENTS = frozenset(
 )
 """Settings that identify a file as an agent's. All other files are service definitions: a user may
 have written `[[service]]`, as for Consul."""
+_AGENT_VARIABLES = ("COORDD_AGENT_SERVICES_DIR", "COORDD_AGENT_CHECKS_SCRIPTS")
+"""Without these variables, an agent's definitions could wrongly be reported as having no effect."""
 
 
 class Report(NamedTuple):
@@ -53,7 +58,7 @@ def validate(
         ),
     ] = False,
 ) -> None:
-    """Warnings name what the program would ignore, such as a misspelled block. They do not change the exit code.
+    """Warnings name what the program would ignore, such as a setting of Consul. They do not change the exit code.
 
     If root validates files in /etc/coordd, warnings also name the files that the user coordd can't read.
     """
@@ -61,7 +66,9 @@ def validate(
     user = None if no_files else _daemon_user()
     files = [file for path in paths for file in _files(path)]
     by_file = {
-        file: _validate_for_user(file, user) if user and _is_installed(file) else validate_file(file, not no_files)
+        file: _validate_for_user(file, user, agent_variables(file))
+        if user and _is_installed(file)
+        else validate_file(file, not no_files, variables={} if no_files else agent_variables(file))
         for file in files
     }
     errors = [fault for report in by_file.values() for fault in report.errors]
@@ -102,15 +109,38 @@ def _is_installed(file: Path) -> bool:
     return (file.parent.resolve() / file.name).is_relative_to(ETC.resolve())
 
 
-def _validate_for_user(file: Path, user: pwd.struct_passwd) -> Report:
+def agent_variables(file: Path) -> dict[str, str]:
+    """Return the `_AGENT_VARIABLES` of this process, and for the installed agent.toml those of its unit."""
+    variables = dict(os.environ)
+    if file.name == "agent.toml" and _is_installed(file):
+        with suppress(OSError, ValueError):  # the host may lack systemd
+            variables |= _unit_variables()
+    return {name: variables[name] for name in _AGENT_VARIABLES if name in variables}
+
+
+def _unit_variables() -> dict[str, str]:
+    shown = run_as(["systemctl", "show", "coordd-agent.service", "-p", "Environment,EnvironmentFiles"], None).stdout
+    direct: list[str] = []
+    from_files: list[str] = []
+    for key, _, value in (line.partition("=") for line in shown.splitlines()):
+        if key == "Environment":
+            direct += shlex.split(value)
+        else:
+            with suppress(ConfigError):  # the file may be optional, or private to root
+                from_files += read_text(Path(value.rpartition(" (")[0]), "text").splitlines()
+    pairs = (line.partition("=") for line in direct + from_files)
+    return {name.strip(): without_quotes(value.strip()) for name, _, value in pairs}
+
+
+def _validate_for_user(file: Path, user: pwd.struct_passwd, variables: Mapping[str, str] = {}) -> Report:
     """Validate a file as root, then as the user. The user's errors are warnings, since a unit may name another user."""
-    report = validate_file(file)
+    report = validate_file(file, variables=variables)
     if report.errors:
         return report
     absolute = Path(os.path.abspath(file))  # the user may have no access to the working directory
-    known = (report if absolute == file else validate_file(absolute)).warnings
+    known = (report if absolute == file else validate_file(absolute, variables=variables)).warnings
     try:
-        errors, warnings = validate_file(absolute, user=user)
+        errors, warnings = validate_file(absolute, user=user, variables=variables)
     except OSError as error:
         errors, warnings = [f"{file} can't be checked: {error}"], []
     added = [f"as the user {USER}: {text}" for text in (*errors, *warnings) if text not in known]
@@ -130,13 +160,17 @@ def _backup_token_warning(user: pwd.struct_passwd) -> str:
     return ""
 
 
-def run_as(arguments: list[str], user: pwd.struct_passwd | None, stdin: str = "") -> subprocess.CompletedProcess[str]:
+def run_as(
+    arguments: list[str], user: pwd.struct_passwd | None, stdin: str = "", variables: Mapping[str, str] = {}
+) -> subprocess.CompletedProcess[str]:
     """Run a program. Another user gets `stdin`, and neither root's terminal nor its variables, which may hold secrets."""
     if user is None:
-        return subprocess.run(arguments, env=unset_environment(), capture_output=True, errors="replace", check=False)
+        return subprocess.run(
+            arguments, env={**unset_environment(), **variables}, capture_output=True, errors="replace", check=False
+        )
     return subprocess.run(
         arguments,
-        env={"PATH": os.environ.get("PATH", os.defpath), "HOME": user.pw_dir},
+        env={"PATH": os.environ.get("PATH", os.defpath), "HOME": user.pw_dir, **variables},
         cwd="/",
         user=user.pw_uid,
         group=user.pw_gid,
@@ -149,7 +183,9 @@ def run_as(arguments: list[str], user: pwd.struct_passwd | None, stdin: str = ""
     )
 
 
-def validate_file(file: Path, with_files: bool = True, user: pwd.struct_passwd | None = None) -> Report:
+def validate_file(
+    file: Path, with_files: bool = True, user: pwd.struct_passwd | None = None, variables: Mapping[str, str] = {}
+) -> Report:
     """Return a file's errors and warnings, as the program that reads it reports them.
     Without `with_files`, files that the settings refer to are not read. A daemon's check runs as `user`."""
     try:
@@ -164,7 +200,9 @@ def validate_file(file: Path, with_files: bool = True, user: pwd.struct_passwd |
         return Report([], [])
     options = ["--check-definitions", str(file)] if not reader else ["--check", "--config", str(file)]
     options += [] if with_files else ["--no-files"]
-    done = run_as([*program(reader or "coordd-agent"), *options], user)
+    done = run_as(
+        [*program(reader or "coordd-agent"), *options], user, variables={} if reader == "coordd" else variables
+    )
     lines = [line.partition(": ") for line in done.stderr.splitlines()]
     errors = [text for label, _, text in lines if label in _PROGRAMS.values()]
     if done.returncode and not errors:

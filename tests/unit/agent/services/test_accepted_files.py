@@ -10,6 +10,7 @@ import pytest
 
 from coordd import limits
 from coordd.errors import DiskFullError
+from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.services import persistence as persistence_module
 from coordd_agent.services.persistence import Persistence
@@ -148,3 +149,21 @@ async def test_reload_succeeds_on_a_full_disk(host: Host, monkeypatch: pytest.Mo
         await registrar.reload()
         assert list(host.registry.services) == ["web"]
         assert (host.data / "disk-reserve").exists()
+
+
+API = partial(register, definition=ServiceDefinition("api", "api"), specs=[CheckSpec(id="own", ttl_ms=10_000)])
+
+
+async def test_file_that_adds_the_check_id_of_a_request_is_rejected(host: Host) -> None:
+    before = await host.run(API, web=WEB.replace('"own"', '"other"'))
+    expected = {str(host.services / "web.hcl"): "check id own is in use by service api too"}
+    async with host.started() as registrar:
+        host.write(web=WEB)
+        await registrar.reload()
+        assert (registrar.file_errors, host.registry.registered) == (expected, before)
+    assert await host.run() == before
+
+
+async def test_check_id_of_a_request_rejects_no_file_after_an_upgrade(host: Host) -> None:
+    await host.run(API)
+    assert (await host.run(web=WEB)).services.keys() == {"api", "web"}

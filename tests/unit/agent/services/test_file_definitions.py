@@ -235,7 +235,7 @@ class Host:
 
     def reload(self) -> None:
         before, unchanged = self.known, [name for name in self.loaded if self.loaded[name] == self.directory.get(name)]
-        errors = self.load(before)
+        errors = self.load(before, may_take_ids=False)
         for name in unchanged:
             assert name not in errors or errors[name].endswith("which is not registered")
             self.assert_in_effect(self.directory[name])
@@ -254,11 +254,11 @@ class Host:
         if None in self.directory.values():
             assert before.maintenance.items() <= restarted(self.known).maintenance.items()
 
-    def load(self, before: Registrations) -> dict[str, str]:
+    def load(self, before: Registrations, *, may_take_ids: bool = True) -> dict[str, str]:
         contents = [content for _, content in sorted(self.directory.items()) if content]
         unreadable = {name: "syntax error" for name, content in self.directory.items() if content is None}
-        self.known, errors = apply_files(before, contents, unreadable)
-        again, repeated = apply_files(self.known, contents, unreadable)
+        self.known, errors = apply_files(before, contents, unreadable, may_take_ids=may_take_ids)
+        again, repeated = apply_files(self.known, contents, unreadable, may_take_ids=may_take_ids)
         assert (again, repeated.keys()) == (self.known, errors.keys()), "a second reload changes nothing"
         self.assert_consistent()
         self.loaded = {content.file: content for content in contents if content.file not in errors}
@@ -268,7 +268,7 @@ class Host:
         assert {key for key, entry in before.services.items() if not entry.file} <= self.known.services.keys()
         if not errors and not unreadable:
             assert self.known == loaded(restarted(self.known), *contents), "a restart changes nothing"
-        elif not unreadable and not apply_files(restarted(before), contents)[1]:
+        elif not unreadable and apply_files(before, contents)[1] and not apply_files(restarted(before), contents)[1]:
             pytest.fail(f"a reload rejects files that are valid at startup: {errors}")
         return unreadable | errors
 

@@ -350,5 +350,6 @@ def test_block_is_a_list_of_one(tmp_path: Path, count: int) -> None:
 
 
 def test_only_a_block_is_taken_for_a_misspelled_definition(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    load(tmp_path, a_hcl='server = true\nservce {\nname = "a"\n}')
-    assert "ignoring servce (did you mean service?), server\n" in caplog.text
+    known, _ = load(tmp_path, a_hcl='server = true\nservce {\nname = "a"\n}')
+    assert [file.content.misspelled for file in known.files.accepted.values()] == [("servce",)]
+    assert "ignoring server\n" in caplog.text

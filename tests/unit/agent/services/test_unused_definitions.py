@@ -104,3 +104,27 @@ def test_requests_script_that_is_forbidden_later_is_a_problem(agent: AgentProces
     with agent.running():
         await_problem(agent, "check alive is not run")
         assert not reload(agent), "no file can correct it"
+
+
+def test_services_dir_of_a_second_agent_is_no_error(agent: AgentProcess) -> None:
+    (agent.directory / "second.toml").write_text(agent.config.read_text())
+    agent.config.write_text(agent.config.read_text().replace(SERVICES_DIR, ""))
+    (agent.directory / "services.d" / "web.toml").write_text(WEB)
+    assert not validate(agent)
+
+
+@pytest.mark.parametrize("block", ["cheks", "health_check"])
+def test_misspelled_block_is_an_error(agent: AgentProcess, block: str) -> None:
+    file = agent.directory / "services.d" / "web.hcl"
+    text = 'service { name = "web" }\nports { dns = 53 }\n%s { id = "alive", service_id = "web", ttl = "10s" }\n'
+    file.write_text(text % block)
+    expected = f"{file}: {block} is not a known block"
+    assert expected in validate(agent)
+    assert expected in error_of("validate", str(file))
+    with agent.running():
+        await_problem(agent, expected)
+        assert expected in reload(agent)
+        assert agent.services() == {"web"}
+        file.write_text(text % "check")
+        assert not reload(agent)
+        assert expected not in agent.metrics()["problem"]

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from coordd_cli.commands.host import validate
 from tests.unit.cli.small_cluster import coordctl
 
 pytestmark = pytest.mark.processes
@@ -46,6 +47,33 @@ def test_directory_of_settings_and_definitions(etc: Path, environment: Environme
     (etc / "agent.toml").write_text(AGENT)
     assert "valid" in run(etc / "agent.toml")
     assert "does not exist" in run(etc / "other", status=2)
+
+
+def test_variables_that_give_definitions_their_effect_count(etc: Path, environment: Environment) -> None:
+    (etc / "agent.toml").write_text(AGENT.replace("services_dir = 'services.d'\n", ""))
+    (etc / "services.d" / "host.toml").write_text('[[checks]]\nid = "a"\nname = "a"\nscript = ["true"]\n')
+    for name, value in (("SERVICES_DIR", str(etc / "services.d")), ("CHECKS_SCRIPTS", "files")):
+        assert coordctl("validate", str(etc), environment=environment).returncode == 2
+        environment[f"COORDD_AGENT_{name}"] = value
+    assert coordctl("validate", str(etc), environment=environment).returncode == 0
+
+
+def test_installed_agent_gets_the_variables_of_its_unit(etc: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (etc / "env").write_text("# comment\nCOORDD_AGENT_CHECKS_SCRIPTS='files'\nSECRET=x\n")
+    (etc / "systemctl").write_text(
+        "#!/bin/sh\n"
+        """echo 'Environment=COORDD_AGENT_CHECKS_SCRIPTS=off "COORDD_AGENT_SERVICES_DIR=/a b"'\n"""
+        f"echo 'EnvironmentFiles={etc}/missing (ignore_errors=yes)'\n"
+        f"echo 'EnvironmentFiles={etc}/env (ignore_errors=no)'\n"
+    )
+    (etc / "systemctl").chmod(0o700)
+    monkeypatch.setenv("PATH", str(etc))
+    assert validate.agent_variables(etc / "agent.toml") == {}
+    monkeypatch.setattr(validate, "ETC", etc)
+    expected = {"COORDD_AGENT_CHECKS_SCRIPTS": "files", "COORDD_AGENT_SERVICES_DIR": "/a b"}
+    assert validate.agent_variables(etc / "agent.toml") == expected
+    (etc / "systemctl").unlink()
+    assert validate.agent_variables(etc / "agent.toml") == {}
 
 
 def test_server_file_is_recognized_by_its_content(etc: Path, environment: Environment) -> None:
@@ -100,7 +128,7 @@ def test_error_in_a_services_file_names_its_cause(
 
 def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: Environment) -> None:
     file = etc / "services.d" / "a.hcl"
-    file.write_text('service { name = "a.b", socket_path = "/s" }\ncheks = [{ id = "x", name = "x", ttl = "10s" }]\n')
+    file.write_text('service { name = "a.b", socket_path = "/s" }\nports { dns = 53 }\n')
     (etc / "token").write_text("secret")
     (etc / "token").chmod(0o644)
     (etc / "agent.toml").write_text("token_file = 'token'\n" + AGENT.replace("10.0.0.1", "0.0.0.0"))
@@ -109,7 +137,7 @@ def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: E
     expected = (
         "address = 0.0.0.0",
         f"{etc / 'token'} has mode 0644",
-        f"{file}: only services and checks are read; ignoring cheks (did you mean checks?)",
+        f"{file}: only services and checks are read; ignoring ports",
         f"{file}: service: ignoring socket_path",
         f"{file}: DNS can't find 'a.b'",
     )
