@@ -258,13 +258,12 @@ def _merge(known: Registrations, accepted: _ByFile, rejected: Collection[str]) -
     changed = resume_maintenance(changed, {key for key, service in services.items() if service.file})
     if not rejected:
         return changed
+    changed = with_standalone_checks(changed, replaced | (services.keys() - known.services.keys()))
     # Any absent service may be in a rejected file whose last accepted content is unknown.
-    orphans = {key: check for key, check in retained.items() if key not in checks}
+    orphans = {key: check for key, check in retained.items() if key not in changed.checks}
     absent = {key: reason for key, reason in maintenance.items() if key not in existing}
     return replace(
-        with_standalone_checks(changed, replaced | (services.keys() - known.services.keys())),
-        orphaned_checks=_newest(orphans, MAX_CHECKS),
-        orphaned_maintenance=_newest(absent, MAX_SERVICES),
+        changed, orphaned_checks=_newest(orphans, MAX_CHECKS), orphaned_maintenance=_newest(absent, MAX_SERVICES)
     )
 
 

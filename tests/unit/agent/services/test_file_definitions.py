@@ -288,7 +288,7 @@ class Host:
         assert {key: check for key, check in known.checks.items() if not check.file}.items() <= saved.checks.items()
 
 
-@seeds(30)
+@seeds(45)
 def test_random_edits_requests_reloads_and_restarts_lose_nothing(seed: int) -> None:
     rng = random.Random(seed)
     steps = {Host.edit: 6, Host.break_file: 1, Host.delete: 3, Host.swap: 1, Host.request: 6, Host.reload: 6}
