@@ -33,10 +33,11 @@ def _assert_no_cluster(release: Release) -> None:
 
 
 def bootstrap_once(release: Release) -> None:
-    release.fail(FAILING_INSTALL)
+    release.fail(f"{FAILING_INSTALL} --set acl.enabled=false")
     secret = release.shell(SECRET)
     release.shell(UNINSTALL)
-    release.install()
+    # With access control, the rollback's hooks would wait for the empty servers until Helm times out.
+    release.install(f"{INSTALL} --set acl.enabled=false")
     assert release.shell(SECRET) == secret
     _await_write(release)
     print("the second installation bootstrapped with the Secret of the failed one", flush=True)
@@ -45,7 +46,7 @@ def bootstrap_once(release: Release) -> None:
     assert not release.shell("kubectl get job -l app=coordd-bootstrap -o name")
     release.lose_volumes(*SERVERS)
     _await_empty_servers(release)
-    release.fail("helm rollback coordd 1 --wait --timeout 15s")
+    release.shell("helm rollback coordd 1")
     _assert_no_cluster(release)
     print("the rollback to revision 1 bootstrapped nothing on empty volumes", flush=True)
 
