@@ -29,6 +29,9 @@ _INTRODUCTION = """\
 These are the endpoints of an agent's HTTP API. Paths that Consul has work as Consul documents them, with
 [these differences](consul.md). `GET /v1/openapi.json` has the schemas of requests and responses.
 
+A write under `/v1/coordd/` gets status 400 if it repeats a parameter, or has one that its row does not list. It may
+also have `dc`, `datacenter`, `token` and `pretty`, and `ns` and `partition` with the value `default`.
+
 With [access control](../access.md), a token needs the listed permissions on the service, node or key that the request
 concerns. For a check, that is its service, or its node if it has none. *Filtered by* means that any
 token gets a response, with only the entries that it may read. Counts and summaries cover only those

@@ -44,6 +44,7 @@ class _Key(msgspec.Struct, frozen=True):
     consistency: Consistency
     max_stale_ms: int
     direct: bool
+    in_one_piece: bool
     timeout_class: int | None
     """A shared read has the timeout of its first caller, so only similar timeouts share one. None for
     woken callers: their timeouts all differ, and thousands of them must share a read."""
@@ -89,12 +90,20 @@ class SharedReads:
         return self._open
 
     def join(
-        self, body: Read, token: str, budget_s: float, *, woken: bool = False, direct: bool = False
+        self,
+        body: Read,
+        token: str,
+        budget_s: float,
+        *,
+        woken: bool = False,
+        direct: bool = False,
+        in_one_piece: bool = False,
     ) -> Future[ReadResult | CoorddError]:
         """Return the next read of this kind. `woken` says that the caller has waited for a change.
-        A `direct` read bypasses replicas, whose indexes ignore changes of the token's permissions."""
+        A `direct` read bypasses replicas, whose indexes ignore changes of the token's permissions.
+        With `in_one_piece`, a long list is not assembled from pages, and a server may refuse it."""
         timeout_class = None if woken else int(budget_s).bit_length()
-        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct, timeout_class)
+        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct, in_one_piece, timeout_class)
         kind = self._kinds.setdefault(key, _Kind(key))
         if (read := kind.next) is None:
             read = kind.next = _SharedRead(kind, budget_s, woken, time.monotonic(), Future())
@@ -152,7 +161,7 @@ class SharedReads:
     def _ask(self, read: _SharedRead) -> None:
         """Ask for the result, or for its next page."""
         key = read.kind.key
-        if read.pages is None and getattr(key.query, "after", None) is None:
+        if read.pages is None and not key.in_one_piece and getattr(key.query, "after", None) is None:
             read.pages = Pages(key.query, key.consistency)
         body = Read(key.query if read.pages is None else read.pages.query, key.consistency, key.max_stale_ms)
         try:

@@ -110,7 +110,7 @@ async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
         return await request.cluster.send_encoded(call.body)
     if isinstance(call.body, ServersRequest):
         return replace(await request.cluster.ask(call.body, Servers), datacenter=request.agent.datacenter)
-    return await request.cluster.request(call.body)
+    return await request.cluster.request(call.body, from_library=True)
 
 
 def _may_deduplicate(body: Write | Elsewhere) -> bool:

@@ -1,7 +1,7 @@
-"""Parses the general parameters of reads: blocking, consistency and cache."""
+"""Parses the general parameters of reads: blocking, consistency and cache. Checks those of coordd's own writes."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from coordd.messages.client import Consistency
@@ -43,6 +43,16 @@ class ReadOptions:
 
 
 DEFAULT_READ = ReadOptions()
+
+
+def require_declared(parameters: Parameters, declared: Collection[str]) -> None:
+    """Raise HttpError for a parameter that is unknown or repeated. A write that ignored it could do
+    more than its caller meant."""
+    for name, values in parameters.items():
+        if name not in declared and name not in _COMMON:
+            raise HttpError(400, f"Unknown parameter {name[:64]!a}: this request takes {', '.join(declared) or 'none'}")
+        if len(values) > 1:
+            raise HttpError(400, f"Repeated parameter {name!a}: give it once")
 
 
 def read_options(parameters: Parameters, cache_header: str = "") -> ReadOptions:
@@ -105,6 +115,7 @@ def cache_control(header: str) -> CacheControl:
     return CacheControl(max_age_s, stale_if_error_s)
 
 
+_COMMON = frozenset(("dc", "datacenter", "token", "pretty", "ns", "partition"))
 _READING = frozenset(("index", "wait", "stale", "consistent", "max_stale", "cached"))
 
 

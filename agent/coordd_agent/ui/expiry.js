@@ -23,6 +23,7 @@ export class ExpiryChoice {
   #never = h("option", { value: "never" }, "Make permanent");
   #mode = h("select", { "aria-label": "Expiry" }, this.#keep, h("option", { value: "after" }, "Expire after…"));
   #ttl = h("input", { "aria-label": "TTL", placeholder: "90s, 10m, 48h", size: 12, hidden: true });
+  #hadTtl = false;
   element = h("p", { class: "line" }, this.#mode, this.#ttl);
 
   constructor(onChange) {
@@ -34,14 +35,17 @@ export class ExpiryChoice {
     return this.#mode.value !== "keep";
   }
 
-  /** Offer the choices for a key that has, or lacks, a TTL. */
-  offer(hasTtl) {
+  /** Offer the choices for a key that has, or lacks, a TTL. If such a key is gone, the user must choose again. */
+  offer(hasTtl, exists) {
+    if (this.#hadTtl && !exists && !this.isChanged) [this.#mode.value, this.#ttl.hidden] = ["after", false];
+    this.#hadTtl = hasTtl;
     this.#keep.textContent = hasTtl ? "Keep the expiry" : "No expiry";
     if (!hasTtl) this.#never.remove();
     else if (!this.#never.parentNode) this.#mode.append(this.#never);
   }
 
   reset() {
+    this.#hadTtl = false;
     this.#mode.value = "keep";
     this.#ttl.hidden = true;
   }

@@ -173,7 +173,7 @@ function edit(main, key, report, signal) {
       if (entry !== stored) return;
       expires.hidden = !expiry;
       expires.replaceChildren(...(expiry ? ["Expires at ", clock(expiry.date)] : []));
-      choice.offer(Boolean(expiry));
+      choice.offer(Boolean(expiry), Boolean(entry));
     } catch (error) {
       expires.hidden = false;
       expires.textContent = `The expiry can't be read: ${error.message}`;

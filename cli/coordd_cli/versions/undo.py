@@ -62,6 +62,16 @@ def make_plan(versions: Iterable[KeyVersion], rewritten: Iterable[KvPair], *, is
     return Undo(version.index, plan, [change.key for change in changes if latest[change.key].was_ephemeral])
 
 
+def require_last_change(version: KeyVersion) -> None:
+    """Raise ConflictError if the key has changed since its newest version in a way that versions don't record."""
+    if version.status == "current" and version.modify_index > version.index:
+        undo = shell_command(f"coordctl kv undo {{}} --index {version.index}", version.key)
+        raise ConflictError(
+            f"nothing was changed: the last write of {version.key!r} kept its value, as a change of its TTL does."
+            f" To change the TTL, use `kv put` with or without --ttl; to undo the last change of the value: {undo}"
+        )
+
+
 def _is_left_out(version: KeyVersion, *, is_one_key: bool) -> bool:
     is_lock = records_holders(version.flags) or records_holders(version.previous_flags)
     return is_lock or (version.was_ephemeral and not is_one_key)

@@ -5,8 +5,8 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from coordd import limits
-from coordd.errors import TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Body, Reply, ReplyBody, Request
+from coordd.errors import InvalidError, TransportError
+from coordd.messages.client import PROTOCOL_VERSION, Body, Error, Reply, ReplyBody, Request
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.peer import Envelope, PeerMessage
@@ -119,6 +119,12 @@ def encode_value(value: QueryResult) -> bytes:
 
 def encode_reply(reply: Reply) -> bytes:
     return _encoder.encode(reply)
+
+
+def encode_size_error(request: int, size: int) -> bytes:
+    """Return the reply that replaces a frame above `MAX_FRAME_BYTES`, for which the receiver would disconnect."""
+    error = InvalidError(f"the response has {size} bytes, the limit is {MAX_FRAME_BYTES}: request less data")
+    return encode_reply(Reply(request, Error(error.code, error.text, reason=error.reason)))
 
 
 def decode_reply(frame: bytes | memoryview) -> Reply:

@@ -68,6 +68,20 @@ def test_editor_sets_keeps_and_removes_a_ttl(page: Page, cluster: DevCluster) ->
         assert client.kv_ttl("muted") is None
 
 
+def test_key_that_expires_during_an_edit_does_not_return_as_permanent(page: Page, cluster: DevCluster) -> None:
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
+        client.kv_put("brief", "a", ttl=3600)
+        page.open("keys/brief")
+        page.wait_for_text("Expires at")
+        page.driver.find_element(By.TAG_NAME, "textarea").send_keys("b")
+        client.kv_delete("brief")
+        wait_for(lambda: "Expires at" not in page.text(), "the editor to see the deletion")
+        page.click("Compare and save…")
+        page.click("Save it")
+        page.wait_for_text("Invalid ttl")
+        assert client.kv_get("brief") is None
+
+
 def test_lock_release_requires_a_reason(page: Page, cluster: DevCluster) -> None:
     with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         lock = client.lock("stuck", ttl=3600)

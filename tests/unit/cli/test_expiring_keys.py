@@ -158,3 +158,23 @@ def test_undo_restores_such_a_key_only_by_name(mixed: Cli) -> None:
     assert "are left out: a/ttl, a/ttl2 (2 in all)" in mixed("kv", "undo", "--index", str(index))
     assert "a/ttl had a session, lease or TTL" in mixed("kv", "undo", "a/ttl")
     assert expiry(mixed, "a/ttl") is None
+
+
+@pytest.mark.parametrize(("before", "mistake"), [((), ("--ttl", "10m")), (("--ttl", "10m"), ())])
+def test_undo_does_not_skip_a_change_of_the_ttl(cli: Cli, before: tuple[str, ...], mistake: tuple[str, ...]) -> None:
+    cli("kv", "versions", "on", "app/")
+    cli("kv", "put", "app/db", "old")
+    index = json.loads(cli.stdout("-o", "json", "kv", "put", "app/db", "prod", *before))["index"]
+    cli("kv", "put", "app/db", "prod", *mistake)
+    assert f"coordctl kv undo app/db --index {index}" in cli("kv", "undo", "app/db", status=1)
+    assert cli.stdout("kv", "get", "app/db").strip() == "prod"
+    cli("kv", "undo", "app/db", "--index", str(index))
+    assert cli.stdout("kv", "get", "app/db").strip() == "old"
+
+
+def test_undo_skips_a_write_that_changed_nothing(cli: Cli) -> None:
+    cli("kv", "versions", "on", "app/")
+    for value in ("old", "prod", "prod"):
+        cli("kv", "put", "app/db", value)
+    cli("kv", "undo", "app/db")
+    assert cli.stdout("kv", "get", "app/db").strip() == "old"

@@ -192,7 +192,7 @@ def undo(
     from coordd_cli.sync.cluster import apply
     from coordd_cli.sync.plan import atomicity_obstacle, split_into_transactions
     from coordd_cli.versions import cluster
-    from coordd_cli.versions.undo import make_plan
+    from coordd_cli.versions.undo import make_plan, require_last_change
 
     if key is None and index is None:
         raise UsageError("give a key, or --index with an index from `coordctl kv history`")
@@ -204,6 +204,8 @@ def undo(
     if recurse and result.is_incomplete:
         raise ConflictError(f"nothing was changed: some versions of index {index} are gone; undo single keys instead")
     planned = make_plan(result.versions, cluster.read_replaced(call.link, result.versions), is_one_key=not recurse)
+    if index is None:
+        require_last_change(result.versions[0])
     transactions = split_into_transactions(planned.plan.changes)
     obstacle = "" if non_atomic else atomicity_obstacle(transactions)
     if not dry_run:

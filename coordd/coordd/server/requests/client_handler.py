@@ -11,10 +11,10 @@ from typing import ParamSpec
 
 import msgspec
 
-from coordd.errors import BusyError, InvalidError
+from coordd.errors import BusyError
 from coordd.messages import write_batch
 from coordd.messages.client import BatchResults, Error, ReadResult, Reply, ReplyBody, Request, View, Written
-from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply
+from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply, encode_size_error
 from coordd.messages.stream import Delta
 from coordd.raft.output import ReadReady, Refusal
 from coordd.server.consensus.node import Node
@@ -88,8 +88,7 @@ class SocketReplies:
             sent = [self.send_to(waiter._replace(request=request), reply) for request, reply in body.replies]
             return all(sent)
         if len(frame) > MAX_FRAME_BYTES:
-            text = f"the response has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}: request less data"
-            frame = encode_reply(Reply(waiter.request, error_body(InvalidError(text))))
+            frame = encode_size_error(waiter.request, len(frame))
         if type(waiter.connection) is ForwardedConnection:
             return waiter.connection.send(waiter.request, frame)
         # A client repeats a request whose reply is lost. The sender of a pushed message must know.

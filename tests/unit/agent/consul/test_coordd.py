@@ -37,6 +37,8 @@ from coordd.messages.pages import folded_keys
 from coordd.messages.query import Keys, KvList, ListLocks
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
+from coordd_agent.consul.endpoint import Endpoint
+from coordd_agent.consul.routes import ENDPOINTS
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
@@ -70,7 +72,7 @@ async def test_servers_are_queried_directly_without_a_leader(
     ]
     monkeypatch.setattr(consul.agent, "servers", servers)
 
-    async def ask(body: object, token: str, budget_s: float, server: str = "") -> object:
+    async def ask(body: object, token: str, budget_s: float, server: str = "", **_: bool) -> object:
         if isinstance(body, ServersRequest):
             return Servers("", "", tuple(servers))
         if server == "beta":
@@ -346,3 +348,23 @@ async def test_prefix_of_any_size_is_deleted(start_cluster: StartCluster) -> Non
         consul.cluster.state.done(KvPut(key, b""))
     assert (await consul.ask("DELETE", "/v1/kv/a/?recurse")).json is True
     assert (await consul.get("/v1/kv/?keys")).json == ["b"]
+
+
+OWN_WRITES = [row for row in ENDPOINTS if row.path.startswith("/v1/coordd/") and row.method != "GET"]
+
+
+@pytest.mark.parametrize("endpoint", OWN_WRITES, ids=lambda row: f"{row.method} {row.path}")
+async def test_write_refuses_undeclared_and_repeated_parameters(consul: ConsulApi, endpoint: Endpoint) -> None:
+    path, before = re.sub(r"\{.*\}", "here", endpoint.path), consul.state()
+    repeated = [f"{parameter.name}=1&{parameter.name}=2" for parameter in endpoint.parameters]
+    for query in ("service_id=web", "Service=web", "enable=false", "stale", *repeated, "dc=dc1&dc=dc2"):
+        response = await consul.ask(endpoint.method, f"{path}?{query}")
+        name = query.partition("=")[0]
+        assert (response.status, f"parameter '{name}'" in response.text) == (400, True), query
+    assert consul.state() == before
+
+
+async def test_write_takes_the_common_parameters(consul: ConsulApi) -> None:
+    common = "dc=dc1&datacenter=dc1&token=&pretty&ns=default&partition=default"
+    assert (await consul.put(f"/v1/coordd/expiring/a?ttl=1h&{common}", b"v")).json is True
+    assert (await consul.put("/v1/kv/b?unknown=1", b"v")).json is True  # as in Consul
