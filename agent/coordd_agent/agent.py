@@ -248,7 +248,12 @@ class Agent:
     def _create_resolver(self, settings: AgentSettings) -> None:
         self._here = here = local_location(self._host.node.name, settings, settings.dns.zone_key)
         self._resolver = Resolver(
-            self._cache, settings.dns, here=here, overlay=self._with_own_state, rng=self._deps.rng
+            self._cache,
+            settings.dns,
+            here=here,
+            overlay=self._with_own_state,
+            rng=self._deps.rng,
+            name_servers=self._deps.name_servers,
         )
         self._settings_file = SettingsFile(settings, self._read or (lambda: settings), here.node, self._resolver)
 

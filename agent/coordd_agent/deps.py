@@ -12,6 +12,7 @@ from coordd.client.connections.links import Connector
 from coordd.transport.clients import ClientSocket, Connection, Context
 from coordd_agent import etcd
 from coordd_agent.dns import server as dns_server
+from coordd_agent.dns.recursors import ListNameServers, resolv_conf_servers
 from coordd_agent.httpserver import server as http_server
 from coordd_agent.settings import EtcdSettings
 
@@ -31,6 +32,7 @@ class Deps:
     bind_local: Callable[[Context, Path], ClientSocket] = ClientSocket.on_path
     hostname: Callable[[], str] = field(default_factory=lambda: socket.gethostname)
     host_proofs: Callable[[], tuple[str, ...]] = proofs_of_host
+    name_servers: ListNameServers = resolv_conf_servers
     rng: random.Random = field(default_factory=random.Random)
     """Shuffles DNS answers."""
     freebind_dns: Callable[[str], tuple[socket.socket, socket.socket]] = _freebind_dns

@@ -9,5 +9,5 @@ A question passes through these modules:
   and `records.py` the records.
 - `packets.py` encodes the answer, and `rotation.py` its other orders of instances. `recent.py`
   reuses them if the cache has no room for all.
-- `recursors.py` forwards questions about other domains.
+- `recursors.py` forwards questions about other domains, and resolves the host names in answers.
 """

@@ -94,8 +94,6 @@ class Resolution:
         self._pool: Pool | None = None
         self._is_broken = False
         """Whether a CNAME chain has a loop, is too long, or needs a missing view."""
-        self.needs_recursors = False
-        """Whether the answer leaves out a host that only a recursor could resolve."""
         self._locality = by_locality(self.settings, self.here)
         self.qtype, self.owner = self.question.qtype, self.question.owner
         self.lookup = self._parse(self.question.name, self.qtype)
@@ -497,8 +495,6 @@ class Resolution:
             return chain
         self._is_broken = False  # musl fails a whole lookup if one family gets SERVFAIL
         self._rotates = False  # a pool has the target's name
-        if not self.settings.recursors and self.qtype in _NEED_ADDRESSES and chain[-1].type == CNAME:
-            self.needs_recursors |= isinstance(self._parse(labels_of(chain[-1].target), A), Outside)
         owner, ttl = chain[0].owner, min(rr.ttl for rr in chain)
         return [rr._replace(owner=owner, ttl=ttl) for rr in chain if rr.type in (A, AAAA)]
 
@@ -518,7 +514,7 @@ class Resolution:
         return records or []
 
     def _outside_records(self, name: Name, ttl: int, aliases: _Aliases) -> list[ResourceRecord]:
-        """Return the chain that the recursors have for a name, without unrelated records.
+        """Return the chain that the upstream servers have for a name, without unrelated records.
 
         An unresolved name does not break the chain, because the client may follow the CNAME itself.
         """
@@ -531,7 +527,9 @@ class Resolution:
             if name.lower() in aliases or not isinstance(self._parse(labels_of(name), A), Outside | ReverseLookup):
                 return chain + self._follow(name, ttl, aliases)
         addresses = [rr for rr in known if rr.type == lookup.qtype and rr.owner.lower() == name.lower()]
-        self.rng.shuffle(addresses)
+        if len(addresses) > 1:
+            self.rng.shuffle(addresses)
+            self._shuffled, self._rotates = True, False
         return chain + addresses[: self.settings.a_record_limit or None]
 
     def _inside_records(self, name: Name, lookup: Lookup, ttl: int, aliases: _Aliases) -> list[ResourceRecord] | None:

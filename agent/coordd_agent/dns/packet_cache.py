@@ -185,11 +185,11 @@ class PacketCache:
     def invalidate(self, query: AnyQuery) -> None:
         """Invalidate all answers that were built from the view of `query`."""
         for key in self._keys_by_query.pop(query, ()):
-            self._remove(key)
+            self.remove(key)
 
     def clear(self) -> None:
         for key in list(self._entries):
-            self._remove(key)
+            self.remove(key)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -205,7 +205,7 @@ class PacketCache:
         return True
 
     def _add(self, key: bytes, period: int, round_length: int) -> _Entry:
-        self._remove(key)
+        self.remove(key)
         entry = self._entries[key] = _Entry(period, round_length, self._random)
         self.bytes += len(key)
         return entry
@@ -232,7 +232,7 @@ class PacketCache:
             if not keys:
                 del self._keys_by_query[query]
 
-    def _remove(self, key: bytes) -> None:
+    def remove(self, key: bytes) -> None:
         entry = self._entries.pop(key, None)
         if entry is None:
             return
@@ -243,4 +243,4 @@ class PacketCache:
 
     def _enforce_limits(self) -> None:
         while len(self._entries) > self._max_entries or self.bytes > self._max_bytes:
-            self._remove(next(iter(self._entries)))
+            self.remove(next(iter(self._entries)))

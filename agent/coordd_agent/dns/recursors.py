@@ -5,20 +5,26 @@ the queried address and repeat the id and, unless it is an error, the question.
 
 Concurrent identical queries are deduplicated. This also prevents a forwarding loop between two
 servers that list each other as recursors.
+
+An agent without recursors forwards nothing, and resolves host names with `SystemNameServers`. If
+such a server sends the query back, the agent refuses it like any query for another domain.
 """
 
 import asyncio
 import ipaddress
+import os
 import random
 import secrets
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import TypeAlias
 
 from coordd.lru import LruCache
+from coordd.resolver.hosts import RESOLV_CONF, read_resolv_conf
 from coordd.settings.config import split_address
-from coordd_agent.dns.records import AAAA, CNAME, NOERROR, NXDOMAIN, A, Name, ResourceRecord, numeric_address
+from coordd_agent.dns.records import AAAA, CNAME, NOERROR, NXDOMAIN, A, Name, ResourceRecord, ip_of, numeric_address
 from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
 
@@ -32,9 +38,12 @@ _MAX_POINTERS = 127
 """A name has at most this many labels, and needs no more compression pointers."""
 _RETRY_S = 5
 """Seconds before a failed host lookup is retried."""
+_MAX_RUNNING_LOOKUPS, _MAX_PENDING_LOOKUPS = 64, 4_096
+"""Host lookups at the system's name servers that have a socket, and that have one or wait for one."""
 _TRUNCATED = 0x02
 """The TC flag, in the third byte of a message."""
 
+ListNameServers: TypeAlias = Callable[[], Sequence[tuple[str, int]]]
 _CachedHost: TypeAlias = tuple[float, float, tuple[ResourceRecord, ...] | None]
 """The times at which a host's records were fetched and expire, and the records, or None if the lookup failed."""
 
@@ -109,6 +118,66 @@ class Recursors:
         return None
 
 
+class SystemNameServers(Recursors):
+    """Resolves host names with the system's name servers, except the agent itself.
+
+    One SRV answer may need thousands of lookups, and no operator has chosen these servers for that
+    load. The lookups therefore share a few sockets, and continue after a query has stopped waiting.
+    """
+
+    def __init__(self, settings: DnsSettings, list_servers: ListNameServers) -> None:
+        super().__init__(settings)
+        self._list_servers = list_servers
+        self._pending: dict[HostLookup, asyncio.Task[None]] = {}
+        self._sockets = asyncio.Semaphore(_MAX_RUNNING_LOOKUPS)
+
+    async def resolve_hosts(self, lookups: Iterable[HostLookup]) -> None:
+        """Wait for the lookups, at most for the timeouts of two servers. By default, that ends
+        before a stub resolver's timeout of 5 s."""
+        self._servers = [server for server in self._list_servers() if not _is_agent(server, self._settings)]
+        tasks = []
+        for lookup in lookups:
+            is_new = lookup not in self._pending and self.cached_records(lookup) is None
+            if is_new and len(self._pending) < _MAX_PENDING_LOOKUPS:
+                self._pending[lookup] = asyncio.create_task(self._resolve_pending(lookup))
+            if lookup in self._pending:
+                tasks.append(self._pending[lookup])
+        if tasks:
+            await asyncio.wait(tasks, timeout=2 * self._settings.recursor_timeout_ms / 1000)
+
+    async def _resolve_pending(self, lookup: HostLookup) -> None:
+        try:
+            async with self._sockets:
+                await self._resolve_host(lookup)
+        finally:
+            del self._pending[lookup]
+
+
+def resolv_conf_servers() -> list[tuple[str, int]]:
+    """Return the name servers that resolv.conf lists now. Tests name another file in `RESOLV_CONF`."""
+    return read_resolv_conf(Path(os.environ.get("RESOLV_CONF") or RESOLV_CONF))[0]
+
+
+def _is_agent(server: tuple[str, int], settings: DnsSettings) -> bool:
+    address = numeric_address(server[0])
+    for host, port in map(split_address, (settings.address, *settings.more_addresses)):
+        if port == server[1] and (own := ip_of(host)) is not None:
+            is_wildcard = own.is_unspecified and own.version >= address.version  # `::` accepts IPv4 too
+            if own == address or (is_wildcard and (address.is_loopback or _is_local(server))):
+                return True
+    return False
+
+
+def _is_local(server: tuple[str, int]) -> bool:
+    """Return whether this host has the address. Connecting a UDP socket sends nothing."""
+    try:
+        with _socket(server, socket.SOCK_DGRAM) as sock:
+            sock.connect(_socket_address(server))
+            return bool(sock.getsockname()[0] == sock.getpeername()[0])
+    except OSError:
+        return False
+
+
 def _cached_size(lookup: HostLookup, cached: _CachedHost) -> int:
     records = sum(_RECORD_BYTES + len(rr.owner) + len(rr.data) + len(rr.target) for rr in cached[2] or ())
     return 2 * _RECORD_BYTES + len(lookup.host) + records
@@ -117,7 +186,7 @@ def _cached_size(lookup: HostLookup, cached: _CachedHost) -> int:
 async def _over_udp(server: tuple[str, int], packet: bytes, question: bytes) -> bytes:
     loop = asyncio.get_running_loop()
     with _socket(server, socket.SOCK_DGRAM) as sock:
-        sock.connect(server)  # the kernel now drops datagrams from other addresses
+        sock.connect(_socket_address(server))  # the kernel now drops datagrams from other addresses
         sock.send(packet)
         while True:
             reply = await loop.sock_recv(sock, _MAX_REPLY)
@@ -146,7 +215,7 @@ async def _connect(sock: socket.socket, server: tuple[str, int]) -> None:
     """Connect a socket. uvloop's `sock_connect` waits for a thread that resolves names, even for a numeric address."""
     loop = asyncio.get_running_loop()
     try:
-        sock.connect(server)
+        sock.connect(_socket_address(server))
     except BlockingIOError:
         connected = loop.create_future()
         loop.add_writer(sock, _settle, connected)
@@ -167,6 +236,11 @@ def _socket(server: tuple[str, int], kind: int) -> socket.socket:
     sock = socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, kind)
     sock.setblocking(False)
     return sock
+
+
+def _socket_address(server: tuple[str, int]) -> tuple[object, ...]:
+    """Return the argument of `connect`, which ignores the zone in a host such as `fe80::1%eth0`."""
+    return socket.getaddrinfo(*server, flags=socket.AI_NUMERICHOST)[0][4] if "%" in server[0] else server
 
 
 def _is_response_to(reply: bytes, packet: bytes, question: bytes) -> bool:

@@ -5,7 +5,8 @@ external host's address or a recursor's response, it returns a `PendingQuery`, w
 passes to `complete`. That method waits up to `max_wait_ms` for all views, and `recursor_timeout_ms`
 for each recursor. A caller that limits these two waits separately calls `wait_for_views` first.
 
-Encoded responses are cached in `packed`.
+Encoded responses are cached in `packed`. The TTLs of an external host's records count down, so a
+response with such records is cached only under load, and for at most a second.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from coordd_agent.dns.packet_cache import PacketCache
 from coordd_agent.dns.packets import DnsAnswer, Transport, pack, udp_size
 from coordd_agent.dns.question import MalformedQuery, Question, read_question
 from coordd_agent.dns.records import NXDOMAIN, SERVFAIL
-from coordd_agent.dns.recursors import Recursors
+from coordd_agent.dns.recursors import ListNameServers, Recursors, SystemNameServers
 from coordd_agent.dns.rotation import rotation_of
 from coordd_agent.dns.trace import trace
 from coordd_agent.dns.views import ConversionCache, HostLookup, Overlay, Views, listing_query
@@ -42,6 +43,9 @@ _MAX_ROUNDS = 4 * (MAX_ALIASES + 1)
 _RECHECK_S = 0.02
 """How often an answer is built again while its views are inconsistent."""
 _TURN_BITS = 64
+_HOST_ANSWERS_S, _UNCACHED_HOST_ANSWERS = 1.0, 8
+"""Answers with external hosts leave the packet cache after each such period. The first few of a
+period are not cached, because the removal restarts the rotation of their instances."""
 _PRIVATE_NETWORKS = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
 )
@@ -91,7 +95,9 @@ class Resolver:
         rng: random.Random | None = None,
         here: Location = UNKNOWN,
         overlay: Overlay | None = None,
+        name_servers: ListNameServers | None = None,
     ) -> None:
+        """Create the resolver. Without recursors, `name_servers` lists the servers that resolve host names."""
         self.counters = Counters()
         self._rng = rng or random.Random()  # noqa: S311  spreads load, guards nothing
         self.packed = {
@@ -103,15 +109,24 @@ class Resolver:
         self.settings = settings
         self._here = here
         self._conversions = ConversionCache()
-        self._has_advised_recursors = False
-        self._recursors = Recursors(settings) if settings.recursors else None
+        self._name_servers = name_servers
+        self._recursors, self._hosts = self._upstreams()
+        self._host_answers: list[tuple[Transport, bytes]] = []
+        """The packet cache's keys for the answers with external hosts that were built in this period."""
 
     def reconfigure(self, settings: DnsSettings, here: Location) -> None:
         """Apply new settings and clear the packet cache, whose size limits stay the same."""
         self.settings = settings
         self._here = here
-        self._recursors = Recursors(settings) if settings.recursors else None
+        self._recursors, self._hosts = self._upstreams()
         self.clear_packet_cache()
+
+    def _upstreams(self) -> tuple[Recursors | None, Recursors | None]:
+        """Return the servers for forwarded queries, and the servers for host names."""
+        if self.settings.recursors:
+            recursors = Recursors(self.settings)
+            return recursors, recursors
+        return None, SystemNameServers(self.settings, self._name_servers) if self._name_servers else None
 
     def view_changed(self, query: AnyQuery) -> None:
         """Invalidate all answers built from the view of `query`, which has changed or was evicted."""
@@ -202,9 +217,9 @@ class Resolver:
                     await self._source.wait_for(missing)
             except TimeoutError:
                 in_time = False
-            if hosts and with_hosts and self._recursors is not None:
+            if hosts and with_hosts and self._hosts is not None:
                 start = loop.time()
-                await self._recursors.resolve_hosts(hosts)
+                await self._hosts.resolve_hosts(hosts)
                 deadline += loop.time() - start
             answer, views = self._answer(waiting.question, remote_client, waiting.turn)
             if views.is_inconsistent and loop.time() < deadline:
@@ -252,7 +267,7 @@ class Resolver:
 
     def _views(self) -> Views:
         return Views(
-            self._source, self._conversions, self._recursors.cached_records if self._recursors else None, self._overlay
+            self._source, self._conversions, self._hosts.cached_records if self._hosts else None, self._overlay
         )
 
     def _answer(self, question: Question, client: str, turn: int, wants_pool: bool = False) -> tuple[DnsAnswer, Views]:
@@ -268,12 +283,6 @@ class Resolver:
             views.missing.clear()
             views.missing_hosts.clear()
             return DnsAnswer(SERVFAIL), views
-        if resolution.needs_recursors and not self._has_advised_recursors:
-            self._has_advised_recursors = True
-            log.warning(
-                "an answer leaves out an instance whose address is a host name; set dns.recursors to resolve it",
-                extra={"facts": {"question": b".".join(question.name).decode(errors="replace")}},
-            )
         return answer, views
 
     def _log_failure(self, question: Question) -> None:
@@ -290,6 +299,8 @@ class Resolver:
         message, packed = self._message(question, transport, answer), self.packed[transport]
         if views.missing or message[1] & 15 == SERVFAIL or (answer.forwardable and self._may_forward(transport)):
             return message
+        if views.used_hosts and views.cacheable:
+            views.cacheable = self._admit_host_answer(transport, question.key)
         if views.cacheable and answer.pool is not None:
             encode = partial(self._message, question, transport)
             rotation = rotation_of(question, answer, answer.pool, message, encode, self.settings.compression)
@@ -306,6 +317,18 @@ class Resolver:
                 rotates=answer.rotates,
             )
         return message
+
+    def _admit_host_answer(self, transport: Transport, key: bytes) -> bool:
+        """Return whether to cache an answer with external hosts, and schedule its removal."""
+        if not self._host_answers:
+            asyncio.get_running_loop().call_later(_HOST_ANSWERS_S, self._remove_host_answers)
+        self._host_answers.append((transport, key))
+        return len(self._host_answers) > _UNCACHED_HOST_ANSWERS
+
+    def _remove_host_answers(self) -> None:
+        for transport, key in self._host_answers[_UNCACHED_HOST_ANSWERS:]:
+            self.packed[transport].remove(key)
+        self._host_answers.clear()
 
     def _may_forward(self, transport: Transport) -> bool:
         """Return whether any client of this transport may use the recursors.

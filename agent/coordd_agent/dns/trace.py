@@ -10,7 +10,7 @@ from coordd_agent.dns import records as make
 from coordd_agent.dns.names import Lookup, QueryLookup, ServiceLookup, parse
 from coordd_agent.dns.packets import MAX_TCP_SRV_ANSWERS, DnsAnswer, Record, Transport, pack, udp_size
 from coordd_agent.dns.question import Question
-from coordd_agent.dns.records import RCODES, SRV
+from coordd_agent.dns.records import AAAA, ANY, RCODES, SRV, A
 from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Instance, Views
 from coordd_agent.settings import DnsSettings
@@ -29,7 +29,11 @@ def trace(
     )
     instances = []
     for instance, reason in verdicts:
-        omission = reason or _not_in_packet(instance, answer.records, kept, maximum, limit)
+        omission = (
+            reason
+            or _unresolved(instance, question.qtype, answer.records, views)
+            or _not_in_packet(instance, answer.records, kept, maximum, limit)
+        )
         address = instance.address or instance.node.address
         instances.append(
             InstanceTrace(
@@ -60,6 +64,21 @@ def _verdicts(
         return None, ()
     origin = lookup.datacenter and views.joined_name(lookup.datacenter)
     return instances_query(prepared[0]), views.verdicts(prepared[0], origin or "") or ()
+
+
+def _unresolved(instance: Instance, qtype: int, records: list[Record], views: Views) -> str:
+    """Return a reason if the answer has chosen the instance's host name, but has no address for it, or else ""."""
+    if qtype not in (A, AAAA, ANY) or any(record.rr.type in (A, AAAA) for record in records):
+        return ""
+    address = instance.address or instance.node.address
+    if records:
+        is_chosen = records[0].instance == instance
+    else:  # a name that also has an IP address gets no CNAME
+        is_chosen = any(lookup.host == make.host_name(address) for lookup in views.used_hosts)
+    if not is_chosen:
+        return ""
+    reason = f"the host name {address} has no {'AAAA' if qtype == AAAA else 'A'} record in DNS, or its lookup failed"
+    return f"{reason}; the answer has only a CNAME" if records else reason
 
 
 def _not_in_packet(instance: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:

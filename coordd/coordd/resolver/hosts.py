@@ -37,6 +37,7 @@ from pathlib import Path
 from coordd.errors import ConfigError, CoorddError
 from coordd.settings.formats import SEED_ADDRESS, is_ip, is_srv_name, split_server_address
 
+RESOLV_CONF = Path("/etc/resolv.conf")
 MAX_NAMES = 128
 MAX_ADDRESSES = 32
 """Maximum addresses per name."""
@@ -48,7 +49,6 @@ _BACKOFF_FRACTION = 1 / 8
 _FRESH_S = 30.0
 _SRV_S = 2.0
 """Timeout per name server."""
-_RESOLV_CONF = Path("/etc/resolv.conf")
 _MAX_NAME_SERVERS, _MAX_DOMAINS = 3, 32
 """The C library reads three name servers, and Kubernetes gives a pod up to 32 domains."""
 
@@ -89,7 +89,8 @@ def look_up(address: str) -> tuple[str, ...]:
         return _host_addresses(*split_server_address(address))
     resolved: list[str] = []
     problem = ""
-    for host, port in _srv_targets(address, *_read_resolv_conf(_RESOLV_CONF)):
+    servers, domains = read_resolv_conf(RESOLV_CONF)
+    for host, port in _srv_targets(address, servers or [("127.0.0.1", 53)], domains):  # the C library's default
         try:
             resolved += _host_addresses(host, port)
         except ConfigError as error:
@@ -280,7 +281,7 @@ def _srv_targets(name: str, name_servers: Sequence[tuple[str, int]], domains: Se
     raise ConfigError(f"the name {name} has no SRV records{f': {errors[0]}' if errors else ''}")
 
 
-def _read_resolv_conf(path: Path) -> tuple[list[tuple[str, int]], list[str]]:
+def read_resolv_conf(path: Path) -> tuple[list[tuple[str, int]], list[str]]:
     """Return the name servers and the search domains."""
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
@@ -293,7 +294,7 @@ def _read_resolv_conf(path: Path) -> tuple[list[tuple[str, int]], list[str]]:
             servers.append((rest[0], 53))
         elif word in ("search", "domain"):
             domains = [domain.rstrip(".") for domain in rest if domain != "."]
-    return servers[:_MAX_NAME_SERVERS] or [("127.0.0.1", 53)], domains[:_MAX_DOMAINS]
+    return servers[:_MAX_NAME_SERVERS], domains[:_MAX_DOMAINS]
 
 
 def _lines(text: str) -> Iterator[list[str]]:

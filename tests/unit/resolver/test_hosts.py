@@ -215,7 +215,7 @@ def test_srv_records_give_hosts_and_ports(monkeypatch: pytest.MonkeyPatch) -> No
 
     with name_server(answer) as port:
         monkeypatch.setattr(
-            hosts, "_read_resolv_conf", lambda path: ([("127.0.0.1", port)], ["example.org", "example.com"])
+            hosts, "read_resolv_conf", lambda path: ([("127.0.0.1", port)], ["example.org", "example.com"])
         )
         assert look_up("_coordd._tcp.prod") == ("127.0.0.3:8311", "127.0.0.1:8400", "127.0.0.2:8311")
         assert lookups == ["_coordd._tcp.prod.", "_coordd._tcp.prod.example.org.", "_coordd._tcp.prod.example.com."]
@@ -267,11 +267,11 @@ def test_resolv_conf_is_parsed(tmp_path: Path) -> None:
     file.write_text(
         "# mine\nnameserver 10.0.0.53\nnameserver fd00::53\nnameserver dns\nsearch a.example. b.example\n\n"
     )
-    assert hosts._read_resolv_conf(file) == ([("10.0.0.53", 53), ("fd00::53", 53)], ["a.example", "b.example"])
+    assert hosts.read_resolv_conf(file) == ([("10.0.0.53", 53), ("fd00::53", 53)], ["a.example", "b.example"])
     domains = [f"d{number}.example" for number in range(32)]  # as many as Kubernetes allows
     file.write_text(f"search {' '.join(domains)}\n")
-    assert hosts._read_resolv_conf(file)[1] == domains
-    assert hosts._read_resolv_conf(tmp_path / "none") == ([("127.0.0.1", 53)], [])
+    assert hosts.read_resolv_conf(file)[1] == domains
+    assert hosts.read_resolv_conf(tmp_path / "none") == ([], [])
 
 
 def test_address_formats() -> None:

@@ -201,18 +201,6 @@ async def test_host_name_supplies_the_family_that_other_instances_lack(kind: str
     assert first == expected["A"]
 
 
-@pytest.mark.parametrize(("host", "warnings"), [("db.example", 1), ("h2.node.coord", 0)])
-async def test_host_that_is_left_out_without_recursors_is_logged_once(
-    host: str, warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    catalog = HandmadeCatalog()
-    catalog.add(node("h1", host), ServiceDefinition("db1", "db"), "passing")
-    catalog.add(node("h2", "fd00::2"), ServiceDefinition("db2", "db"), "passing")
-    agent = Agent(catalog, None, DnsSettings(packet_cache_entries=0))
-    assert [(await agent.ask("A")).answer for _ in range(3)] == [[]] * 3
-    assert caplog.text.count("dns.recursors") == warnings
-
-
 async def test_views_of_a_chain_are_fetched_one_after_another() -> None:
     catalog, zone, _ = build(Chain([Link("node", 0)] * 16, 1, 0))
     catalog.unknown |= {NodeCatalog(f"n{number}") for number in range(16)}

@@ -161,7 +161,8 @@ def test_host_names_take_turns_from_the_cache(address: str) -> None:
     assert resolver.counters.built == 9
 
 
-async def test_host_names_take_turns_with_recursors() -> None:
+async def test_host_names_take_turns_with_recursors(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.dns.resolver._HOST_ANSWERS_S", 3600)  # its end restarts the rotation
     catalog, firsts = with_addresses(*map("db{}.example.com".format, range(9))), []
     async with name_server(lambda query: [answer(query)]) as recursor:
         resolver = new_resolver(catalog, DnsSettings(recursors=(recursor.address,), recursor_timeout_ms=60_000))
