@@ -9,6 +9,7 @@ _PORT_AND_EMAIL = r"(?<!/:)\d{1,5}(?:;[A-Za-z][\w.-]*=[\w.+-]*)+@[\w-]+(?:\.[\w-
 _DIGEST = r"sha(?:256|384|512):"
 """What follows the `@` in `nginx:1.25@sha256:…`."""
 _IN_TEXT = re.compile(rf'(://[^\s:/?#"<>]*:)(?!{_PORT_AND_EMAIL}(?![^\s/?#"<>]*@))[^\s/?#"<>]+(?=@(?!{_DIGEST}))')
+_PARTIAL_PASSWORD = re.compile(r'(://[^\s:/?#"<>]*:)[^\s/?#"<>]+\Z')
 _IN_URL = re.compile(r"\A([^:/]*://[^:/?#]*:)[^/?#]+(?=@)")
 _IN_INVALID_URL = re.compile(r"\A((?:\w+:/|(?!\w+:/))[^:]*:).+(?=@)", re.DOTALL)
 _PASSWORD = "password|passwd|pwd"  # noqa: S105  the names of parameters
@@ -16,7 +17,9 @@ _SECRET_NAME = (
     rf"[\w.-]*(?:{_PASSWORD}|passphrase|token|secret|signature|credentials?|(?:api|access|auth|private|secret)[_-]?key)"
     "|auth|authorization|jwt|key|pass|sig"
 )
-_SECRET_PARAMETER = rf"((?:[?&]|&amp;)(?:{_SECRET_NAME})=|;(?:{_PASSWORD})=)"
+_ASSIGNMENT = rf"(?=[\w.-]*+=)(?:{_SECRET_NAME})="
+_SECRET_PARAMETER = rf"(\?{_ASSIGNMENT}|&(?:amp;)?{_ASSIGNMENT}|;(?:{_PASSWORD})=)"
+"""Each alternative starts with a literal, which lets `re` skip ordinary text quickly."""
 _IN_QUERY = re.compile(rf'{_SECRET_PARAMETER}[^\s&#"<>]+(?<!:)', re.IGNORECASE)
 _IN_URL_QUERY = re.compile(rf"{_SECRET_PARAMETER}([^&#]+)", re.IGNORECASE)
 _MASKED = rf"\g<1>{MASK}"
@@ -25,6 +28,12 @@ _MASKED = rf"\g<1>{MASK}"
 def mask_text(text: str) -> str:
     """Mask the secrets of all URLs in free text, where a space or a double quote ends a URL."""
     return _IN_QUERY.sub(_MASKED, _IN_TEXT.sub(_MASKED, text))
+
+
+def without_partial_password(text: str) -> str:
+    """Drop the end of a truncated text if it may be a password, which `mask_text` recognizes only by
+    the `@` after it."""
+    return _PARTIAL_PASSWORD.sub(r"\g<1>", text)
 
 
 def mask_url(url: str) -> str:
