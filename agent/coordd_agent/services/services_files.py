@@ -1,5 +1,6 @@
 """Reads the files of `services_dir`: `*.toml`, and Consul's definitions in `*.json` and `*.hcl`."""
 
+import codecs
 import difflib
 import logging
 import re
@@ -57,7 +58,7 @@ def read_all(paths: Iterable[Path]) -> Files:
     files = Files([], {})
     for path in paths:
         try:
-            if not path.stat().st_size:
+            if _is_empty(path):
                 raise ConfigError("is empty, possibly after a failed save; to remove its services, delete the file")
             if (reader := _READERS.get(path.suffix.lower())) is None:
                 raise ConfigError(f"has an unknown extension; expected {', '.join(_READERS)}")
@@ -65,6 +66,12 @@ def read_all(paths: Iterable[Path]) -> Files:
         except (ConfigError, OSError) as error:
             files.errors[str(path)] = str(error).removeprefix(f"{path}: ")
     return files
+
+
+def _is_empty(path: Path) -> bool:
+    """Return whether a file has no bytes, or only a byte order mark. Raises: ConfigError, OSError."""
+    size = path.stat().st_size
+    return not size or (size <= len(codecs.BOM_UTF8) and not read_text(path, "text"))
 
 
 # --- TOML files - -----------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from coordd.errors import ConfigError
 from coordd.limits.limit import Limit
 from coordd.limits.nesting import check_depth
 from coordd.messages.codec import MAX_VALUE_BYTES
-from coordd.settings.config import read_bytes, read_text
+from coordd.settings.config import read_bytes, read_nonempty_text
 from coordd_cli.render import shortened
 from coordd_cli.sync.formats import FORMATS
 from coordd_cli.sync.tree import leaves
@@ -77,8 +77,7 @@ def _document(path: Path) -> Iterator[tuple[str, bytes]]:
     if path.suffix.lower() not in FORMATS:
         raise ValueError(f"expected a directory, or a file that ends in one of {', '.join(FORMATS)}")
     name, parse = FORMATS[path.suffix.lower()]
-    text = read_text(path, name, limit=limits.SYNC_FILE)
-    tree = parse(text) if text.strip() else {}
+    tree = parse(read_nonempty_text(path, name, limits.SYNC_FILE))
     if isinstance(tree, list):
         raise ValueError("the top level is a list, not keys with values; `kv import` reads the output of `kv export`")
     if isinstance(tree, str):

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from coordd.client import KvGet
-from coordd.errors import CoorddError, DeniedError, InvalidError, NoPathError, TransportError
+from coordd.errors import ConfigError, CoorddError, DeniedError, InvalidError, NoPathError, TransportError
 from coordd.messages.command import AclPutPolicy
 from tests.e2e.clients.deployment import PREFIX, ROOT_TOKEN, Deployment, deploy
 from tests.e2e.clients.facade import Library
@@ -133,7 +133,7 @@ async def token_is_replaced_while_the_prefix_is_empty(program: Program) -> Async
 @asynccontextmanager
 async def token_file_is_filled_late(program: Program) -> AsyncIterator[None]:
     program.token_file.touch()
-    with pytest.raises(DeniedError):
+    with pytest.raises(ConfigError, match="is empty"):
         await program.start()
     program.use_new_token("new", "")
     await program.start()

@@ -9,7 +9,7 @@ import pytest
 from coordd.client import request_types
 from coordd.client.connections.http_base import Attempts
 from coordd.client.token_rotation import REREAD_S, TokenRotation, open_token_file
-from coordd.errors import DeniedError
+from coordd.errors import ConfigError, DeniedError
 from coordd.messages.client import Error, Keepalive, Ok, Read, ReadResult, RenewSession, Subscribe, View, Write, Written
 from coordd.messages.command import CreateSession, Done, KvPut
 from coordd.messages.local import ListLocalServices
@@ -86,6 +86,13 @@ def test_unusable_file_keeps_the_token_and_is_logged_if_it_stays_so(
     assert rotation.status.error is None
 
 
+@pytest.mark.parametrize("content", ["", "\ufeff", "\n"])
+def test_empty_file_is_refused_at_the_first_read(file: Path, content: str) -> None:
+    file.write_text(content)
+    with pytest.raises(ConfigError, match="the file is empty"):
+        open_token_file(file, "the file")
+
+
 def test_pipe_is_read_only_once() -> None:
     reading, writing = os.pipe()
     os.write(writing, OLD.encode())
@@ -140,16 +147,6 @@ def test_revoked_token_does_not_bring_back_the_previous_one(rotation: TokenRotat
 def test_invalid_session_does_not_keep_the_token_for_ever(rotation: TokenRotation, file: Path) -> None:
     rotation.token_for(request_types.write_body(CreateSession("s", "", ttl_ms=0)), 0.0)
     file.write_text(NEW)
-    assert rotation.token_for(READ, 1.0) == NEW
-
-
-def test_anonymous_token_is_no_fallback(file: Path) -> None:
-    file.write_text("")
-    rotation = open_token_file(file, "the file")
-    assert rotation.token_for(READ, 0.0) == ""
-    file.write_text(NEW)
-    assert rotation.after_denial(("",), FORBIDDEN, 0.0) == NEW
-    assert rotation.after_denial((NEW,), UNKNOWN, 0.0) is None
     assert rotation.token_for(READ, 1.0) == NEW
 
 

@@ -276,6 +276,8 @@ def test_consul_agent_settings_are_ignored_and_logged(tmp_path: Path, caplog: py
             'meta = {"b": 1}: each value must be a string (line 1)',
         ),
         ("a_toml", "", "is empty, possibly after a failed save"),
+        ("a_toml", "\ufeff", "is empty, possibly after a failed save"),
+        ("a_hcl", "\ufeff", "is empty, possibly after a failed save"),
         ("a_json", "[]", "must be an object with service, services, check or checks"),
         ("a_json", '{"service": {"port": 1}}', "service: Missing service name"),
         (

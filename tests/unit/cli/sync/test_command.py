@@ -64,6 +64,13 @@ def test_prune_refuses_an_empty_source_path_or_prefix(cli: Cli, server: SmallClu
     assert writes(server) == 0
 
 
+@pytest.mark.parametrize("name", ["a.json", "a.toml", "a.yaml"])
+@pytest.mark.parametrize("content", ["", "\ufeff"])
+def test_empty_file_is_refused(cli: Cli, server: SmallCluster, tmp_path: Path, name: str, content: str) -> None:
+    (file := tmp_path / name).write_text(content)
+    assert f"{file}: is empty" in cli("kv", "sync", str(file), "app", "--apply", status=2)
+
+
 def test_several_transactions_need_a_flag(cli: Cli, server: SmallCluster, file: Path) -> None:
     file.write_text(json.dumps(dict.fromkeys(range(257), 1)))
     sync = ("kv", "sync", str(file), "app")

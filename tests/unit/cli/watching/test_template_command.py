@@ -98,9 +98,38 @@ def test_sighup_reloads_templates_and_included_files_are_watched(
         wait_for(lambda: made.read_text() == "two b", "the new template")
 
 
+@pytest.mark.parametrize("options", [(), ("--consul",)])
+def test_empty_template_changes_nothing(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    source, made, runs = tmp_path / "in", tmp_path / "made", tmp_path / "runs"
+    arguments = (
+        *server.option,
+        "template",
+        *options,
+        f"{source}:{made}",
+        "--",
+        "sh",
+        "-c",
+        f"cat {made} >> {runs}; echo >> {runs}",
+    )
+    source.write_text("one")
+    with running(environment, tmp_path, *arguments) as (stderr, process):
+        wait_for(lambda: runs.exists() and runs.read_text() == "one\n", "the first command")
+        source.write_text("")
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: f"{source}: is empty" in stderr.read_text(), "the error")
+        source.write_text("two")
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: runs.read_text().endswith("two\n"), "the second command")
+    source.write_text("")
+    done = coordctl(*arguments, environment=environment)
+    assert (done.returncode, made.read_text(), runs.read_text()) == (2, "two", "one\ntwo\n")
+
+
 def test_sighup_reloads_the_token_of_a_watch(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
     token = tmp_path / "token"
-    token.write_text("")
+    token.write_text("first-token")
     with running(environment, tmp_path, *server.option, "watch", "kv", "--token-file", str(token)) as (_, process):
         wait_for(lambda: any(isinstance(body, Subscribe) for body in server.seen), "the watch")
         token.write_text("not-a-token")
@@ -216,7 +245,7 @@ def test_failed_command_without_a_marker_gets_a_warning(cli: Cli, tmp_path: Path
 
 
 def test_unwritable_file_is_reported_before_anything_is_done(cli: Cli, tmp_path: Path) -> None:
-    (tmp_path / "file").touch()
+    (tmp_path / "file").write_text("text")
     (tmp_path / "loop").symlink_to("loop")
     for name in ("missing/state", "file/state", "loop", "n" * 300):
         state = tmp_path / name

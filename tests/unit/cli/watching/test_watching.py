@@ -205,6 +205,21 @@ def test_templates_and_includes_are_read_in_any_unicode_encoding(tmp_path: Path,
         assert ConsulTemplate(consul, str).render(KNOWN.get).text == "ü\n"
 
 
+@pytest.mark.parametrize("content", [b"", b"\xef\xbb\xbf", b"\xff\xfe", b"\r\n"])
+def test_only_the_main_template_must_not_be_empty(tmp_path: Path, content: bytes) -> None:
+    main, part = tmp_path / "main", tmp_path / "part"
+    part.write_bytes(content)
+    for read, text in (
+        (Template, '{% include "part" %}'),
+        (lambda path: ConsulTemplate(path, str), f'{{{{ file "{part}" }}}}'),
+    ):
+        with pytest.raises(ConfigError, match="part: is empty, possibly after a failed save"):
+            read(part)
+        main.write_text(text)
+        rendering = read(main).render(KNOWN.get)
+        assert (rendering.text.strip(), rendering.fault) == ("", "")
+
+
 def test_template_in_a_legacy_encoding_is_refused_with_its_line(tmp_path: Path) -> None:
     for name, read in (("in.j2", Template), ("in.ctmpl", lambda path: ConsulTemplate(path, str))):
         (tmp_path / name).write_bytes(b"a\n\xe9")
