@@ -6,8 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from coordd.access.builtin import AGENT
+from coordd.client.request_types import expect
 from coordd.errors import ConfigError, CoorddError, InvalidError, StorageError
-from coordd.messages import acl_query, query
+from coordd.messages import acl_query, drain, query
+from coordd.messages.client import Ok
 from coordd.messages.command import Deregister
 from coordd.processes.advice import shell_command
 from coordd_agent.access.tokens import OwnToken, Tokens, Use
@@ -115,20 +117,38 @@ class Control:
         self.anti_entropy.request_full_sync()
         return True
 
-    async def leave(self) -> str:
-        """Deregister this node, then shut down the agent. If no server is reachable, the node stays
-        in the catalog and shows as failed. Return a sentence about what remains in the cluster, or ""."""
+    async def leave(self) -> Ok:
+        """Deregister this node, then shut down the agent. If the node is drained or no server is reachable,
+        the node stays in the catalog and shows as failed. Return the reply to `Leave`."""
         self.anti_entropy.stop()
         self.heartbeats.stop()
         try:
-            await self.client.write(Deregister(self.node, run=self.run), numbered=False, timeout=_LEAVE_S)
+            async with asyncio.timeout(_LEAVE_S):
+                stays = await self._deregister()
+        except (CoorddError, TimeoutError) as error:
+            stays = f"the node may still be in the catalog: {str(error) or 'no server has answered in time'}"
+        if stays:
+            log.warning("%s", stays)
+        else:
             log.info("left the cluster")
-            remains = await self._remaining_token()
-        except CoorddError as error:
-            remains = f"the node stays in the catalog: {error}"
-            log.warning("%s", remains)
+        remains = stays or await self._remaining_token()
         asyncio.get_running_loop().call_later(_EXIT_DELAY_S, self.close)
-        return remains
+        return Ok(text=stays, warnings=(remains,) if remains else ())
+
+    async def _deregister(self) -> str:
+        """Deregister the node, and return "". If that would end a drain, deregister only the node's services,
+        and return a sentence that says so. Raises: CoorddError."""
+        listed = (await self.client.read(query.ListChecks(self.node, status="passing"))).value
+        if not drain.reasons(info.check for info in expect(listed, query.Checks).checks if info.node == self.node):
+            await self.client.write(Deregister(self.node, run=self.run), numbered=False)
+            return ""
+        for service_id in list(self.registry.services):
+            await self.client.write(Deregister(self.node, service_id, run=self.run), numbered=False)
+        return (
+            "the node stays in the catalog without its services, to keep its drains: "
+            f"`{shell_command('coordctl maint --node {}', self.node)}` lists them, "
+            f"and `{shell_command('coordctl nodes deregister {}', self.node)}` removes the node"
+        )
 
     async def _remaining_token(self) -> str:
         """Return a sentence that names the agent's enrolled token, or "" if none is known."""

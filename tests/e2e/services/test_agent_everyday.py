@@ -198,7 +198,7 @@ def test_reload_monitor_and_leave_over_http(agent: AgentProcess) -> None:
     with agent.cluster.client() as client:
         catalog = client.read(NodeCatalog("h1")).value
     # The agent waits only five seconds for the server.
-    assert catalog == Catalog(()) or "the node stays in the catalog" in agent.log
+    assert catalog == Catalog(()) or "the node may still be in the catalog" in agent.log
 
 
 # --- files ------------------------------------------------------------------------------------------------------------

@@ -151,3 +151,17 @@ async def test_health_follows_full_syncs_if_dns_may_not_read_the_node(cluster: S
     await writes_of_full_sync(host)
     assert await health(host, max_s=0.01) == 503
     assert (await host.http("GET", "/v1/coordd/ready")).status == 200
+
+
+@TARGETS
+@pytest.mark.parametrize("reads", ["all services", "no service"])
+async def test_leave_removes_the_services_and_keeps_a_drain(
+    cluster: SimulatedCluster, service_id: str, reads: str
+) -> None:
+    host = await start_agent(cluster, reads)
+    for name in "ab":
+        await register(host, name)
+    await set_drain(cluster, service_id, "bad RAM")
+    assert (await host.http("PUT", "/v1/agent/leave", token=cluster.token)).status == 200
+    effect = {} if service_id else {drain.maintenance_id(""): "critical"}
+    assert in_catalog(cluster) == {drain.RECORD + service_id: "passing"} | effect

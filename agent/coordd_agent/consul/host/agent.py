@@ -350,7 +350,7 @@ ENDPOINTS = (
     ),
     Endpoint("PUT", "/v1/agent/join/{address}", _join, "Succeeds for an address of this cluster", WRITE),
     Endpoint("PUT", "/v1/agent/force-leave/{node}", _force_leave, "Remove a failed node or server", OPERATOR_WRITE),
-    Endpoint("PUT", "/v1/agent/leave", _leave, "Deregister this node and stop its agent", WRITE),
+    Endpoint("PUT", "/v1/agent/leave", _leave, "Deregister this node unless it is drained, and stop its agent", WRITE),
     Endpoint("PUT", "/v1/agent/reload", _reload, "Reload token and service files", WRITE),
     Endpoint(
         "PUT",

@@ -8,7 +8,7 @@ from typing import Any, cast
 from coordd.client.aio import AsyncClient
 from coordd.errors import InvalidError
 from coordd.lru import LruCache
-from coordd.messages.client import ServerInfo
+from coordd.messages.client import Ok, ServerInfo
 from coordd.messages.command import AgentRun, NodeStatus, Register, SetNodeStatus
 from coordd.messages.coordinate import ORIGIN
 from coordd_agent.access.authorizers import Authorizers
@@ -75,8 +75,9 @@ class _RecordingControl:
         if self.errors:
             raise InvalidError(self.errors)
 
-    async def leave(self) -> None:
+    async def leave(self) -> Ok:
         self.calls.append("leave")
+        return Ok()
 
     def set_token(self, token: str, use: str = "agent") -> None:
         self.calls.append(f"{use} token {token}")
