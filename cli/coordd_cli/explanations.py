@@ -35,8 +35,11 @@ def explain(call: Call, notes: Iterable[str]) -> None:
             call.render.note(note)
 
 
-def optional_read(call: Call, query: Query, kind: type[T], *, even_for_json: bool = False) -> T | None:
-    """Read data that only an explanation needs. Return None after an error or a short timeout."""
+def optional_read(
+    call: Call, query: Query, kind: type[T], *, even_for_json: bool = False, unfiltered: bool = False
+) -> T | None:
+    """Read data that only an explanation needs. Return None after an error or a short timeout, and with
+    `unfiltered` also if the token may not read all of it."""
     if call.render.json and not even_for_json:
         return None
     from coordd.client import request_types
@@ -52,7 +55,7 @@ def optional_read(call: Call, query: Query, kind: type[T], *, even_for_json: boo
     except CoorddError:
         return None
     value = pages.result.value
-    return value if isinstance(value, kind) else None
+    return value if isinstance(value, kind) and not (unfiltered and pages.result.filtered) else None
 
 
 def check_notes(checks: Iterable[CheckInfo]) -> list[str]:
@@ -74,6 +77,14 @@ def check_notes(checks: Iterable[CheckInfo]) -> list[str]:
 def drain_notes(checks: Iterable[CheckInfo]) -> list[str]:
     """Explain each drain whose record is among these checks."""
     return _notes([info for info in checks if drain.is_record(info.check)])
+
+
+def ended_drain_notes(checks: Iterable[CheckInfo]) -> list[str]:
+    """Name the drains among the checks of a node that has been removed."""
+    return [
+        f"the drain of {instance or 'the host'} ({shortened(reason) or 'no reason given'}) has ended with the node"
+        for instance, reason in drain.reasons(info.check for info in checks).items()
+    ]
 
 
 def drained_id(record: CheckInfo) -> str:

@@ -52,7 +52,7 @@ export function node(main, [name], report, signal) {
   const services = instances("Service", serviceLink, "No service is registered on this node.", signal);
   const restarts = restartList();
   const drains = drainList(signal);
-  const drain = drainButton(name, "", false, signal);
+  const drain = drainButton(name, "", undefined, signal);
   drain.hidden = true;
   const parts = h("section", { hidden: true }, drains.element, checks.element, restarts.element, h("h2", {}, "Services"), services.element);
   main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name), drain), parts);

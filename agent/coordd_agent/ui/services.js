@@ -1,7 +1,7 @@
 import { follow, get, repeat } from "./api.js";
 import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers, checkName, instanceNamer, isServer } from "./consul.js";
 import { badge, command, copyable, facts, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
-import { drainButton, isDrained, isRecord } from "./drains.js";
+import { drainButton, drainReason, isRecord } from "./drains.js";
 import { List, Rows, worstFirst } from "./list.js";
 
 const SERVERS_EVERY_MS = 10_000;
@@ -142,7 +142,7 @@ export const instances = (column, of, empty, signal) =>
       of({ Node, Service, ...more }),
       withReason(copyable(address(Service.Address || Node.Address, Service.Port)), namedPorts(Service)),
       (Service.Tags ?? []).join(", "),
-      isServer(Service) ? "" : drainButton(Node.Node, Service.ID, isDrained(Checks, Service.ID), signal),
+      isServer(Service) ? "" : drainButton(Node.Node, Service.ID, drainReason(Checks, Service.ID), signal),
     ],
     more: ({ Service, Checks }) => {
       const checks = checkRows();

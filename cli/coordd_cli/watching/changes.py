@@ -17,6 +17,7 @@ from typing import Any, Literal
 import msgspec
 
 from coordd.messages import query as q
+from coordd.messages.drain import RECORD_TYPE
 from coordd.messages.keyspace import KvEvent
 from coordd.messages.query import Query, QueryResult
 from coordd_cli.documents import (
@@ -87,16 +88,18 @@ def _node_with_parts(entry: q.CatalogEntry) -> Document:
 
 
 def fingerprints(items: Mapping[str, Document]) -> dict[str, str]:
-    """Return a digest of each item, excluding check output, which may contain timestamps."""
+    """Return a digest of each item, excluding check output, which may contain timestamps. An instance's digest
+    also excludes the records of drains, because every instance of a node has them all."""
     encode = msgspec.json.encode
-    return {
-        id_: hashlib.blake2b(encode(_without_output(item)), digest_size=8).hexdigest() for id_, item in items.items()
-    }
+    return {id_: hashlib.blake2b(encode(_compared(item)), digest_size=8).hexdigest() for id_, item in items.items()}
 
 
-def _without_output(item: Document) -> Document:
+def _compared(item: Document) -> Document:
     item = {name: value for name, value in item.items() if name != "output"}
-    return item | {"checks": [_without_output(check) for check in item["checks"]]} if "checks" in item else item
+    if "checks" not in item:
+        return item
+    checks = (check for check in item["checks"] if "service" not in item or check["type"] != RECORD_TYPE)
+    return item | {"checks": [_compared(check) for check in checks]}
 
 
 def difference(before: Mapping[str, str], items: Mapping[str, Document]) -> list[Change]:

@@ -21,9 +21,11 @@ Deregistering the node removes everything.
 """
 
 from collections.abc import Iterable
+from typing import Annotated
 
 from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE, CheckDefinition
 from coordd.messages.shapes import CommandOfLevel17
+from coordd.messages.versioned_fields import since
 
 RECORD = "_drain:"
 """The id of a record. The instance's id follows, unless the whole node is drained."""
@@ -34,12 +36,27 @@ EFFECT_NAME, EFFECT_TYPE = "Drained", "maintenance"
 
 class SetDrain(CommandOfLevel17, frozen=True, tag="cD"):
     """Drain a node or one of its instances. Result: Done, which is not `ok` if there was no drain to end.
-    Permission: node:write."""
+    Permission: node:write.
+
+    The leader refuses the command if the drain has another reason than `required_reason`. It never logs `force`
+    and `if_reason`, because servers of 0.9.0 can't decode them. So a leader of 0.9.0 refuses them too.
+    """
 
     node: str
     service_id: str = ""
     reason: str | None = None
     """None ends the drain."""
+    force: Annotated[bool, since(17)] = False
+    """Replace a drain that has another reason."""
+    if_reason: Annotated[str | None, since(17)] = None
+    """End the drain only if it has this reason."""
+
+    def required_reason(self) -> str | None:
+        """Return the reason that an existing drain must have, or None if any will do."""
+        return self.if_reason if self.reason is None or self.force else self.reason
+
+    def for_log(self) -> "SetDrain":
+        return SetDrain(self.node, self.service_id, self.reason)
 
 
 def maintenance_id(service_id: str) -> str:

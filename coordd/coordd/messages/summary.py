@@ -185,7 +185,11 @@ def _is_set(message: msgspec.Struct, name: str) -> bool:
         return False
     if field == (SetDrain, "reason"):  # None ends a drain, and "" begins one
         return True
-    return bool(value) if field in ((KvPut, "ttl_ms"), (KvGet, "with_expiry")) else value not in (None, "", (), {})
+    if field == (SetDrain, "if_reason"):
+        return value is not None
+    if field in ((KvPut, "ttl_ms"), (KvGet, "with_expiry"), (SetDrain, "force")):
+        return bool(value)
+    return value not in (None, "", (), {})
 
 
 def _shown(name: str, value: object) -> str:

@@ -2,7 +2,9 @@
 
 import asyncio
 import http.server
+import os
 import socket
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -182,6 +184,19 @@ def test_every_order_of_drain_and_local_maintenance(agent: AgentProcess, service
                 active[kind] = begins
                 assert bool(client.instances("web")) != any(active.values()), (order, number)
                 wait_for_state(agent, service, is_out=any(active.values()), after=(order, number))
+
+
+def test_job_of_the_guide_ends_only_its_own_drain(agent: AgentProcess) -> None:
+    job = snippet("services.md", "Drain a host from anywhere", "set -e").replace("ssh h2 ./patch.sh", "echo patched")
+    environment = os.environ | agent.cluster.environment
+    with HttpClient(agent.http, timeout=TIMEOUT_S) as client:
+        for is_drained in (True, False):
+            if is_drained:
+                client.drain("h1", reason="bad RAM")
+            command = ["bash", "-c", job.replace("h2", "h1")]
+            done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+            assert (done.returncode, "patched" in done.stdout) == ((1, False) if is_drained else (0, True)), done
+            assert client.end_drain("h1", reason="bad RAM") == is_drained
 
 
 def test_commands_on_the_drained_host_name_the_drain(agent: AgentProcess) -> None:

@@ -404,6 +404,29 @@ def test_host_and_instance_are_drained_and_records_are_no_checks(page: Page, clu
         cluster.put("/v1/catalog/deregister", {"Node": node})
 
 
+def test_drain_that_begins_while_a_dialog_is_open_is_protected(page: Page, cluster: DevCluster) -> None:
+    def submit(keys: str) -> None:
+        page.driver.find_element(By.CSS_SELECTOR, "dialog input").send_keys(keys + Keys.ENTER)
+
+    cluster.put("/v1/catalog/register", {"Node": "h4", "Address": "127.0.0.4"})
+    try:
+        page.open("nodes/h4")
+        page.open_dialog("Drain host…")
+        cluster.coordctl("maint", "--node", "h4", "--enable", "--reason", "bad RAM")
+        submit("patching")
+        page.wait_for_text("bad RAM", "Force", where="dialog")
+        page.driver.find_element(By.CSS_SELECTOR, "dialog [type=checkbox]").click()
+        submit("")
+        wait_for(lambda: not page.text("dialog"), "the dialog to close")
+        page.wait_for_text("patching", where=".drains")
+        page.open_dialog("End drain…")
+        cluster.coordctl("maint", "--node", "h4", "--enable", "--reason", "new disk", "--force")
+        page.driver.switch_to.active_element.send_keys(Keys.ENTER)
+        page.wait_for_text("stays drained", "new disk", where="dialog")
+    finally:
+        cluster.put("/v1/catalog/deregister", {"Node": "h4"})
+
+
 def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None:
     """The node has no agent, which would remove a ticket that it did not publish."""
     node = {"Node": "h2", "Address": "127.0.0.2"}

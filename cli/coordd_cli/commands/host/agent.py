@@ -8,11 +8,12 @@ import typer
 
 from coordd.errors import InvalidError
 from coordd.messages.client import Ok
+from coordd.messages.drain import SetDrain
 from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload
 from coordd.messages.query import Checks
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.services import drains
-from coordd_cli.commands.services.services import Note, set_maintenance
+from coordd_cli.commands.services.services import set_maintenance
 from coordd_cli.parsing import completion
 from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
@@ -33,29 +34,37 @@ def maint(
             help="Apply to the service with this id, not to the whole host.", autocompletion=completion.instances
         ),
     ] = "",
-    reason: Note = "",
+    reason: Annotated[
+        str | None,
+        typer.Option(
+            help="A note to show with the status. With --node and --disable, end only a drain with this reason."
+        ),
+    ] = None,
     node: Annotated[
         str | None,
         typer.Option(help="Drain this host through the servers, even if it is down.", autocompletion=completion.nodes),
     ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace a drain that has another reason.")] = False,
 ) -> None:
     """With --node, this begins, ends or lists drains, from any host. The servers keep a drain until you end it with
     --node. It is independent of the host's own maintenance."""
     if enable and disable:
         raise UsageError("--enable and --disable are mutually exclusive")
+    if force and (node is None or not enable):
+        raise UsageError("--force requires --node and --enable")
+    if reason and not enable and not disable:
+        raise UsageError("--reason requires --enable or --disable")
     if node is not None:
-        if reason and not enable:
-            raise UsageError("--reason requires --enable")
-        if enable or disable:
-            drains.set_drain(call, node, service, reason if enable else None)
+        if enable:
+            drains.set_drain(call, SetDrain(node, service, reason or "", force=force))
+        elif disable:
+            drains.set_drain(call, SetDrain(node, service, if_reason=reason))
         else:
             drains.list_node(call, node, service)
         return
     if enable or disable:
-        set_maintenance(call, service, reason if enable else None)
+        set_maintenance(call, service, (reason or "") if enable else None)
         return
-    if reason:
-        raise UsageError("--reason requires --enable")
     records = drains.of_this_host(call, service)
     checks = [
         entry
@@ -90,7 +99,10 @@ def reload(call: Call) -> None:
 @command
 def leave(call: Call) -> None:
     reply = call.link.local(Leave(), Ok)
-    call.render.done("this host has left the cluster, and its agent is stopping", left=True)
+    text = (
+        "this host's agent is stopping" if reply.text else "this host has left the cluster, and its agent is stopping"
+    )
+    call.render.done(text, left=not reply.text)
     for warning in reply.warnings:
         call.render.note(warning)
 

@@ -14,7 +14,7 @@ from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCa
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.call import Call, command
-from coordd_cli.explanations import drain_notes, explain, host_notes, quorum_notes
+from coordd_cli.explanations import drain_notes, ended_drain_notes, explain, host_notes, quorum_notes
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
@@ -57,12 +57,14 @@ def deregister(
         ),
     ] = False,
 ) -> None:
-    """Remove a node with its services, checks and sessions. If its agent is running, the node returns with the next
-    heartbeat. After --delete-token, it returns only if the host has a valid join token or another token."""
+    """Remove a node with its services, checks, sessions and drains. If its agent is running, the node returns with the
+    next heartbeat. After --delete-token, it returns only if the host has a valid join token or another
+    token."""
     from coordd_cli.commands.members import node_tokens
 
     exists = bool(call.link.read(NodeCatalog(name), Catalog).entries)
-    alive = exists and _node_statuses(call.link.read(ListChecks(node=name), Checks)).get(name) == "passing"
+    checks = call.link.read(ListChecks(node=name), Checks) if exists else Checks(())
+    alive = _node_statuses(checks).get(name) == "passing"
     # The token goes first, or a running agent could register the node again in between.
     deleted = node_tokens.delete_enrolled(call, name) if delete_token else []
     if not exists and not deleted:
@@ -79,6 +81,8 @@ def deregister(
         call.render.done(f"node {name} is deregistered; {outcome}", node=name, index=done.index, deleted_tokens=deleted)
     else:
         call.render.done(f"node {name} is deregistered", node=name, index=done.index)
+    for note in ended_drain_notes(info for info in checks.checks if info.node == name):
+        call.render.note(note)
     if deleted:
         call.render.note(node_tokens.MAY_ENROL_AGAIN)
     elif alive:

@@ -1,6 +1,6 @@
 """`coordctl maint --node`, and the drains that commands for this host mention."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from coordd.errors import CoorddError, NotFoundError
@@ -8,7 +8,7 @@ from coordd.messages import drain
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Done
 from coordd.messages.local import ListLocalChecks, ListLocalServices
-from coordd.messages.query import Catalog, CheckInfo, Checks, ListChecks, NodeCatalog
+from coordd.messages.query import Catalog, CheckInfo, Checks, Health, ListChecks, NodeCatalog, ServiceHealth
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call
 from coordd_cli.explanations import (
@@ -22,14 +22,17 @@ from coordd_cli.explanations import (
 )
 
 
-def set_drain(call: Call, node: str, service_id: str, reason: str | None) -> None:
-    """Begin a drain, or end it if `reason` is None. An empty `service_id` means the whole host."""
-    done = call.link.write(drain.SetDrain(node, service_id, reason), Done)
+def set_drain(call: Call, command: drain.SetDrain) -> None:
+    """Begin or end a drain, and explain its effect."""
+    node, service_id, reason = command.node, command.service_id, command.reason
+    done = call.link.write(command, Done)
     subject = f"{service_id} on {node}" if service_id else node
     state = "is drained" if reason is not None else "is no longer drained" if done.ok else "was not drained"
     call.render.done(f"{subject} {state}", node=node, id=service_id, index=done.index, ok=done.ok)
-    if reason is not None and not service_id:
-        return
+    if reason is not None:
+        explain(call, _effect_notes(call, node, service_id))
+        if not service_id:
+            return
     listed = optional_read(call, ListChecks(node), Checks)
     checks = [info for info in (listed.checks if listed else ()) if info.node == node]
     if reason is not None:
@@ -42,6 +45,22 @@ def set_drain(call: Call, node: str, service_id: str, reason: str | None) -> Non
 def _applies(owner: str, service_id: str) -> bool:
     """Return whether a check or drain of `owner` concerns the selected instance. "" is the host in both."""
     return not service_id or owner in ("", service_id)
+
+
+def _effect_notes(call: Call, node: str, service_id: str) -> Iterator[str]:
+    """Name the drained services that have no healthy instance left, and the addresses that stay in DNS."""
+    catalog = optional_read(call, NodeCatalog(node, brief_checks=True), Catalog)
+    services = [info.service for entry in (catalog.entries if catalog else ()) for info in entry.services]
+    for name in sorted({service.name for service in services if service_id in ("", service.id)})[:MAX_EXPLAINED]:
+        if (health := optional_read(call, ServiceHealth(name), Health, unfiltered=True)) is None:
+            return
+        healthy = {(entry.address, entry.port): entry for entry in health.entries if entry.status != "critical"}
+        if not healthy:
+            yield f"{name} now has no healthy instance, so it is not in DNS"
+        for entry in health.entries:
+            is_drained = entry.node.node == node and service_id in ("", entry.service.service.id)
+            if is_drained and (other := healthy.pop((entry.address, entry.port), None)):
+                yield f"{entry.address} stays in DNS, because {other.node.node} also has it as an instance of {name}"
 
 
 def _alias_notes(node: str, service_id: str, checks: Sequence[CheckInfo]) -> list[str]:

@@ -13,7 +13,7 @@ the previous one is applied, so a read that waits for committed entries waits fo
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -49,6 +49,8 @@ def refusal_error(refusal: Refusal, hint: str = "") -> RequestError:
 
 Concerned: TypeAlias = Waiter | Callable[[], None]
 """A client that waits for an entry, or a function that is called if the core refuses it."""
+Mark: TypeAlias = Hashable
+"""Names what an entry changes, for requests that can't be decided until the entry is applied."""
 
 
 class Proposals:
@@ -67,27 +69,28 @@ class Proposals:
         """Time from proposal to answer. Only one write at a time is measured."""
         self._batch_at = 0.0
         self._timed: tuple[Index, float] | None = None
-        self._is_batch_marked = False
-        self._marked_index: Index = 0
+        self._batch_marks: set[Mark] = set()
+        self._marked: dict[Mark, Index] = {}
+        """For each mark, the last index of the latest proposal that has it."""
         self._forwarded = ForwardedResults()
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self.batch)
 
     def add(
-        self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = (), *, marked: bool = False, after: bytes = b""
+        self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = (), *, mark: Mark = None, after: bytes = b""
     ) -> None:
         """Queue a client's entry for proposal. The commands in `before` are proposed first, one at a
-        time; if one fails, the client gets its error. `has_marked` reports a `marked` entry once it
-        is its turn. The entry `after` gets the index right after the client's. Raises: BusyError."""
+        time; if one fails, the client gets its error. `has_marked` reports the entry's `mark` once
+        it is its turn. The entry `after` gets the index right after the client's. Raises: BusyError."""
         if len(self._waiting) + len(self.batch) >= self.limit:
             raise BusyError("too many writes are waiting to commit: try again")
         if before:
             first, *rest = before
-            waiter = waiter._replace(then=partial(self._propose_next, entry, waiter, rest, marked, after))
+            waiter = waiter._replace(then=partial(self._propose_next, entry, waiter, rest, mark, after))
             entry, after = first, b""
-        elif marked:
-            self._is_batch_marked = True
+        elif mark is not None:
+            self._batch_marks.add(mark)
         if waiter.deadline < self._deadline:
             self._deadline = waiter.deadline
         self.batch.append(entry)
@@ -102,7 +105,7 @@ class Proposals:
         self._concerned += waiters
 
     def _propose_next(
-        self, entry: bytes, waiter: Waiter, before: Sequence[bytes], marked: bool, after: bytes, body: ReplyBody
+        self, entry: bytes, waiter: Waiter, before: Sequence[bytes], mark: Mark, after: bytes, body: ReplyBody
     ) -> None:
         """Propose the next entry after a preceding command has returned `body`. An error goes to
         the client; a retry generates the preceding commands again."""
@@ -112,7 +115,7 @@ class Proposals:
         if waiter.audit is not None and isinstance(body, Written) and not isinstance(body.result, Failure):
             waiter.audit(PARTLY_APPLIED)
         try:
-            self.add(entry, waiter, before, marked=marked, after=after)
+            self.add(entry, waiter, before, mark=mark, after=after)
         except BusyError as error:
             self._replies.send_to(waiter, error_body(error))
 
@@ -121,9 +124,9 @@ class Proposals:
         self.batch.append(entry)
         self._concerned.append(refused)
 
-    def has_marked(self, applied: Index) -> bool:
-        """Return whether a marked entry may still be applied, even if its client has stopped waiting."""
-        return (self._is_batch_marked and bool(self.batch)) or applied < self._marked_index
+    def has_marked(self, mark: Mark, applied: Index) -> bool:
+        """Return whether an entry with this mark may still be applied, even if its client has stopped waiting."""
+        return mark in self._batch_marks or applied < self._marked.get(mark, 0)
 
     def take_batch(self, now: float) -> list[bytes]:
         """Return the entries to propose now, without those whose client has stopped waiting."""
@@ -136,10 +139,10 @@ class Proposals:
         """Handle the core's answer to the batch."""
         concerned = self._concerned
         self.batch, self._concerned, self._deadline = [], [], math.inf
-        is_marked, self._is_batch_marked = self._is_batch_marked, False
+        marks, self._batch_marks = self._batch_marks, set()
         if isinstance(answer, Accepted):
-            if is_marked:
-                self._marked_index = answer.first + len(concerned) - 1
+            for mark in marks:
+                self._marked[mark] = answer.first + len(concerned) - 1
             term = answer.term
             self._timed = self._timed or (answer.first, self._batch_at)
             for index, owner in enumerate(concerned, answer.first):
@@ -158,6 +161,8 @@ class Proposals:
         if self._timed is not None and batch.applied[-1].index >= self._timed[0]:
             self.latency.add(now - self._timed[1])
             self._timed = None
+        if self._marked:
+            self._marked = {mark: index for mark, index in self._marked.items() if index > batch.applied[-1].index}
         waiting = self._waiting
         if not waiting:
             return
@@ -202,7 +207,7 @@ class Proposals:
 
     def leadership_lost(self) -> None:
         self._timed = None
-        self._marked_index = 0  # the log may be truncated, and a new leader applies all of it first
+        self._marked.clear()  # the log may be truncated, and a new leader applies all of it first
         self._fail_unknown_outcome(
             list(self._waiting), "leadership was lost before the write was known to be committed"
         )
@@ -227,6 +232,8 @@ class Proposals:
             else:
                 kept.append((entry, owner))
         self.batch = [entry for entry, _ in kept]
+        if not kept:
+            self._batch_marks.clear()
         self._concerned = [owner for _, owner in kept]
         self._deadline = min(
             (owner.deadline for owner in self._concerned if isinstance(owner, Waiter)), default=math.inf

@@ -1,6 +1,7 @@
 """`coordctl maint --node`, and the other commands that name a drain."""
 
 import json
+from itertools import product
 
 import pytest
 
@@ -9,8 +10,9 @@ from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Error, Ok, Read, ReadResult
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.drain import SetDrain, maintenance_id
-from coordd.messages.local import ListLocalChecks, ListLocalServices, SetMaintenance
-from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeInfo
+from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, SetMaintenance
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeCatalog, NodeInfo, ServiceHealth
+from coordd_cli.watching.changes import fingerprints, items_of
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -39,7 +41,9 @@ def test_each_outcome_has_its_exit_code(cli: Cli, server: SmallCluster) -> None:
         ("--node= --enable", 2, "--node is empty"),
         ("--node h2 --service= --enable", 2, "--service is empty"),
         ("--node h2 --enable --disable", 2, "mutually exclusive"),
-        ("--node h2 --disable --reason x", 2, "requires --enable"),
+        ("--node h2 --reason x", 2, "requires --enable"),
+        ("--node h2 --disable --force", 2, "--force requires"),
+        ("--enable --force", 2, "--force requires"),
         ("--node h2 --service none --enable", 3, "no service"),
         *((f"--node H2 {action}", 3, "no node") for action in ("--enable", "--disable", "")),
     ):
@@ -124,7 +128,7 @@ def test_drain_of_an_instance_names_aliases_that_stay_in_dns(cli: Cli, server: S
     assert "`coordctl maint --node h2 --service proxy --enable`" in cli(*enable)
     for service in ("proxy", ""):
         server.seed(SetDrain("h2", service, ""))
-        assert not cli.run(*enable).stderr
+        assert "alias" not in cli.run(*enable).stderr
         server.seed(SetDrain("h2", service, None))
 
 
@@ -148,3 +152,74 @@ def test_local_commands_name_a_drain_if_they_can_read_it(
     for line in ("maint", "maint --disable", "maint --disable --service web -o json", "services maintenance off web"):
         assert (END_WEB in agent_cli(*line.split())) == is_readable, line
     assert not agent_cli.run("services", "maintenance", "off", "mail").stderr
+
+
+@pytest.mark.parametrize("target", [[], ["--service", "web"]], ids=["host", "instance"])
+@pytest.mark.parametrize(("first", "second"), [("bad RAM", "patching"), ("bad RAM", ""), ("", "patching")])
+def test_drain_with_another_reason_is_neither_replaced_nor_ended(
+    cli: Cli, server: SmallCluster, target: list[str], first: str, second: str
+) -> None:
+    def maint(*options: str, status: int = 0) -> str:
+        return cli("maint", "--node", "h2", *target, *options, status=status)
+
+    register(server)
+    for _ in range(2):
+        maint("--enable", "--reason", first)
+    for action in ("--enable", "--disable"):
+        assert (first or "without a reason") in maint(action, "--reason", second, status=1)
+    assert [row["reason"] for row in json.loads(maint("-o", "json"))] == [first]
+    maint("--enable", "--reason", second, "--force")
+    assert "is no longer drained" in maint("--disable", "--reason", second)
+    assert "was not drained" in maint("--disable", "--reason", second)
+
+
+def test_library_protects_a_drain_with_another_reason(server: SmallCluster) -> None:
+    register(server)
+    with Client([server.option[1]]) as client:
+        client.drain("h2", reason="bad RAM")
+        for call, reason in product((client.drain, client.end_drain), ("patching", "")):
+            with pytest.raises(ConflictError, match="bad RAM"):
+                call("h2", reason=reason)
+        with pytest.raises(InvalidError, match="reason"):
+            client.end_drain("h2", reason=None)
+        client.drain("h2", reason="patching", force=True)
+        assert [client.end_drain("h2", reason="patching") for _ in range(2)] == [True, False]
+
+
+def test_removal_of_a_node_names_the_drains_that_it_ends(cli: Cli, server: SmallCluster) -> None:
+    register(server)
+    server.seed(SetDrain("h2", "", "bad RAM"))
+    server.seed(SetDrain("h2", "web", ""))
+    notes = cli.run("nodes", "deregister", "h2").stderr
+    assert "the drain of the host (bad RAM) has ended" in notes
+    assert "the drain of web (no reason given) has ended" in notes
+
+
+@pytest.mark.parametrize("target", [[], ["--service", "db"]], ids=["host", "instance"])
+def test_drain_says_if_it_hides_a_whole_service_or_no_address(
+    cli: Cli, server: SmallCluster, target: list[str]
+) -> None:
+    for node, address in (("h1", "192.0.2.8"), ("h2", "192.0.2.9"), ("h3", "192.0.2.9")):
+        server.seed(Register(node, "192.0.2.1", services=(ServiceDefinition("db", "db", address=address),)))
+    own, shared, last = (cli.run("maint", "--node", node, *target, "--enable").stderr for node in ("h1", "h2", "h3"))
+    assert not own
+    assert "192.0.2.9 stays in DNS, because h3 also has it as an instance of db" in shared
+    assert "db now has no healthy instance" in last
+
+
+def test_drain_of_an_instance_is_no_change_for_watches_of_other_services(server: SmallCluster) -> None:
+    def seen() -> list[dict[str, str]]:
+        queries = ServiceHealth("mail"), ServiceHealth("web"), NodeCatalog("h2")
+        return [fingerprints(items_of(client.read(query).value)) for query in queries]
+
+    register(server)
+    with Client([server.option[1]]) as client:
+        before = seen()
+        client.drain("h2", service="web")
+        assert [old != new for old, new in zip(before, seen(), strict=True)] == [False, True, True]
+
+
+@pytest.mark.parametrize("stays", ["", "the node stays in the catalog"])
+def test_leave_says_whether_the_host_has_left(agent_cli: Cli, agent: SmallCluster, stays: str) -> None:
+    agent.replies = {Leave: Ok(text=stays)}
+    assert ("has left" in agent_cli("leave")) == json.loads(agent_cli("leave", "-o", "json"))["left"] == (not stays)

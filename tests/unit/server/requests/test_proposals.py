@@ -221,19 +221,19 @@ def test_latency_is_sampled_one_batch_at_a_time(proposals: Proposals) -> None:
 
 def test_marked_entry_is_pending_until_it_is_applied_or_leadership_is_lost(proposals: Proposals) -> None:
     add(proposals, 1)
-    proposals.add(b"marked", waiter(2), marked=True)
-    assert proposals.has_marked(4)
+    proposals.add(b"marked", waiter(2), mark="a")
+    assert (proposals.has_marked("a", 4), proposals.has_marked("b", 4)) == (True, False)
     proposals.proposed(Accepted(first=5, count=2, term=1), "")
     proposals.expire(100.0)
-    assert (proposals.has_marked(5), proposals.has_marked(6)) == (True, False)
+    assert (proposals.has_marked("a", 5), proposals.has_marked("a", 6)) == (True, False)
     proposals.leadership_lost()
-    assert not proposals.has_marked(5)
+    assert not proposals.has_marked("a", 5)
 
 
 def test_marked_entry_that_is_never_proposed_is_not_pending(proposals: Proposals) -> None:
-    proposals.add(b"marked", waiter(1), marked=True)
+    proposals.add(b"marked", waiter(1), mark="a")
     assert not proposals.take_batch(100.0)
-    assert not proposals.has_marked(0)
+    assert not proposals.has_marked("a", 0)
 
 
 def test_entry_after_a_write_is_adjacent_even_with_preceding_commands(proposals: Proposals) -> None:
