@@ -16,7 +16,7 @@ export const isDrained = (checks, id) => drainReason(checks, id) !== undefined;
 
 const subjectOf = (node, id) => (id ? `${id} on ${node}` : node);
 
-const pathOf = (endpoint, node, id, more) => `/v1/coordd/${endpoint}/${encodeURIComponent(node)}?${new URLSearchParams({ ...(id && { service: id }), ...more })}`;
+const pathOf = (node, id, more) => `/v1/coordd/drain/${encodeURIComponent(node)}?${new URLSearchParams({ ...(id && { service: id }), ...more })}`;
 
 function proposeDrain(node, id, signal) {
   const reason = h("input", { maxlength: 256, autocomplete: "off" });
@@ -25,7 +25,7 @@ function proposeDrain(node, id, signal) {
   const force = h("input", { type: "checkbox" });
   const forceField = h("p", { hidden: true }, h("label", {}, force, " Force: replace the other drain"));
   const act = () =>
-    request(pathOf("drain", node, id, { reason: reason.value, force: force.checked }), { method: "PUT" }).catch((error) => {
+    request(pathOf(node, id, { reason: reason.value, force: force.checked }), { method: "PUT" }).catch((error) => {
       if (error.status === 409) forceField.hidden = false;
       throw error;
     });
@@ -35,7 +35,7 @@ function proposeDrain(node, id, signal) {
 /** End only the drain that the page shows: another one may have replaced it since. */
 function proposeEnd(node, id, reason, signal) {
   const text = `This returns ${subjectOf(node, id)} to DNS, unless a check, maintenance or another drain keeps it out.`;
-  propose({ text, action: "End the drain", act: () => request(pathOf("drain-by-reason", node, id, { reason }), { method: "DELETE" }), signal });
+  propose({ text, action: "End the drain", act: () => request(pathOf(node, id, { reason }), { method: "DELETE" }), signal });
 }
 
 /** Return a button that begins the drain, or ends it if it has a `reason`, even an empty one. */

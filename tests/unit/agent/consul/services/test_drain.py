@@ -8,7 +8,7 @@ from coordd.messages.command import Register, ServiceDefinition, SetDrain
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster
 
-PATH, BY_REASON = "/v1/coordd/drain", "/v1/coordd/drain-by-reason"
+PATH = "/v1/coordd/drain"
 H2 = Register("h2", "10.0.0.2", services=(ServiceDefinition("web1", "web"), ServiceDefinition("web2", "web")))
 
 
@@ -69,22 +69,21 @@ async def test_drain_with_another_reason_is_neither_replaced_nor_ended(consul: C
     await consul.put(f"{PATH}/h2?reason=bad+RAM")
     for method, target, status in (
         *(("PUT", f"{PATH}/h2{query}", 409) for query in ("", "?reason=patching", "?reason=patching&force=false")),
-        *(("DELETE", f"{BY_REASON}/h2?reason={reason}", 409) for reason in ("patching", "")),
-        *(("DELETE", f"{BY_REASON}/h2{query}", 400) for query in ("", "?reason=bad+RAM&reason=patching")),
+        *(("DELETE", f"{PATH}/h2?reason={reason}", 409) for reason in ("patching", "")),
+        ("DELETE", f"{PATH}/h2?reason=bad+RAM&reason=patching", 400),
         *(("PUT", f"{PATH}/h2?{query}", 400) for query in ("force=", "force=x", "force=true&force=false")),
-        ("DELETE", f"{PATH}/h2?reason=patching", 400),
     ):
         response = await consul.ask(method, target)
         assert (response.status, "bad RAM" in response.text) == (status, status == 409), (method, target)
     assert await passing(consul) == []
     assert (await consul.put(f"{PATH}/h2?reason=patching&force=true")).json is True
-    assert [(await consul.ask("DELETE", f"{BY_REASON}/h2?reason=patching")).json for _ in range(2)] == [True, False]
+    assert [(await consul.ask("DELETE", f"{PATH}/h2?reason=patching")).json for _ in range(2)] == [True, False]
 
 
 async def test_reason_is_not_revealed_without_permission(acl_api: AclApi) -> None:
     acl_api.cluster.state.done(H2)
     acl_api.cluster.state.done(SetDrain("h2", reason="bad RAM"))
     token = await acl_api.create("/v1/acl/token", NodeIdentities=[{"NodeName": "h3", "Datacenter": "dc1"}])
-    for method, path in (("PUT", PATH), ("DELETE", BY_REASON)):
-        response = await acl_api.ask(method, f"{path}/h2?reason=x", headers={"X-Consul-Token": token["SecretID"]})
+    for method in ("PUT", "DELETE"):
+        response = await acl_api.ask(method, f"{PATH}/h2?reason=x", headers={"X-Consul-Token": token["SecretID"]})
         assert (response.status, "bad RAM" in response.text) == (403, False)
