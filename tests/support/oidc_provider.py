@@ -22,6 +22,8 @@ from tests.support.identity_provider import DISCOVERY_PATH, Provider, Signer, jw
 CLIENT_ID, NAME, SUBJECT, GROUP = "coordd", "alice@example.com", "248289761001", "developers"
 OMIT: Any = object()
 """As a value in `discovery`, `callback` or `claims`, this removes the member."""
+MANY_GROUPS = [f"/departments/engineering/platform/projects/project-{number:04}" for number in range(800)]
+"""An ID token with these groups has almost 64 KiB."""
 _SCOPE_OF = {"email": "email", "email_verified": "email", "groups": "groups"}
 
 
@@ -158,6 +160,8 @@ class Case(NamedTuple):
     """Of `coordctl login`. The web UI logs in exactly if this is 0."""
     message: str = ""
     """A part of the error message of both clients."""
+    name: str = NAME
+    """The person's name after a successful login."""
 
 
 def _with(**attributes: Any) -> Callable[[OidcProvider], None]:
@@ -172,6 +176,9 @@ CASES = {
     "PKCE not advertised": Case(_with(discovery={"code_challenge_methods_supported": OMIT}), 0),
     "iss neither sent nor advertised": Case(_with(discovery=_NO_ISS, callback={"iss": OMIT}), 0),
     "no email_verified": Case(_with(claims={"email_verified": OMIT}), 0),
+    "unverified email": Case(_with(claims={"email_verified": False}), 0, name=f"{NAME} (unverified, sub {SUBJECT})"),
+    "roles as an object": Case(_with(claims={"groups": {GROUP: {"2232": "example.com"}}}), 0),
+    "many groups": Case(_with(claims={"groups": [*MANY_GROUPS, GROUP]}), 0),
     "wrong issuer in discovery": Case(_with(discovery={"issuer": "https://other.example.com"}), 1, "issuer"),
     "wrong iss": Case(_with(discovery=_NO_ISS, callback={"iss": "https://other.example.com"}), 1, "issuer"),
     "advertised iss missing": Case(_with(callback={"iss": OMIT}), 1, "issuer"),
@@ -192,5 +199,9 @@ CASES = {
     "null groups": Case(_with(claims={"groups": None}), 4, "groups"),
     "dropped scope": Case(_with(discovery={"scopes_supported": OMIT}), 4, "groups"),
     "empty groups": Case(_with(claims={"groups": []}), 4, "no binding rule"),
-    "unverified email": Case(_with(claims={"email_verified": False}), 4, "email_verified"),
+    "another claim for groups": Case(_with(claims={"groups": OMIT, "groups_direct": []}), 4, "it has 'groups_direct'"),
+    "groups left out": Case(_with(claims={"groups": OMIT, "_claim_names": {"groups": "src1"}}), 4, "too many groups"),
+    "groups as paths": Case(_with(claims={"groups": ["/developers", "/Büro"]}), 4, "groups '/developers', '/Büro'"),
+    "many other groups": Case(_with(claims={"groups": MANY_GROUPS}), 4, "and 796 more"),
+    "too many groups": Case(_with(claims={"groups": [*MANY_GROUPS, *MANY_GROUPS, GROUP]}), 4, "fewer groups"),
 }

@@ -17,7 +17,6 @@ from coordd.access import sso
 from coordd.errors import ConfigError
 from coordd.messages.acl import AclSetBindingRule, AclSetRole, Grants
 from coordd.messages.acl_query import BindingRuleInfo, RoleInfo
-from coordd_cli.sso.method import GROUPS
 
 _MAX_STEM = 100
 
@@ -34,8 +33,8 @@ def validate(group: str) -> None:
     """Raise ConfigError unless a binding rule can name exactly this group."""
     if len(group) > limits.SSO_GROUP.size:
         raise ConfigError(limits.SSO_GROUP.too_large)
-    if not (group.strip() and group.isprintable()):
-        raise ConfigError(f"invalid group {group!r}: expected printable characters, as in the provider's ID tokens")
+    if not sso.is_name(group):
+        raise ConfigError(f"invalid group {group!r}: expected a name without control characters")
 
 
 def id_of(group: str) -> str:
@@ -49,8 +48,8 @@ def role_name(group: str) -> str:
 
 
 def selector(group: str) -> str:
-    # For printable text, JSON escapes only quotes and backslashes, and does that as a selector does.
-    return f"{json.dumps(group, ensure_ascii=False)} in list.{GROUPS}"
+    # Without control characters, JSON escapes only quotes and backslashes, and does that as a selector does.
+    return f"{json.dumps(group, ensure_ascii=False)} in list.{sso.GROUPS}"
 
 
 def role_with(group: Group, policies: Sequence[str]) -> AclSetRole:

@@ -8,12 +8,11 @@ from coordd.access import sso
 from coordd.access.claims import LIST_MAPPINGS
 from coordd.access.key_sources import DISCOVERY_URL, JWKS_URL
 from coordd.access.logins import KIND, check_config
+from coordd.access.sso import GROUPS
 from coordd.errors import ConfigError
 from coordd.messages.acl import AclSetMethod
 from coordd.messages.acl_query import AuthMethodInfo
 
-GROUPS = "groups"
-"""The default claim for groups, and the name of the list that binding rules see."""
 _MINUTE_MS, _HOUR_MS = 60_000, 3_600_000
 _DEFAULT_TTL_MS, _MAX_TTL_MS = 8 * _HOUR_MS, 24 * _HOUR_MS
 _DISCOVERY_CA, _JWKS_CA = "OIDCDiscoveryCACert", "JWKSCACert"

@@ -115,7 +115,7 @@ def _jwks_uri(document: dict[str, Any], issuer: str) -> str:
     """Validate a discovery document (OpenID Connect Discovery, 4.3), and return its `jwks_uri`."""
     if (named := document.get("issuer")) != issuer:
         shown = ascii(named[:200]) if isinstance(named, str) else "missing"
-        raise FetchError(f"the discovery document's issuer is {shown}; {DISCOVERY_URL} must equal it")
+        raise FetchError(f"the discovery document's issuer is {shown}; configure exactly that issuer")
     uri = document.get("jwks_uri")
     if not isinstance(uri, str) or (url := parse_url(uri)) is None:
         raise FetchError("the discovery document has no valid jwks_uri")

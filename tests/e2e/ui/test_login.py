@@ -188,7 +188,7 @@ def test_provider_behaviour(page: Page, cluster: DevCluster, provider: OidcProvi
         assert storage(page) == {"coordd-token": cluster.token, "coordd-view": f"#/{VIEW}"}
     else:
         assert error == ""
-        page.wait_for_text(NAME, where="#token")
+        page.wait_for_text(case.name, where="#token")
         assert page.driver.current_url == f"{cluster.page}#/{VIEW}"
         assert list(storage(page)) == ["coordd-token"]
     if provider.redirected_path:

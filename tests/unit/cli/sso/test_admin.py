@@ -15,7 +15,7 @@ from coordd.messages.acl_query import AuthMethodInfo, AuthMethods, BindingRuleIn
 from coordd.messages.client import Error
 from coordd_cli.sso import groups
 from tests.support.certificates import self_sign
-from tests.support.oidc_provider import CLIENT_ID, GROUP, oidc_provider
+from tests.support.oidc_provider import CLIENT_ID, GROUP, NAME, OMIT, oidc_provider
 from tests.unit.cli.sso.support import LOGIN, READ_ONLY, Site
 from tests.unit.cli.support import Cli
 
@@ -32,6 +32,9 @@ ODD = (
     "\\€",
     "`",
     "Büro 😀",
+    "開発\u3000部",
+    "Équipe\u00a0A",
+    "برنامه\u200cنویس",
     "${value.x}",
     "-",
     "x" * 256,
@@ -65,6 +68,21 @@ def test_selector_matches_exactly_its_group(group: str) -> None:
     assert bound([rule], Identity({}, {"groups": tuple(others)}), "").roles == ()
 
 
+def test_group_that_is_an_address_needs_email_verified(site: Site) -> None:
+    site.admin(*SSO, "setup", "--groups-claim", "email")
+    site.admin(*SSO, "allow", NAME, "--management")
+    site.provider.claims = {"email_verified": OMIT}
+    assert "not verified" in site.user(*LOGIN, status=4)
+    site.provider.claims = {}
+    site.user(*LOGIN)
+
+
+def test_wrong_issuer_is_explained(bare_site: Site) -> None:
+    issuer = bare_site.provider.url
+    done = bare_site.admin.run(*SSO, "setup", f"{issuer}/", "--client-id", CLIENT_ID)
+    assert f"issuer is '{issuer}'; configure exactly that issuer" in done.stderr
+
+
 def test_odd_groups_get_their_own_roles(site: Site) -> None:
     for group in ODD:
         role = json.loads(site.admin(*SSO, "allow", "-o", "json", "--policy", READ_ONLY, "--", group))["role"]
@@ -75,7 +93,7 @@ def test_odd_groups_get_their_own_roles(site: Site) -> None:
     assert roles_of(site) == {}
 
 
-@pytest.mark.parametrize("group", [" ", "a\nb", "\udcff"], ids=ascii)
+@pytest.mark.parametrize("group", [" ", "\u3000", "a\nb", "a\x9b", "a\u2028b", "\u202ea", "\udcff"], ids=ascii)
 def test_invalid_group_is_refused(group: str, environment: dict[str, str]) -> None:
     assert "invalid group" in Cli(environment)(*SSO, "allow", group, "--management", status=2)
 

@@ -57,6 +57,7 @@ def test_provider_cases(logged_in: Site, name: str, monkeypatch: pytest.MonkeyPa
     case.arrange(site.provider)
     output = site.user(*LOGIN, status=case.exit_code)
     assert case.message in output.splitlines()[-1]
+    assert case.exit_code or f" {case.name}\n" in output
     assert not [secret for secret in site.provider.issued if secret in output]
     is_untouched = case.exit_code != 0
     assert (site.logins == files, login_tokens(site) == before) == (is_untouched, is_untouched)

@@ -6,6 +6,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import jwt
 import pytest
@@ -31,6 +32,7 @@ from tests.unit.server.acl_setup import ROOT, hashed, secured
 pytestmark = pytest.mark.slow
 
 ISSUER, SECRET = "https://id.invalid", "3f1c9a52-7b0e-4d61-9c58-0a2b6e4d8f17"
+MARKED = f"{NAME} (unverified, sub {SUBJECT})"
 SIGNER = Signer("key")
 PEM = SIGNER.key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 CONFIG = {
@@ -98,6 +100,90 @@ def test_person_is_named_in_key_versions_and_in_the_audit_log(sso: RequestHarnes
     assert f"login (sso): {NAME}" in repr(sso.replies.to(request))
 
 
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        *(({"email_verified": value}, NAME) for value in (True, "true", OMIT, None)),
+        *(({"email_verified": value}, MARKED) for value in (False, "false")),
+        (
+            {"email_verified": False, "email": NAME.ljust(256), "sub": "s" * 256},
+            f"{NAME:128} (unverified, sub {'s' * 64})",
+        ),
+    ],
+)
+def test_author_is_marked_only_if_email_verified_is_false(
+    sso: RequestHarness, changes: dict[str, Any], name: str
+) -> None:
+    sso.write_all(key_versions.EnableVersions("mine/"), token=ROOT)
+    assert is_done(log_in(sso, claims(**changes)))
+    sso.write_all(c.KvPut("mine/b", b"1"), token=SECRET)
+    request = sso.send(Read(key_versions.ListVersions("mine/b")), token=ROOT)
+    sso.advance(0.1)
+    assert repr(f"login (sso): {name}") in repr(sso.replies.to(request))
+
+
+@pytest.mark.parametrize(
+    ("settings", "email", "selector", "bind_name"),
+    [
+        ({"ListClaimMappings": {"email": "groups"}}, NAME, f'"{NAME}" in list.groups', "some"),
+        (
+            {"listclaimmappings": {"/email": "mails"}, "ListClaimMappings": OMIT},
+            NAME,
+            "list.mails is not empty",
+            "some",
+        ),
+        ({"ClaimMappings": {"email": "mail"}}, NAME, 'value.mail matches "@example.com$"', "some"),
+        ({"ClaimMappings": {"/email/0": "mail"}}, [NAME], f'value.mail == "{NAME}"', "some"),
+        ({"ClaimMappings": {"/email": "mail"}}, "some", "", "${value.mail}"),
+    ],
+)
+def test_rule_sees_only_a_verified_address(
+    sso: RequestHarness, settings: dict[str, Any], email: object, selector: str, bind_name: str
+) -> None:
+    rule = AclSetBindingRule("rule", "sso", "policy", bind_name, selector)
+    sso.write_all(method(NameClaim="sub", **settings), rule, token=ROOT)
+    for value in (OMIT, None, False, "false", 1, [True]):
+        assert "not verified" in text(log_in(sso, claims(email=email, email_verified=value)))
+    assert is_done(log_in(sso, claims(email=email)))
+
+
+def test_ordinary_method_leaves_email_verified_to_its_rules(sso: RequestHarness) -> None:
+    mappings = {"email": "mail", "email_verified": "verified"}
+    sso.write_all(method(OIDCClientID=OMIT, BoundAudiences=[CLIENT_ID], ClaimMappings=mappings), token=ROOT)
+    for condition, accepted in (("", [True, False, OMIT]), (" and value.verified == true", [True])):
+        rule = AclSetBindingRule("rule", "sso", "policy", "some", f'value.mail == "{NAME}"{condition}')
+        sso.write_all(rule, token=ROOT)
+        for value in (True, False, OMIT):
+            reply = log_in(sso, claims(email_verified=value), str(uuid.uuid4()), str(uuid.uuid4()))
+            assert is_done(reply) == (value in accepted)
+
+
+def test_only_an_object_of_grants_in_an_id_token_counts_as_a_list(sso: RequestHarness) -> None:
+    grant = {"2232": "example.com"}
+    assert "no binding rule" in text(log_in(sso, claims(groups={"staff": grant, "guests": grant})))
+    for value in (False, None, {}):
+        assert "not a string" in text(log_in(sso, claims(groups={"staff": grant, "admins": value})))
+    sso.write_all(method(OIDCClientID=OMIT, BoundAudiences=[CLIENT_ID]), token=ROOT)
+    assert "not a string" in text(log_in(sso, claims(groups={"staff": grant}), accessor=str(uuid.uuid4())))
+
+
+@pytest.mark.parametrize("stem", ["a", "x" * 300, "\x1b\ud800\U000e0001" * 10], ids=["short", "long", "escaped"])
+def test_refusal_names_claims_and_groups_in_one_short_line(sso: RequestHarness, stem: str) -> None:
+    names = [f"{stem}{number}" for number in range(100)]
+    sso.write_all(AclSetBindingRule("rule", "sso", "role", "deleted"), token=ROOT)
+    for changes in ({"groups": names}, {"groups": OMIT} | dict.fromkeys(names, 1)):
+        message = text(log_in(sso, claims(**changes)))
+        assert (" more" in message, message.isprintable(), len(message) <= 500) == (True, True, True), message
+
+
+def test_token_is_parsed_only_for_the_key_that_has_signed_it() -> None:
+    other = Signer("other").key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    config = check_config(method(JWTValidationPubKeys=[*[other] * 15, PEM]).config)
+    with mock.patch("jwt.decode", wraps=jwt.decode) as decode:
+        assert identity_of(config, signed(json.dumps(claims()))).person.name == NAME
+    assert decode.call_count == 1
+
+
 def test_id_token_gives_at_most_one_live_token(sso: RequestHarness) -> None:
     assert "nonce" in text(log_in(sso, claims(), secret="another secret"))
     assert "accessor" in text(log_in(sso, claims(), accessor=accessor_of(hashed("a colleague's former secret"))))
@@ -126,14 +212,14 @@ def variations() -> Iterator[tuple[str, object, str]]:
 def is_allowed(name: str, value: Any) -> bool:
     """Return whether the manual lets a person log in if only this claim differs from a valid ID token."""
     is_text = isinstance(value, str) and bool(value.strip()) and value.isprintable() and len(value) <= 256
-    items = value if isinstance(value, list) else [value]
+    items = value if isinstance(value, list) or value == {} else [value]
     return {
         "aud": isinstance(value, list) and CLIENT_ID in value,
         "azp": value is OMIT,
         "exp": type(value) is int and value > time.time(),
         "sub": is_text,
         "email": is_text,
-        "email_verified": value is OMIT or value is True or value == "true",
+        "email_verified": isinstance(value, bool) or value in (OMIT, None, "true", "false"),
         "groups": all(isinstance(item, str | int) or item == 1.5 for item in items),
     }.get(name, False)
 
@@ -160,9 +246,10 @@ def test_varied_claims_never_log_in_against_the_rules_and_never_raise(sso: Reque
         ({}, {"aud": "other", "azp": CLIENT_ID}, "Audience"),
         ({"NameClaim": "sub"}, {"email_verified": False}, SUBJECT),
         ({"nameclaim": "/user/name"}, {"user": {"name": "Zoë"}, "email": OMIT}, "Zoë"),
-        ({"NameClaim": "/email"}, {"email_verified": False}, "not verified"),
-        ({"NameClaim": "sub", "ClaimMappings": {"email": "mail"}}, {"email_verified": False}, "not verified"),
-        ({"NameClaim": "sub", "ListClaimMappings": {"/email": "mails"}}, {"email_verified": False}, "not verified"),
+        ({"NameClaim": "/email"}, {"email_verified": False}, MARKED),
+        ({"NameClaim": "name"}, {"name": "山田\u3000太郎"}, "山田\u3000太郎"),
+        ({}, {"email": "\u202emoc.elpmaxe@ecila"}, "control characters"),
+        ({"NameClaim": "upn"}, {}, "lacks the claim 'upn'; it has 'groups', 'email', 'email_verified', 'sub'"),
         ({"ClaimMappings": {"team": "team"}}, {}, "lacks the claim 'team'"),
     ],
 )

@@ -17,6 +17,8 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import accumulate
 
 from coordd.access.authorizer import ALLOW_ALL, Effect
+from coordd.access.claims import Identity
+from coordd.access.id_tokens import describe_groups
 from coordd.access.logins import Bound, Link, grants_of, refusal
 from coordd.errors import DeniedError
 from coordd.messages.acl import Grants
@@ -52,7 +54,7 @@ class _Stored:
         return grants, tuple(self._role_ids[name] for name in roles)
 
 
-def resolve_links(machine: StateView, bound: Bound, datacenter: str) -> tuple[Grants, tuple[str, ...]]:
+def resolve_links(machine: StateView, bound: Bound, who: Identity, datacenter: str) -> tuple[Grants, tuple[str, ...]]:
     """Return the grants and the role ids of a login. Policies and roles that don't exist are left out, as in
     Consul. Raises: DeniedError."""
     if bound.refusal:
@@ -75,7 +77,8 @@ def resolve_links(machine: StateView, bound: Bound, datacenter: str) -> tuple[Gr
         if (effect.restricts or effect.denies) and not effect.grants:
             certain.append(link)
     if not certain:
-        raise DeniedError("permission denied: no binding rule grants this login any permissions")
+        hint = describe_groups(who)
+        raise DeniedError(f"permission denied: no binding rule grants this login any permissions{hint and '; '}{hint}")
     for link, effect in _effects(machine, stored, certain, inexact).items():
         if effect.restricts:
             raise refusal("an inexact claim or a skipped rule names {} {}, which restricts".format(*link))
