@@ -8,12 +8,16 @@ import os
 import select
 import socket
 import sys
+import termios
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from tty import LFLAG
+from typing import Any
 
 from coordd import limits
 from coordd.errors import CoorddError, TimedOutError
+from coordd_cli.signals import exit_on_sigterm
 from coordd_cli.sso.oidc import CALLBACK_PATH, response_in
 
 _MAX_CONNECTIONS = 32
@@ -43,15 +47,34 @@ class Callback:
         """What each open connection has sent so far, the oldest first."""
         self._input = None if sys.stdin is None else sys.stdin.fileno()
         self._line, self._input_bytes = b"", 0
+        self._terminal = self._input if self._input is not None and os.isatty(self._input) else None
+        self._saved_modes: list[Any] | None = None
+        self._disable_line_mode()
 
     def close(self) -> None:
         for connection in (self._listener, *self._requests):
             connection.close()
+        if self._terminal is not None and self._saved_modes and not _is_background_job(self._terminal):
+            with suppress(termios.error):  # the terminal is gone
+                termios.tcsetattr(self._terminal, termios.TCSANOW, self._saved_modes)
+
+    def _disable_line_mode(self) -> None:
+        """Let a long address through: in line mode, a terminal drops all but the first 4,095 characters."""
+        if self._terminal is None or _is_background_job(self._terminal):
+            return
+        with suppress(termios.error):
+            modes = termios.tcgetattr(self._terminal)
+            if modes[LFLAG] & termios.ICANON:
+                exit_on_sigterm()  # so that `close` restores the modes
+                self._saved_modes = modes.copy()
+                modes[LFLAG] &= ~termios.ICANON
+                termios.tcsetattr(self._terminal, termios.TCSANOW, modes)
 
     def wait(self, timeout_s: float) -> dict[str, str]:
         """Return the parameters of the response. Raises: TimedOutError."""
         deadline = time.monotonic() + timeout_s
         while (remaining := deadline - time.monotonic()) > 0:
+            self._disable_line_mode()  # a shell enables it again when it stops or resumes this job
             sources: list[socket.socket | int] = [self._listener, *self._requests]
             if self._input is not None and not _is_background_job(self._input):
                 sources.append(self._input)

@@ -5,6 +5,7 @@ import os
 import ssl
 import subprocess
 import sys
+import termios
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,7 +20,7 @@ from tests.support import fork_server
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.certificates import issue
 from tests.support.cluster import ServerCluster
-from tests.support.oidc_provider import CLIENT_ID, GROUP, NAME, oidc_provider
+from tests.support.oidc_provider import CLIENT_ID, GROUP, MANY_GROUPS, NAME, oidc_provider
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 _BROWSER = "import sys, urllib.request as r; r.build_opener(r.ProxyHandler({})).open(sys.argv[1])"
@@ -181,6 +182,35 @@ def test_pasted_login_on_the_socket_and_reload_after_its_revocation(site: Site) 
     assert alice("kv get a", status=4) == EXPIRED
     alice("reload")
     alice("services register web")
+
+
+@shares_site
+def test_long_address_can_be_pasted_into_a_terminal(site: Site) -> None:
+    alice = site.person("terminal", COORD_AGENT=str(site.agent.socket))
+    master, terminal = os.openpty()
+    with open(master, "w") as keyboard, open(terminal):
+        modes = termios.tcgetattr(terminal)
+        modes[3] &= ~termios.ECHO  # nothing reads the echo
+        termios.tcsetattr(terminal, termios.TCSANOW, modes)
+        with alice.running("login", "--port", "0", stdin=terminal) as (program, output):
+            wait_for(lambda: "paste the address" in output.read_text(), "the login's URL")
+            url = output.read_text().splitlines()[1].strip()
+            address = site.provider.authorize(dict(parse_qsl(urlsplit(url).query)))
+            print(address.replace("?", f"?padding={'a' * 6000}&"), end="\r", file=keyboard, flush=True)
+            wait_for(lambda: program.poll() is not None or "does not answer" in output.read_text(), "the result")
+            assert program.poll() == 0, output.read_text()
+        assert termios.tcgetattr(terminal) == modes
+
+
+@shares_site
+@pytest.mark.parametrize("transport", ["COORD_SERVERS", "COORD_AGENT", "COORD_HTTP"])
+def test_large_id_token_passes_every_hop(site: Site, transport: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    destinations = {"COORD_HTTP": site.agent.http, "COORD_AGENT": str(site.agent.socket)} | site.cluster.environment
+    monkeypatch.setattr(site.provider, "claims", {"groups": [*MANY_GROUPS, GROUP]})
+    alice = site.person(transport, **{transport: destinations[transport]})
+    alice("login --port 0")
+    assert len(site.provider.issued[-1]) > 62_000
+    alice("kv put a b")
 
 
 @shares_site
