@@ -119,7 +119,7 @@ TRANSACTION_RULES = Limit(
 )
 POLICY_BODY = Limit("an HTTP request with a policy", 3 * MIB)  # JSON escapes the policy's quotes and newlines
 AUTH_METHOD_KEYS = Limit("an auth method", 16, "static keys")
-LOGIN_JWT = Limit("the JWT of a login", 16 * KIB, CHARACTERS)
+LOGIN_JWT = Limit("the JWT of a login", 64 * KIB, CHARACTERS)
 JWKS_RESPONSE = Limit("the response of an identity provider", 256 * KIB, note="With its headers.")
 JWKS_KEYS = Limit("the JWKS of an identity provider", 64, "keys")
 OIDC_RESPONSE = Limit("a provider's response to `coordctl login`", 256 * KIB, depth=64, is_stream=True)
