@@ -19,7 +19,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from coordd.lru import LruCache
 from coordd.resolver.hosts import RESOLV_CONF, read_resolv_conf
@@ -39,7 +39,7 @@ _MAX_POINTERS = 127
 _RETRY_S = 5
 """Seconds before a failed host lookup is retried."""
 _MAX_RUNNING_LOOKUPS, _MAX_PENDING_LOOKUPS = 64, 4_096
-"""Host lookups at the system's name servers that have a socket, and that have one or wait for one."""
+"""Host lookups at the system's name servers that have a socket (per pool), and that have one or wait for one."""
 _TRUNCATED = 0x02
 """The TC flag, in the third byte of a message."""
 
@@ -118,6 +118,12 @@ class Recursors:
         return None
 
 
+class _PendingLookup(NamedTuple):
+    task: asyncio.Task[None]
+    wait: asyncio.Task[object]
+    """Finishes with `task`, or when the lookup is overdue."""
+
+
 class SystemNameServers(Recursors):
     """Resolves host names with the system's name servers, except the agent itself.
 
@@ -128,26 +134,43 @@ class SystemNameServers(Recursors):
     def __init__(self, settings: DnsSettings, list_servers: ListNameServers) -> None:
         super().__init__(settings)
         self._list_servers = list_servers
-        self._pending: dict[HostLookup, asyncio.Task[None]] = {}
+        self._pending: dict[HostLookup, _PendingLookup] = {}
         self._sockets = asyncio.Semaphore(_MAX_RUNNING_LOOKUPS)
+        self._retry_sockets = asyncio.Semaphore(_MAX_RUNNING_LOOKUPS)
+
+    def cached_records(self, lookup: HostLookup) -> tuple[ResourceRecord, ...] | None:
+        """Like the base method, but return () for an overdue lookup, so that no query waits for it."""
+        pending = self._pending.get(lookup)
+        return () if pending is not None and pending.wait.done() else super().cached_records(lookup)
 
     async def resolve_hosts(self, lookups: Iterable[HostLookup]) -> None:
-        """Wait for the lookups, at most for the timeouts of two servers. By default, that ends
-        before a stub resolver's timeout of 5 s."""
-        self._servers = [server for server in self._list_servers() if not _is_agent(server, self._settings)]
-        tasks = []
+        """Wait until each lookup has finished or is overdue."""
+        servers = [server for server in self._list_servers() if not _is_agent(server, self._settings)]
+        self._servers = servers * 2 if len(servers) == 1 else servers  # one lost packet must not fail a lookup
+        waits = []
         for lookup in lookups:
             is_new = lookup not in self._pending and self.cached_records(lookup) is None
             if is_new and len(self._pending) < _MAX_PENDING_LOOKUPS:
-                self._pending[lookup] = asyncio.create_task(self._resolve_pending(lookup))
+                self._pending[lookup] = self._start(lookup)
             if lookup in self._pending:
-                tasks.append(self._pending[lookup])
-        if tasks:
-            await asyncio.wait(tasks, timeout=2 * self._settings.recursor_timeout_ms / 1000)
+                waits.append(self._pending[lookup].wait)
+        if waits:
+            await asyncio.wait(waits)
 
-    async def _resolve_pending(self, lookup: HostLookup) -> None:
+    def _start(self, lookup: HostLookup) -> _PendingLookup:
+        """Start a lookup, which is overdue after two timeouts: by default, before a stub resolver's 5 s.
+
+        The retry of a failed lookup probably times out. It is therefore overdue sooner, and takes no
+        socket from other lookups.
+        """
+        is_retry = self._hosts.entries.get(lookup, (0.0, 0.0, ()))[2] is None
+        task = asyncio.create_task(self._resolve_pending(lookup, self._retry_sockets if is_retry else self._sockets))
+        wait_s = (0.25 if is_retry else 2) * self._settings.recursor_timeout_ms / 1000
+        return _PendingLookup(task, asyncio.create_task(asyncio.wait([task], timeout=wait_s)))
+
+    async def _resolve_pending(self, lookup: HostLookup, sockets: asyncio.Semaphore) -> None:
         try:
-            async with self._sockets:
+            async with sockets:
                 await self._resolve_host(lookup)
         finally:
             del self._pending[lookup]

@@ -218,9 +218,11 @@ class Resolver:
             except TimeoutError:
                 in_time = False
             if hosts and with_hosts and self._hosts is not None:
-                start = loop.time()
-                await self._hosts.resolve_hosts(hosts)
+                start, upstream = loop.time(), self._hosts
+                await upstream.resolve_hosts(hosts)
                 deadline += loop.time() - start
+                if upstream is not self._hosts:  # a reload has discarded the results
+                    resolved = frozenset()
             answer, views = self._answer(waiting.question, remote_client, waiting.turn)
             if views.is_inconsistent and loop.time() < deadline:
                 await asyncio.sleep(_RECHECK_S)

@@ -114,6 +114,53 @@ async def test_timeout_leaves_the_cname_and_the_lookup_continues() -> None:
         assert len(silent.queries) == 4
 
 
+async def test_queries_stop_waiting_for_an_overdue_lookup() -> None:
+    async with name_server(lambda _: []) as silent:
+        resolver = new_resolver([silent] * 1000, settings=DnsSettings(recursor_timeout_ms=50))
+        assert strings((await query(resolver)).answer) == [CNAME]
+        assert isinstance(resolver.reply(question(DB).to_wire(), Transport.TCP, HOST), bytes)
+
+
+async def test_retries_of_failed_lookups_do_not_delay_other_hosts(clock: list[float]) -> None:
+    async with name_server(lambda asked: [answer(asked, 0, dns.rcode.SERVFAIL)]) as server:
+        resolver = new_resolver([server], *map("db{}.example".format, range(100)))
+        await query(resolver, qtype="SRV")
+        clock[0] += 6
+        server._reply = lambda asked: [answer(asked)] if str(asked.question[0].name) == "db.example." else []
+        retrying = asyncio.create_task(query(resolver, qtype="SRV"))
+        async with asyncio.timeout(TIMEOUT_S):
+            assert ADDRESS in strings((await asyncio.create_task(query(resolver, "named.node.coord"))).answer)
+        retrying.cancel()
+
+
+async def test_query_does_not_wait_for_the_timeout_of_a_retry(clock: list[float]) -> None:
+    async with name_server(lambda asked: [answer(asked, 0, dns.rcode.SERVFAIL)]) as server:
+        resolver = new_resolver([server], settings=DnsSettings(recursor_timeout_ms=2_000))
+        await query(resolver)
+        clock[0] += 6
+        server._reply = lambda _: []
+        server.queries.clear()
+        assert strings((await query(resolver)).answer) == [CNAME]
+        assert len(server.queries) == 1  # a timeout would have caused a second attempt
+
+
+async def test_lost_packet_is_sent_again_to_the_only_name_server() -> None:
+    async with name_server(lambda asked: [answer(asked)] if len(server.queries) > 1 else []) as server:
+        resolver = new_resolver([server], settings=DnsSettings(recursor_timeout_ms=1_000))
+        assert ADDRESS in strings((await query(resolver)).answer)
+
+
+async def test_reload_during_a_lookup_does_not_lose_the_address() -> None:
+    def reload_and_answer(asked: dns.message.Message) -> list[bytes]:
+        if len(server.queries) == 1:
+            resolver.reconfigure(NO_TIMEOUT, resolver._here)
+        return [answer(asked)]
+
+    async with name_server(reload_and_answer) as server:
+        resolver = new_resolver([server])
+        assert ADDRESS in strings((await query(resolver)).answer)
+
+
 @pytest.mark.parametrize("name", ["db.example", DB])
 async def test_stub_that_sends_queries_back_causes_no_loop(name: str) -> None:
     """The stub forwards the query itself, or follows a CNAME into our domain, and responds afterwards."""
@@ -121,7 +168,7 @@ async def test_stub_that_sends_queries_back_causes_no_loop(name: str) -> None:
 
     async def relay(asked: dns.message.Message) -> None:
         rcode = (await query(resolver, name)).rcode()
-        stub._transport.sendto(answer(asked, 0, rcode), (HOST, stub.queries[0][1]))
+        stub._transport.sendto(answer(asked, 0, rcode), (HOST, stub.queries[-1][1]))
 
     def respond_later(asked: dns.message.Message) -> list[bytes]:
         relays.append(asyncio.create_task(relay(asked)))
@@ -131,7 +178,7 @@ async def test_stub_that_sends_queries_back_causes_no_loop(name: str) -> None:
         resolver = new_resolver([stub], settings=DnsSettings(recursor_timeout_ms=200))
         assert strings((await query(resolver)).answer) == [CNAME]
         await asyncio.gather(*relays)
-        assert len(stub.queries) <= 1
+        assert len(stub.queries) <= 2
 
 
 @pytest.mark.parametrize("host", [HOST, "0.0.0.0", "[::]"])
