@@ -13,11 +13,13 @@ from functools import partial
 
 import msgspec
 
+from coordd import limits
 from coordd.client import request_types
 from coordd.client.procedures.pages import Pages
 from coordd.errors import ConflictError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
-from coordd.messages.query import Query
+from coordd.messages.query import KvList, Query
+from coordd_agent.cluster.subscriptions import encoded_size
 from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.future import Future
 from coordd_agent.internal_errors import to_client_error
@@ -36,6 +38,8 @@ connection's requests in order, so these reads would block all others."""
 _MIN_S = 0.001
 _MIN_REPLICA_BUDGET_S = 4.0
 """If a replica's sync fails, enough time must be left to ask the servers."""
+_MAX_LIBRARY_BYTES = limits.AGENT_RESPONSE.size - 64 * 1024
+"""The longest list of keys that fits into a response to the library, beside the HTTP headers."""
 
 
 class _Key(msgspec.Struct, frozen=True):
@@ -44,7 +48,7 @@ class _Key(msgspec.Struct, frozen=True):
     consistency: Consistency
     max_stale_ms: int
     direct: bool
-    in_one_piece: bool
+    from_library: bool
     timeout_class: int | None
     """A shared read has the timeout of its first caller, so only similar timeouts share one. None for
     woken callers: their timeouts all differ, and thousands of them must share a read."""
@@ -71,6 +75,14 @@ class _SharedRead(msgspec.Struct):
     answer: Future[ReadResult | CoorddError]
     pages: Pages | None = None
     """None until a server is asked, and if the caller asks for the pages one by one."""
+    size: int = 0
+    """The bytes received since the last first page, if the library has requested a list of keys."""
+
+    def count(self, query: KvList, page: ReadResult) -> None:
+        """Add the reply to `query` to the size. Raises: InvalidError if the list is too long for the library."""
+        self.size = encoded_size(page) + (0 if query.after == "" else self.size)
+        if self.size > _MAX_LIBRARY_BYTES:
+            raise InvalidError(f"{limits.AGENT_RESPONSE.too_large}; use a longer prefix")
 
 
 class SharedReads:
@@ -97,13 +109,13 @@ class SharedReads:
         *,
         woken: bool = False,
         direct: bool = False,
-        in_one_piece: bool = False,
+        from_library: bool = False,
     ) -> Future[ReadResult | CoorddError]:
         """Return the next read of this kind. `woken` says that the caller has waited for a change.
         A `direct` read bypasses replicas, whose indexes ignore changes of the token's permissions.
-        With `in_one_piece`, a long list is not assembled from pages, and a server may refuse it."""
+        With `from_library`, a list of keys fails with InvalidError once it exceeds what the library can receive."""
         timeout_class = None if woken else int(budget_s).bit_length()
-        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct, in_one_piece, timeout_class)
+        key = _Key(body.query, token, body.consistency, body.max_stale_ms, direct, from_library, timeout_class)
         kind = self._kinds.setdefault(key, _Kind(key))
         if (read := kind.next) is None:
             read = kind.next = _SharedRead(kind, budget_s, woken, time.monotonic(), Future())
@@ -161,7 +173,7 @@ class SharedReads:
     def _ask(self, read: _SharedRead) -> None:
         """Ask for the result, or for its next page."""
         key = read.kind.key
-        if read.pages is None and not key.in_one_piece and getattr(key.query, "after", None) is None:
+        if read.pages is None and getattr(key.query, "after", None) is None:
             read.pages = Pages(key.query, key.consistency)
         body = Read(key.query if read.pages is None else read.pages.query, key.consistency, key.max_stale_ms)
         try:
@@ -180,6 +192,8 @@ class SharedReads:
             else:
                 result = request_types.expect(reply, ReadResult)
                 if pages is not None:
+                    if read.kind.key.from_library and type(pages.query) is KvList:
+                        read.count(pages.query, result)
                     pages.add(result)
             if pages is not None:
                 if not pages.complete:

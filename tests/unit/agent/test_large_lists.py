@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from coordd.client.request_types import expect
 from coordd.errors import InvalidError
 from coordd.messages import command as c
-from coordd.messages.client import PROTOCOL_VERSION, Error, Info, InfoRequest, Read, Request
+from coordd.messages.client import PROTOCOL_VERSION, Error, Info, InfoRequest, Read, ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.query import KvList
 from coordd_agent.httpserver.paths import NATIVE_PATH
@@ -47,10 +48,20 @@ async def test_any_oversized_reply_on_the_socket_is_an_error(
             await client.request(InfoRequest(), timeout=TIMEOUT_S / 4)
 
 
-async def test_agent_reads_no_pages_for_a_client_that_has_a_deadline_for_each(cluster: UnitCluster) -> None:
-    fill(cluster)
-    consul = ConsulApi(cluster)
+async def list_in_one_piece(consul: ConsulApi) -> ReplyBody:
     request = Request(PROTOCOL_VERSION, 1, "", 10_000, Read(KvList("big/")))
-    response = await consul.ask("POST", NATIVE_PATH, encode_request(request))
-    assert isinstance(decode_reply(response.body).body, Error)
-    assert len((await consul.get("/v1/kv/big/?recurse")).json) == len(KEYS)
+    return decode_reply((await consul.ask("POST", NATIVE_PATH, encode_request(request))).body).body
+
+
+async def test_agent_joins_the_pages_for_caches_and_templates(cluster: UnitCluster) -> None:
+    fill(cluster)
+    reply = expect(await list_in_one_piece(ConsulApi(cluster)), ReadResult)
+    assert [pair.key for pair in reply.value.pairs] == KEYS
+
+
+async def test_agent_refuses_a_list_that_the_library_could_not_receive(cluster: UnitCluster) -> None:
+    for number in range(36):  # more than 16 MiB
+        cluster.state.done(c.KvPut(f"big/{number:02}", VALUE))
+    consul = ConsulApi(cluster)
+    assert expect(await list_in_one_piece(consul), Error).code == InvalidError.code
+    assert len((await consul.get("/v1/kv/big/?recurse")).json) == 36
