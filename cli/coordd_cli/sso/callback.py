@@ -25,6 +25,7 @@ _MAX_CONNECTIONS = 32
 _READ_BYTES = 16 * 1024
 _POLL_S = 0.5
 """How soon the wait notices that its job has moved to the foreground."""
+_BACKSPACE, _CTRL_U = "\x7f", "\x15"
 _HEADERS = "Content-Type: text/plain\r\nCache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nConnection: close"
 _ANSWERED = "200 OK", "You can close this page. The terminal shows the result of the login."
 _UNKNOWN = "404 Not Found", "This address does not answer the login that coordctl is waiting for."
@@ -133,12 +134,26 @@ class Callback:
             return None
         if not received:
             self._input = None
+        if self._saved_modes and self._saved_modes[LFLAG] & termios.ECHO and received == _BACKSPACE.encode():
+            with suppress(OSError):  # erase the echo `^?`, and the character before it
+                os.write(descriptor, b"\b\b\b   \b\b\b")
         *lines, self._line = (self._line + (received or b"\n")).split(b"\n")
-        addresses = [address for line in lines if (address := line.decode(errors="replace").strip())]
+        addresses = [address for line in lines if (address := _edited(line.decode(errors="replace")).strip())]
         response = next(filter(None, (response_in(address, self._state) for address in addresses)), None)
         if addresses and not response:
             self._say("That address does not answer this login. Paste the whole address of the browser's last page.")
         return response
+
+
+def _edited(line: str) -> str:
+    """Apply Backspace and Ctrl-U, which a terminal does only in line mode."""
+    kept: list[str] = []
+    for character in line.rpartition(_CTRL_U)[2]:
+        if character in (_BACKSPACE, "\b"):
+            del kept[-1:]
+        else:
+            kept.append(character)
+    return "".join(kept)
 
 
 def _reply(connection: socket.socket, status: str, text: str) -> None:

@@ -185,7 +185,7 @@ def test_pasted_login_on_the_socket_and_reload_after_its_revocation(site: Site) 
 
 
 @shares_site
-def test_long_address_can_be_pasted_into_a_terminal(site: Site) -> None:
+def test_long_address_can_be_pasted_and_edited_in_a_terminal(site: Site) -> None:
     alice = site.person("terminal", COORD_AGENT=str(site.agent.socket))
     master, terminal = os.openpty()
     with open(master, "w") as keyboard, open(terminal):
@@ -196,7 +196,8 @@ def test_long_address_can_be_pasted_into_a_terminal(site: Site) -> None:
             wait_for(lambda: "paste the address" in output.read_text(), "the login's URL")
             url = output.read_text().splitlines()[1].strip()
             address = site.provider.authorize(dict(parse_qsl(urlsplit(url).query)))
-            print(address.replace("?", f"?padding={'a' * 6000}&"), end="\r", file=keyboard, flush=True)
+            address = address.replace("?", f"?padding={'a' * 6000}&")
+            print(f"{url}\x15{address}xé\x7f\x7f", end="\r", file=keyboard, flush=True)  # Ctrl-U and Backspace
             wait_for(lambda: program.poll() is not None or "does not answer" in output.read_text(), "the result")
             assert program.poll() == 0, output.read_text()
         assert termios.tcgetattr(terminal) == modes
