@@ -19,6 +19,8 @@ from coordd.messages.acl import AclSetBindingRule, AclSetRole, Grants
 from coordd.messages.acl_query import BindingRuleInfo, RoleInfo
 
 _MAX_STEM = 100
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters, line separators, controls that reorder the following text, and surrogates."""
 
 
 class Group(NamedTuple):
@@ -33,7 +35,8 @@ def validate(group: str) -> None:
     """Raise ConfigError unless a binding rule can name exactly this group."""
     if len(group) > limits.SSO_GROUP.size:
         raise ConfigError(limits.SSO_GROUP.too_large)
-    if not sso.is_name(group):
+    # `str.isprintable` would refuse the spaces and joiners of ordinary Japanese, French and Persian names.
+    if not group.strip() or _CONTROL.search(group):
         raise ConfigError(f"invalid group {group!r}: expected a name without control characters")
 
 

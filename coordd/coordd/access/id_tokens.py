@@ -1,6 +1,7 @@
 """The rules that an ID token must meet in addition to those of any JWT (OpenID Connect Core, 3.1.3.7)."""
 
 import json
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -12,6 +13,8 @@ _MAX_AGE_S = 600
 _MAX_NAME = 256
 _MAX_LISTED = 250
 _PROTOCOL_CLAIMS = {"iss", "aud", "azp", "exp", "iat", "nbf", "jti", "nonce", "at_hash", "auth_time"}
+_SPACES_AND_JOINERS = re.compile(r"[\xa0\u202f\u3000]|(?<=[\u0600-\U0010ffff])[\u200c\u200d]")
+"""The unprintable characters of ordinary names. With others, a name could look exactly like a colleague's."""
 
 
 def person_of(config: Mapping[str, Any], payload: bytes, who: Identity, now: float) -> Person:
@@ -80,12 +83,16 @@ def _text(claims: Mapping[str, Any], claim: str) -> str:
     value = find_claim(claims, claim)
     if value is None:
         raise _missing(claims, claim)
-    if not (isinstance(value, str) and len(value) <= _MAX_NAME and sso.is_name(value)):
+    if not (isinstance(value, str) and value.strip() and len(value) <= _MAX_NAME and _is_visible(value)):
         raise ValueError(
             f"the ID token's claim {claim[:64]!a} is not a string of 1 to {_MAX_NAME} characters "
-            "without control characters"
+            "without invisible or control characters"
         )
     return value
+
+
+def _is_visible(text: str) -> bool:
+    return _SPACES_AND_JOINERS.sub("", text).isprintable()
 
 
 def _missing(claims: Mapping[str, Any], claim: str) -> ValueError:

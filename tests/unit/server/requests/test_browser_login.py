@@ -20,7 +20,8 @@ from coordd.messages import command as c
 from coordd.messages import key_versions, levels
 from coordd.messages.acl import AclEnrol, AclSetBindingRule, AclSetMethod
 from coordd.messages.acl_query import Login, OwnToken, Sso
-from coordd.messages.client import Read, ReplyBody, Written
+from coordd.messages.client import Read, Reply, ReplyBody, Written
+from coordd.messages.codec import encode_reply
 from coordd.messages.datacenter import InviteDatacenter, Offer
 from coordd.server.requests.audit import Audit
 from tests.support.identity_provider import Signer
@@ -176,6 +177,16 @@ def test_refusal_names_claims_and_groups_in_one_short_line(sso: RequestHarness, 
         assert (" more" in message, message.isprintable(), len(message) <= 500) == (True, True, True), message
 
 
+@pytest.mark.parametrize("field", ["alg", "kid", "crit", "b64", "typ"])
+def test_refusal_of_a_lone_surrogate_can_be_sent_and_logged(sso: RequestHarness, field: str) -> None:
+    sso.clients.api._audit = Audit([].append, reads=False)
+    for value in ("\ud800", ["\ud800"]):
+        header = json.dumps({"alg": "ES256", field: value}).encode()
+        bearer = b".".join(map(base64url_encode, (header, b"{}", b"unsigned")))
+        reply = sso.request(Login("sso", bearer, accessor_of(hashed(SECRET)), hashed(SECRET)))
+        assert b"the login is refused" in encode_reply(Reply(1, reply))
+
+
 def test_token_is_parsed_only_for_the_key_that_has_signed_it() -> None:
     other = Signer("other").key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     config = check_config(method(JWTValidationPubKeys=[*[other] * 15, PEM]).config)
@@ -248,6 +259,8 @@ def test_varied_claims_never_log_in_against_the_rules_and_never_raise(sso: Reque
         ({"nameclaim": "/user/name"}, {"user": {"name": "Zoë"}, "email": OMIT}, "Zoë"),
         ({"NameClaim": "/email"}, {"email_verified": False}, MARKED),
         ({"NameClaim": "name"}, {"name": "山田\u3000太郎"}, "山田\u3000太郎"),
+        ({"NameClaim": "name"}, {"name": "علی\u200cمحمد"}, "علی\u200cمحمد"),
+        *(({}, {"email": NAME + hidden}, "invisible") for hidden in "\xad\u200b\u200d\u200f\u2060\ufeff\U000e0041"),
         ({}, {"email": "\u202emoc.elpmaxe@ecila"}, "control characters"),
         ({"NameClaim": "upn"}, {}, "lacks the claim 'upn'; it has 'groups', 'email', 'email_verified', 'sub'"),
         ({"ClaimMappings": {"team": "team"}}, {}, "lacks the claim 'team'"),
