@@ -6,11 +6,12 @@ import msgspec
 
 from coordd import limits
 from coordd.errors import InvalidError, TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Body, Error, Reply, ReplyBody, Request
+from coordd.messages.client import PROTOCOL_VERSION, Body, Reply, ReplyBody, Request
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.peer import Envelope, PeerMessage
 from coordd.messages.query import QueryResult
+from coordd.messages.reasons import reply_of
 
 PEER_VERSION = 1
 MAX_FRAME_BYTES = 8 * 1024 * 1024
@@ -124,7 +125,7 @@ def encode_reply(reply: Reply) -> bytes:
 def encode_size_error(request: int, size: int) -> bytes:
     """Return the reply that replaces a frame above `MAX_FRAME_BYTES`, for which the receiver would disconnect."""
     error = InvalidError(f"the response has {size} bytes, the limit is {MAX_FRAME_BYTES}: request less data")
-    return encode_reply(Reply(request, Error(error.code, error.text, reason=error.reason)))
+    return encode_reply(Reply(request, reply_of(error)))
 
 
 def decode_reply(frame: bytes | memoryview) -> Reply:

@@ -69,6 +69,10 @@ def dns_answers(host: Container) -> list[str]:
     return [line.partition(" ")[2] for line in _lines(host, "answers")]
 
 
+def forget_dns_answers(host: Container) -> None:
+    (host.root / "srv" / "answers").write_text("")
+
+
 def longest_dns_gap(host: Container, address: str, since: float) -> float:
     """Return the longest time without an answer that has this address, in seconds."""
     times = [float(line.split()[0]) for line in _lines(host, "answers") if address in line.split()]
@@ -79,7 +83,7 @@ def longest_dns_gap(host: Container, address: str, since: float) -> float:
 def querying_dns(host: Container) -> Iterator[None]:
     command = [*host.network(), sys.executable, "-m", __name__]
     with (
-        (host.root / "srv" / "answers").open("w") as output,
+        (host.root / "srv" / "answers").open("a") as output,
         subprocess.Popen(command, cwd=Path(__file__).parents[3], stdout=output) as process,
     ):
         try:

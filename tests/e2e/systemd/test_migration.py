@@ -389,6 +389,8 @@ def go_back_and_prepare(site: Site) -> None:
     prepare(site)
     put(hosts["h2"], "agent/check/pass/service:reports")  # Consul itself loses both at a restart
     promote_db(site)
+    for name in (*SERVERS, *CLIENTS):  # a Consul agent that starts can put an instance in maintenance into DNS
+        consul_workload.forget_dns_answers(hosts[name])
 
 
 def test_going_back_and_switching_all_hosts_at_once(site: Site) -> None:
