@@ -47,6 +47,7 @@ from coordd.messages.datacenter import (
     ServerElsewhere,
 )
 from coordd.messages.keyspace import SetHistory
+from coordd.settings.config import decode_text
 from coordd_cli.call import Call, command
 from coordd_cli.files import require_new, write_new
 from coordd_cli.parsing.command_groups import noun
@@ -250,8 +251,8 @@ def _read(file: Path) -> Invitation:
     """Read an invitation. Raises: ConfigError."""
     content = read_file(file, limits.CREDENTIAL_FILE)
     try:
-        check_json(content, limits.CREDENTIAL_FILE)
-        invitation = msgspec.json.decode(content, type=Invitation)
+        check_json(text := decode_text(content), limits.CREDENTIAL_FILE)
+        invitation = msgspec.json.decode(text, type=Invitation)
     except (msgspec.MsgspecError, ValueError) as error:
         raise ConfigError(f"{file} is not an invitation from `coordctl datacenter invite`: {error}") from error
     if not all("@" in server for server in invitation.servers):

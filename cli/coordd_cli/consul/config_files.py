@@ -6,6 +6,7 @@ If a setting is given twice, the last value wins. Lists are concatenated.
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ from coordd.errors import ConfigError
 from coordd.limits.nesting import check_json
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import is_directory, is_file
-from coordd.settings.config import read_text
+from coordd.settings.config import EncodingError, decode_text, read_text
 from coordd.settings.hcl import read_hcl
 
 _PARTS = ("service", "services", "check", "checks")
@@ -94,7 +95,7 @@ class ConsulConfig(NamedTuple):
 
 
 def read_directories(paths: Iterable[Path], encoding: str = "", overrides: Iterable[str] = ()) -> ConsulConfig:
-    """Read these files and directories, using this encoding for files that are not UTF-8, and then the
+    """Read these files and directories, in UTF-8 or else all in `encoding`, and then the
     texts in `overrides`, which stand for Consul's flags. Raises: ConfigError."""
     config, paths = ConsulConfig(settings={}, definitions=[], left_out=[], token_errors=[]), list(paths)
     for place in paths:
@@ -163,13 +164,21 @@ def read_certificates(directory: str) -> str:
 def _read(file: Path, encoding: str) -> str:
     """Return the text of a file. Raises: ConfigError."""
     try:
-        return read_text(file, "HCL or JSON", encoding)
+        text = read_text(file, "HCL or JSON", encoding)
     except ConfigError as error:
-        if encoding or not isinstance(error.__cause__, UnicodeDecodeError):
+        if encoding or not isinstance(error.__cause__, EncodingError):
             raise
         raise ConfigError(
-            f"{error}, or name its encoding: --encoding cp1252 is that of Windows in Western Europe"
+            f"{error}, or name the encoding of all files, such as --encoding cp1252 or --encoding utf-16"
         ) from error
+    # A code page accepts almost any bytes, so it would silently garble the UTF-8 files of a mixed directory.
+    with suppress(EncodingError):
+        if encoding and decode_text(text.encode(encoding)) != text:
+            raise ConfigError(
+                f"{file}: is UTF-8, but --encoding {encoding} applies to all files; save the other files as UTF-8,"
+                " and omit the option"
+            )
+    return text
 
 
 def _files(place: Path) -> tuple[list[Path], list[Path]]:

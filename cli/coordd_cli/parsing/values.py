@@ -14,7 +14,7 @@ from coordd import limits
 from coordd.limits.limit import Limit
 from coordd.limits.reader import read_file, read_stream
 from coordd.processes.file_access import is_file
-from coordd.settings.config import decode_text
+from coordd.settings.config import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from coordd.messages.command import Fence
@@ -120,8 +120,8 @@ def read_text(value: str, limit: Limit = limits.COMMAND_INPUT) -> str:
         return value
     try:
         return decode_text(read_bytes(value, limit))
-    except UnicodeDecodeError as error:
-        raise _unreadable(value, "it is not UTF-8; save it as UTF-8") from error
+    except EncodingError as error:
+        raise _unreadable(value, error) from error
 
 
 def read_document(value: str) -> str:

@@ -27,7 +27,7 @@ from coordd.processes.data_dir import identity_in
 from coordd.processes.file_access import exists, is_directory
 from coordd.processes.files import sync_directory, write_atomically
 from coordd.resolver.host_address import find_host_address
-from coordd.settings.config import decode_text, read_text, read_toml
+from coordd.settings.config import EncodingError, decode_text, read_text, read_toml
 from coordd.transport.security import read_cluster_secret
 from coordd.types import make_server_id
 from coordd_cli.commands.host.install import programs_directory
@@ -52,8 +52,8 @@ def read_input(prompt: str) -> str:
         content = read_stream(sys.stdin.buffer, limits.CREDENTIAL_FILE, "standard input")
     try:
         return decode_text(content)
-    except UnicodeDecodeError:
-        raise ConfigError("invalid ticket: it is not text") from None
+    except EncodingError as error:
+        raise ConfigError(f"invalid ticket: {error}") from None
 
 
 def _read_hidden(terminal: int, prompt: str) -> bytes:

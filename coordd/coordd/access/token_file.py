@@ -8,7 +8,7 @@ from pathlib import Path
 from coordd import limits
 from coordd.errors import ConfigError
 from coordd.limits.reader import read_file
-from coordd.settings.config import decode_text
+from coordd.settings.config import EncodingError, decode_text
 
 _NAMED = re.compile(
     r"""(?:^|[{,]) (?:[^\S\n]|["']|(?!))*+ (?:export\ +)? (?:secret|secretid|coord_token|consul_http_token) ["']?
@@ -29,8 +29,8 @@ def read_token_file(path: Path, named: str) -> str:
     """Return the file's text. `named` is what errors call the file. Raises: ConfigError."""
     try:
         return decode_text(read_file(path, limits.CREDENTIAL_FILE))
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a text file"
+    except (OSError, EncodingError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"{named} can't be read: {reason}") from error
 
 

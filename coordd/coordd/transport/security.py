@@ -37,7 +37,7 @@ from coordd import limits
 from coordd.errors import ConfigError, TransportError
 from coordd.limits.reader import read_file, read_stream
 from coordd.processes.file_access import exists, exposure
-from coordd.settings.config import decode_text, parse_toml
+from coordd.settings.config import EncodingError, decode_text, parse_toml
 from coordd.transport.guard import Guard, Limits, OnDisconnect
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.sockets import Context, Socket
@@ -123,6 +123,8 @@ def load_key_file(path: Path) -> KeyPair:
     try:
         keys = parse_toml(decode_text(text), limits.CREDENTIAL_FILE)
         pair = KeyPair(check_key(str(keys["public"])), check_key(str(keys["secret"])))
+    except EncodingError as error:
+        raise ConfigError(f"key file {path} can't be read: {error}") from error
     except (ValueError, KeyError, ConfigError) as error:
         raise ConfigError(
             f"key file {path} is not a key file of coordd; make one with: coordctl keygen generate"
@@ -135,8 +137,8 @@ def load_key_file(path: Path) -> KeyPair:
 def read_cluster_secret(path: Path) -> "ClusterSecret":
     """Read the secret of a cluster from a file. Raises: ConfigError, which names the file."""
     try:
-        return ClusterSecret(read_file(path, limits.CREDENTIAL_FILE).decode().strip())
-    except (OSError, UnicodeDecodeError) as error:
+        return ClusterSecret(decode_text(read_file(path, limits.CREDENTIAL_FILE)).strip())
+    except (OSError, EncodingError) as error:
         raise ConfigError(f"secret_file {path} can't be read: {getattr(error, 'strerror', error)}") from error
     except ConfigError as error:
         raise ConfigError(f"secret_file {path}: {error}") from error

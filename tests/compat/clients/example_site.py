@@ -76,22 +76,16 @@ class Baseline(NamedTuple):
 
 
 def copy_for_consul(sources: Iterable[Path], directory: Path) -> None:
-    """Copy configuration files and directories in order, converted to UTF-8, the only encoding that Consul reads."""
+    """Copy configuration files and directories in order, without the byte order marks that Consul refuses."""
     directory.mkdir()
     for number, file in enumerate(path for source in sources for path in _files(source)):
-        (directory / f"{number:02}-{file.name}").write_text(_text(file), encoding="utf-8")
+        (directory / f"{number:02}-{file.name}").write_text(file.read_bytes().decode("utf-8-sig"), encoding="utf-8")
 
 
 def _files(source: Path) -> list[Path]:
     return (
         [file for file in sorted(source.iterdir()) if file.suffix in (".json", ".hcl")] if source.is_dir() else [source]
     )
-
-
-def _text(file: Path) -> str:
-    content = file.read_bytes()
-    encoding = {b"\xff\xfe": "utf-16", b"\xef\xbb": "utf-8-sig"}.get(content[:2], "utf-8")
-    return content.decode("cp1252" if file.name == "cache.hcl" else encoding)
 
 
 def ask_before(ports: tuple[int, int], require_alive: Callable[[], None] = lambda: None) -> Baseline:

@@ -37,7 +37,7 @@ def run() -> bool:
         (directory / "ports.json").write_text(json.dumps({"ports": ports | {"grpc": -1}}))
         sources = [*(str(TEAM / part) for part in ("consul.d", "services")), str(directory / "ports.json")]
         with _consul(directory, sources, (http, dns)) as before:
-            _coordctl(directory, "import", "consul", *sources, "--out", str(directory / "etc"), "--encoding", "cp1252")
+            _coordctl(directory, "import", "consul", *sources, "--out", str(directory / "etc"))
             _use_test_paths(directory / "etc", *others[3:])
             stack.enter_context(_running("coordd", directory))
             (own,) = tomllib.loads((directory / "etc/server.toml").read_text(encoding="utf-8"))["servers"]

@@ -314,8 +314,10 @@ def test_editor_files_are_ignored_and_an_invalid_file_blocks_no_other(agent: Age
     (directory / ".#web.toml").symlink_to("somebody@host.1234:1600000000")
     (directory / "half.toml").write_text('[[services]]\nname = "ha')
     agent.start()
-    assert set(agent.services()) == {"plain", "windows", "notepad", "loud"}
-    (error,) = agent.events("error")
+    assert set(agent.services()) == {"plain", "windows", "loud"}
+    error, of_notepad = agent.events("error")
+    assert of_notepad.startswith(f"not loaded: {directory / 'notepad.toml'}: is not valid TOML: expected UTF-8")
+    (directory / "notepad.toml").write_text(good.format("notepad"))
     assert error.startswith(f"not loaded: {directory / 'half.toml'}: is not valid TOML")
     (directory / "half.toml").write_text(good.format("half"))
     (directory / "plain.toml").write_text('[[services]]\nname = "pl')

@@ -110,9 +110,7 @@ def moved(
         start_consul(host, consul_package, "/srv/utf-8")
         query_as_team(host, "before", answers)
         own = [command for command in commands() if command.host == "alpha" and "-peer" not in command.line]
-        assert "--encoding" in host.shell(f"{own[1].line} || true"), "one file is in a code page of Windows"
         operator = Operator({"alpha": host})
-        operator.placeholders["/etc/consul.d"] = "/etc/consul.d --encoding cp1252"
         operator.placeholders["10.0.0.1:8311"] = "127.0.0.1:8311"
         for command in own:
             operator.run(command)

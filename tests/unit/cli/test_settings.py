@@ -193,10 +193,9 @@ def test_token_file_may_hold_the_output_of_token_create(tmp_path: Path) -> None:
         resolved({}, {"COORD_TOKEN": "a\nb"}).read_token()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_byte_order_mark_is_not_part_of_the_token(tmp_path: Path, encoding: str) -> None:
+def test_byte_order_mark_is_not_part_of_the_token(tmp_path: Path) -> None:
     file = tmp_path / "token"
-    file.write_text("secret\r\n", encoding=encoding)
+    file.write_text("secret\r\n", encoding="utf-8-sig")
     assert resolved({"token_file": str(file)}, {}).read_token() == "secret"
 
 

@@ -523,9 +523,9 @@ def test_invalid_arguments_are_refused_at_once() -> None:
         assert client.kv_get("k") == PAIR
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_token_is_read_from_a_file(tmp_path: Path, encoding: str) -> None:
-    """Editors save it in any of these encodings."""
+    """Editors save it with or without a byte order mark."""
     (tmp_path / "token").write_text("secret\n", encoding=encoding)
     environ = {"COORD_AGENT": "/agent.sock", "COORD_TOKEN_FILE": f"{tmp_path}/token"}
     assert settings.from_environment(environ) == ([], "/agent.sock", "secret")

@@ -143,13 +143,10 @@ def test_secret_stays_out_of_the_error() -> None:
     "content",
     [
         "\ufeffWord = 'one'\r\n[INNER]\r\nSize = 7\r\n".encode(),
-        "\ufeffword = 'one'\n[inner]\nsize = 7".encode("utf-16-le"),
-        "\ufeffword = 'one'\n[inner]\nsize = 7".encode("utf-16-be"),
-        "word = 'one'\n[inner]\nsize = 7".encode("utf-16-le"),
         b"word = 'one'\r[inner]\rsize = 7\r",
     ],
 )
-def test_boms_utf_16_and_all_line_endings_are_accepted(tmp_path: Path, content: bytes) -> None:
+def test_byte_order_mark_and_all_line_endings_are_accepted(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "a.toml").write_bytes(content)
     loaded = load(Outer, tmp_path / "a.toml")
     assert (loaded.word, loaded.inner.size) == ("one", 7)
@@ -159,7 +156,11 @@ def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     for name, content, sentence in [
         ("missing", None, "can't be read: no such file or directory"),
         ("broken", b"a = ", "is not valid TOML: Invalid value (at end of document)"),
-        ("latin", b'a = "\xe4"', "is not valid TOML: line 1 has the byte 0xe4; save the file as UTF-8"),
+        (
+            "latin",
+            b'a = "\xe4"',
+            "is not valid TOML: expected UTF-8, but line 1 has the byte 0xe4; save the file as UTF-8",
+        ),
         ("large", b"#" * 2_000_000, "a configuration file exceeds 1 MiB"),
     ]:
         path = tmp_path / name

@@ -322,8 +322,7 @@ def test_txn_command_is_atomic_and_validates_its_input(client: Client, run: Run)
         assert run("txn", f"if lock l:{lock.token}", "get limit")[0] == 2
     status, output = run("txn", stdin=b"put big " + b"x" * 600_000)
     assert (status, len(output) < 1000) == (1, True)
-    for encoding in ("utf-8-sig", "utf-16"):  # as Windows saves a file
-        assert run("txn", stdin="get limit\r\n".encode(encoding))[0] == 0
+    assert run("txn", stdin="get limit\r\n".encode("utf-8-sig"))[0] == 0  # as Windows saves a file
     status, output = run("txn", stdin="put name Müller\n".encode("cp1252"))
     assert (status, "UTF-8" in output) == (2, True)
     for wrong in ("nonsense", "if key x maybe", 'put "a', "put a 'b", "deregister web", "if lock l", ""):

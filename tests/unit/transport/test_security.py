@@ -69,11 +69,10 @@ def test_secret_is_read_from_a_file(tmp_path: Path) -> None:
             read_cluster_secret(missing)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_key_file_saved_by_an_editor_is_read(tmp_path: Path, encoding: str) -> None:
+def test_key_file_saved_by_an_editor_is_read(tmp_path: Path) -> None:
     file, pair = tmp_path / "server.key", generate()
     write_key_file(file, pair)
-    file.write_text(file.read_text().replace("\n", "\r\n"), encoding=encoding)
+    file.write_text(file.read_text().replace("\n", "\r\n"), encoding="utf-8-sig")
     assert load_key_file(file) == pair
 
 
@@ -98,7 +97,7 @@ def test_bad_key_file_is_named(tmp_path: Path) -> None:
     path = tmp_path / "n1.key"
     with pytest.raises(ConfigError, match=r"n1\.key can't be read"):
         load_key_file(path)
-    for text in ("", "public = 3", "\x00\xff", 'public = "a"\nsecret = "b"'):
+    for text in ("", "public = 3", "\x01\xff", 'public = "a"\nsecret = "b"'):
         path.write_text(text)
         path.chmod(0o600)
         with pytest.raises(ConfigError, match=r"n1\.key is not a key file"):

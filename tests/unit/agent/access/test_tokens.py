@@ -110,7 +110,7 @@ def test_token_file(tmp_path: Path) -> None:
     assert read_token(None) == ""
     file.write_text("  secret\n")
     assert read_token(file) == "secret"
-    file.write_text("secret\r\n", encoding="utf-16")
+    file.write_text("secret\r\n", encoding="utf-8-sig")
     assert read_token(file) == "secret"
     file.write_text("s\u00e9cret")
     with pytest.raises(ConfigError, match="not a token"):

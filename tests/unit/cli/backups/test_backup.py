@@ -277,7 +277,7 @@ def test_export_and_import_use_consuls_json(cli: Cli, server: SmallCluster, tmp_
     file = tmp_path / "keys.json"
     file.write_text(text)
     assert f"write @{file}" in cli("kv", "import", str(file), status=1)
-    file.write_text(text, encoding="utf-16")
+    file.write_text(text, encoding="utf-8-sig")
     cli("kv", "import", f"@{file}", "--prefix", "notepad/")
     cli("kv", "import", "-", "--prefix", "marked/", stdin=text.encode("utf-8-sig"))
     assert cli("kv", "get", "marked/a/2") == cli("kv", "get", "notepad/a/2") == ""

@@ -78,7 +78,7 @@ def test_settings_table_matches_the_settings_and_the_manual() -> None:
 
 @pytest.mark.processes
 def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, tmp_path: Path) -> None:
-    report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
+    report = run(*DIRECTORIES, "--out", str(tmp_path))
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
     assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == (
         "shop-1",
@@ -121,7 +121,7 @@ def test_local_programs_get_the_local_address_after_the_import() -> None:
 
 @pytest.mark.processes
 def test_import_is_idempotent_and_keeps_edited_files(run: Run, tmp_path: Path) -> None:
-    arguments = (*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
+    arguments = (*DIRECTORIES, "--out", str(tmp_path))
     assert {row["state"] for row in run(*arguments)["files"]} == {"written"}
     written = (tmp_path / "agent.toml").read_text()
     assert "literal_deletions" not in written
@@ -562,8 +562,6 @@ def test_unreadable_file_is_reported_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"node_name": }')
     with pytest.raises(ConfigError, match=r"a\.json: .*line 1"):
         read_directories([tmp_path])
-    with pytest.raises(ConfigError, match=r"cache\.hcl: .* line 5 .*--encoding cp1252"):
-        read_directories([TEAM / "services"])
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def read(path: Path, text: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", SAME_KEYS)
-@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n")])
 def test_formats_and_encodings_give_the_same_keys(tmp_path: Path, name: str, encoding: str, newline: str) -> None:
     (tmp_path / name).write_text(SAME_KEYS[name], encoding=encoding, newline=newline)
     hosts = '["é",80,{"a":1e3}]'.encode()

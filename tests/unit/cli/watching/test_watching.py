@@ -192,20 +192,19 @@ def test_template_error_names_its_line(tmp_path: Path, render) -> None:
         Template(tmp_path / "missing.j2")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_templates_and_includes_are_read_in_any_unicode_encoding(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_templates_and_includes_are_read_with_or_without_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     jinja, consul, part = (tmp_path / name for name in ("in.j2", "in.ctmpl", "part"))
     part.write_bytes("ü\r\n".encode(encoding))
     jinja.write_bytes('{% include "part" %}{{ key("color") }}é'.encode(encoding))
     consul.write_bytes('{{ key "color" }}é'.encode(encoding))
     assert Template(jinja).render(KNOWN.get).text == "ü\nredé"
     assert ConsulTemplate(consul, str).render(KNOWN.get).text == "redé"
-    if encoding in ("utf-8-sig", "utf-16"):  # without a byte-order mark, `file` treats the content as bytes
-        consul.write_text(f'{{{{ file "{part}" }}}}')
-        assert ConsulTemplate(consul, str).render(KNOWN.get).text == "ü\n"
+    consul.write_text(f'{{{{ file "{part}" }}}}')
+    assert ConsulTemplate(consul, str).render(KNOWN.get).text == "ü\r\n"
 
 
-@pytest.mark.parametrize("content", [b"", b"\xef\xbb\xbf", b"\xff\xfe", b"\r\n"])
+@pytest.mark.parametrize("content", [b"", b"\xef\xbb\xbf", b"\r\n"])
 def test_only_the_main_template_must_not_be_empty(tmp_path: Path, content: bytes) -> None:
     main, part = tmp_path / "main", tmp_path / "part"
     part.write_bytes(content)

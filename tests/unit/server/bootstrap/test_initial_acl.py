@@ -153,7 +153,7 @@ def test_guessable_or_misread_secret_is_refused(
 )
 def test_real_secret_is_read_without_a_warning(tmp_path: Path, form: str) -> None:
     settings = replace(write_files(tmp_path), tokens=())
-    for secret, encoding in [(UUID, "utf-8"), ("QmFzZTY0c2VjcmV0cw8=", "utf-8-sig"), ("0f" * 8, "utf-16")]:
+    for secret, encoding in [(UUID, "utf-8"), ("QmFzZTY0c2VjcmV0cw8=", "utf-8-sig"), ("0f" * 8, "utf-8")]:
         settings.management_token_file.write_text(form.replace("@", secret), encoding)
         assert read_initial_acl(settings) == InitialAcl(secret)
 
