@@ -332,7 +332,7 @@ READERS = {
     "acl sso setup ca_file": "acl sso setup --ca-file ZERO",
     "watch state": "watch kv k --state ZERO",
     "template files": "template --once ZERO:-",
-    "template more": "template --once --consul DIR/empty:DIR/out --also ZERO:-",
+    "template more": "template --once --consul DIR/template:DIR/out --also ZERO:-",
     "operator recover config": "operator recover --config ZERO",
     "operator recover source": "operator recover --config DIR/server.toml --from ZERO",
     "backup check file": "backup check ZERO",
@@ -393,7 +393,7 @@ def test_every_parameter_that_names_a_file_is_known() -> None:
 def test_endless_file_is_refused(line: str, cli: Cli, tmp_path: Path) -> None:
     for name in ("zero.toml", "ca.pem", "ca-key.pem"):
         (tmp_path / name).symlink_to("/dev/zero")
-    (tmp_path / "empty").touch()
+    (tmp_path / "template").write_text("text")
     (tmp_path / "server.toml").touch(0o600)
     (tmp_path / "server.toml").write_text(
         f'name = "a"\ncluster_name = "a"\ndata_dir = "data"\njoin = ["127.0.0.1"]\nsecret = "{bytes(range(32)).hex()}"'
