@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
 from coordd.client.aio import AsyncClient
-from coordd.errors import ConflictError, DeniedError, InUseError, NoLeaderError
+from coordd.errors import ConflictError, DeniedError, InUseError, InvalidError, NoLeaderError
+from coordd.messages import command as c
 from coordd.messages.client import (
     Credit,
     Error,
@@ -29,7 +30,7 @@ from coordd.messages.client import (
     View,
 )
 from coordd.messages.local import DeregisterService, ListLocalServices, LocalBody
-from coordd.messages.query import Health, KvGet, ServiceHealth
+from coordd.messages.query import Health, KvGet, KvList, ServiceHealth
 from coordd.messages.stream import Delta
 from coordd.transport.clients import ClientSocket, Connection
 from coordd_agent.access.authorizers import Authorizers
@@ -39,8 +40,8 @@ from coordd_agent.requests import local as module
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from tests.correctness.sim.agents.connections import VirtualClientSocket, VirtualConnector
-from tests.support.waiting import eventually
-from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.support.waiting import TIMEOUT_S, eventually
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.socket_loop import SocketLoop
 from tests.unit.agent.support.tasks import running
 
@@ -127,6 +128,30 @@ async def test_other_requests_are_forwarded_with_token_and_deadline(cluster: Uni
         assert (
             1_000 < cluster.proxy.requests[-1].budget_ms <= 59_750
         )  # below the program's timeout, so that the program gets the reason
+
+
+@pytest.mark.usefixtures("real_io")
+async def test_filtered_list_may_exceed_one_frame(cluster: UnitCluster, tmp_path: Path) -> None:
+    keys = [f"big/{number:02}" for number in range(20)]
+    for key in keys:
+        cluster.state.done(c.KvPut(key, bytes(480_000)))
+    cluster.state.done(c.KvPut("big/secret/a", b""))
+    cluster.state.done(c.AclBootstrap("root", secret_hash("root")))
+    cluster.state.done(c.AclPutPolicy("p", '{"key_prefix": {"big/": "read", "big/secret/": "deny"}}'))
+    cluster.state.done(c.AclPutToken("id", secret_hash("secret"), ("p",)))
+    async with local_socket(tmp_path, cluster) as (_, _, client):
+        result = await client.read(KvList("big/"), timeout=TIMEOUT_S / 4)
+    assert [pair.key for pair in result.value.pairs] == keys
+
+
+@pytest.mark.usefixtures("real_io")
+async def test_any_oversized_reply_on_the_socket_is_an_error(
+    cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(globals(), "agent_info", lambda: Info({"problem": "x" * 9 * 2**20}))
+    async with local_socket(tmp_path, cluster) as (_, _, client):
+        with pytest.raises(InvalidError, match="request less data"):
+            await client.request(InfoRequest(), timeout=TIMEOUT_S / 4)
 
 
 @pytest.mark.usefixtures("real_io")
