@@ -10,8 +10,7 @@ An agent serves its own metrics at `/metrics`, those of all servers, with the la
 `/metrics/servers`, and the health of services at `/metrics/services`
 ([how to scrape them](../monitoring.md)). `coordctl info` shows the same values under
 the keys in the second column. Keys that end in `_ms` are in milliseconds there, and -1 means never;
-Prometheus gets seconds, and `NaN`. Booleans are 0 or 1. A † marks a metric that is also exported under its
-key, as a deprecated gauge."""
+Prometheus gets seconds, and `NaN`. Booleans are 0 or 1."""
 
 
 def page() -> str:
@@ -39,4 +38,4 @@ def _row(prefix: str, metric: Metric) -> tuple[str, ...]:
     key = "" if metric.kind == "histogram" or metric in SCRAPE_ONLY else f"`{metric.key}`"
     kind = "boolean gauge" if metric.unit == "boolean" else metric.kind
     labels = f"{{{', '.join(metric.labels)}}}" if metric.labels else ""
-    return f"`{metric.full_name(prefix)}{labels}`" + " †" * metric.keeps_gauge, key, kind, metric.help
+    return f"`{metric.full_name(prefix)}{labels}`", key, kind, metric.help

@@ -89,8 +89,7 @@ def page() -> str:
 
 def _public_names(name: str) -> list[str]:
     module = import_module(name)
-    own = {key: value for key, value in vars(module).items() if inspect.isclass(value) and value.__module__ == name}
-    classes = [key for key, value in own.items() if value.__name__ == key]  # without former names
+    classes = [key for key, value in vars(module).items() if inspect.isclass(value) and value.__module__ == name]
     return [key for key in PUBLIC[name] or getattr(module, "__all__", classes) if key not in _INTERNAL]
 
 

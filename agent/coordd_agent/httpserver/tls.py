@@ -275,18 +275,6 @@ DAY_S = 86_400
 WARN_S = 30 * DAY_S
 
 
-def expiry_of(settings: TlsSettings) -> float | None:
-    """Return `_expiry_of` the readable certificates of these settings. Only outside programs call this."""
-
-    def read(file: Path | None) -> bytes:
-        try:
-            return read_file(file, limits.CERTIFICATE_FILE) if file else b""
-        except (OSError, ValueError):
-            return b""
-
-    return _expiry_of(_Files(settings, read(settings.cert_file), b"", read(settings.client_ca_file)))
-
-
 def _expiry_of(files: _Files) -> float | None:
     """Return when the first of the agent's certificates expires, or the last of the authorities of
     clients: after that, no client can connect. In seconds since 1970, or None if no file says so."""

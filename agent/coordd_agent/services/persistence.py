@@ -161,13 +161,6 @@ class Persistence:
             kept_secrets=stored.kept,
         )
 
-    def node_id(self) -> str:
-        """Return the node's id, and create it if there is none. Only outside programs call this."""
-        if not (node_id := _read_line(self.directory / _ID_FILE)):
-            node_id = fresh_values().node_id
-            self._write(_ID_FILE, f"{node_id}\n".encode())
-        return node_id
-
     def save_identity(self, old: Saved, new: Saved) -> None:
         """Write the files that differ. The token is last, because it completes a rename or a change of
         the secret. This blocks. Raises: StorageError."""

@@ -27,8 +27,7 @@ import msgspec
 from coordd import limits
 from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, StorageError
 from coordd.messages.command import FieldValue, LaterFields, ServiceDefinition
-from coordd.messages.local import DRAINED_BY_RESTART as DRAINED_BY_RESTART
-from coordd.messages.local import CheckSpec
+from coordd.messages.local import DRAINED_BY_RESTART, CheckSpec
 from coordd.messages.validation import (
     CHECK_ID_LENGTH,
     details_fault,

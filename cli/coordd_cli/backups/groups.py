@@ -4,8 +4,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
-from coordd.backups.with_groups import Ask, shard_map
-from coordd.backups.with_groups import ShardMap as ShardMap
+from coordd.backups.with_groups import Ask, ShardMap, shard_map
 from coordd.client.request_types import ClientRequest
 from coordd.messages.groups import GroupInfo
 from coordd_cli.connect import Link

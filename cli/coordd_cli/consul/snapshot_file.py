@@ -49,11 +49,6 @@ def from_file(path: Path) -> OldState:
         raise ConfigError(f"{path} can't be read as a file of `consul snapshot save`: {error}") from error
 
 
-def records(content: bytes) -> Iterator[tuple[int, Document]]:
-    """Yield kind and content of each record of a `state.bin`. Only outside programs call this."""
-    return _Decoder(iter([content]), Budget(packed=len(content))).records()
-
-
 def _from_archive(path: Path, file: IO[bytes]) -> OldState:
     budget = Budget(limits.CONSUL_SNAPSHOT)
     archive = TarStream(file, budget)

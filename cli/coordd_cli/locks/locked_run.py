@@ -1,15 +1,14 @@
 """Run a command while a lock is held, for `coordctl lock` and `coordctl elect`."""
 
 import contextlib
-import functools
 import os
 import resource
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import TYPE_CHECKING, ParamSpec
+from typing import TYPE_CHECKING
 
 import typer
 
@@ -29,7 +28,6 @@ from coordd_cli.signals import handled
 if TYPE_CHECKING:
     from coordd.client import Lock
 
-P = ParamSpec("P")
 
 GRACE_SHARE = 0.15
 MAX_GRACE_S = 2.0
@@ -53,26 +51,6 @@ class _CommandKilled(_Interrupted):
     """A signal to this process has killed the command."""
 
 
-def _run_with_lock(
-    call: Call, held: "Lock", arguments: list[str], ttl: float, environment: Mapping[str, str], once: str = ""
-) -> int:
-    return run_locked(
-        call, held.name, lambda _: held, arguments, ttl=ttl, wait=None, once=once, environment=environment
-    )
-
-
-def _accepting_a_lock(function: Callable[P, int]) -> Callable[P, int]:
-    """Keep the signature of 0.3.0, which has a lock in place of `name`, `create` and `wait`."""
-
-    @functools.wraps(function)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> int:
-        chosen: Callable[..., int] = function if "wait" in kwargs else _run_with_lock
-        return chosen(*args, **kwargs)
-
-    return wrapper
-
-
-@_accepting_a_lock
 def run_locked(
     call: Call,
     name: str,
@@ -82,7 +60,6 @@ def run_locked(
     ttl: float,
     wait: float | None,
     once: str = "",
-    environment: Mapping[str, str] = {},
 ) -> int:
     """Wait for the lock, run the command, release the lock, and return the command's exit code.
     `create` returns the lock, given what is left of `wait` once the agent is reached. `once` is the
@@ -95,7 +72,7 @@ def run_locked(
     is released. systemd counts that as a clean stop, and a shell leaves its loop. A signal during the
     wait gives the exit code 128 + number.
     """
-    variables, grace = {**os.environ, "COORD_LOCK_NAME": name, **environment}, min(GRACE_SHARE * ttl, MAX_GRACE_S)
+    variables, grace = {**os.environ, "COORD_LOCK_NAME": name}, min(GRACE_SHARE * ttl, MAX_GRACE_S)
     restore_locale(variables)
     with handled(not_ignored(TERMINATING), _end_wait), outages.warnings_printed():
         try:

@@ -90,7 +90,7 @@ def _is_accepted(command: str, label: str, opts: Mapping[str, Any]) -> bool:
 
 
 def _command_name(ctx: typer_compat.Context) -> str:
-    """Return the current name of a command, such as "kv conflicts", even if a former name was typed."""
+    """Return the full name of a command, such as "kv conflicts"."""
     if ctx.parent is None:
         return ""
     name = ctx.info_name if ctx.command.name == "run" else ctx.command.name  # `lock` hides its verb

@@ -49,7 +49,10 @@ def check_copies(remote: str) -> None:
 
 def configured_units() -> list[str]:
     """Return the units that a setup has enabled for this host's backups, by its files."""
-    return [*([_SAVE_TIMER, _FOLLOW] if exists(plan.BACKUP_ENV) else []), *([_COPY_TIMER] if exists(COPY_ENV) else [])]
+    return [
+        *([_SAVE_TIMER, _FOLLOW] if exists(layout.BACKUP_ENV) else []),
+        *([_COPY_TIMER] if exists(COPY_ENV) else []),
+    ]
 
 
 def copy_variables(remote: str) -> File:
@@ -69,7 +72,7 @@ def set_up_backups(run: Run, copy_to: str = "") -> None:
     if (needs_token := _needs_token(ticket)) and not _may_read_acl(ticket, token):
         raise DeniedError("creating the backup token requires the management token: pass it with --token-file")
     if run.dry_run:
-        tokens = [plan.secret_file(plan.BACKUP_TOKEN, "")] if needs_token else []
+        tokens = [plan.secret_file(layout.BACKUP_TOKEN, "")] if needs_token else []
         run._show([*tokens, *_missing_files(ticket, copy_to)])
         for unit in (_SAVE_TIMER, _FOLLOW, *([_COPY_TIMER] if copy_to else [])):
             if host.has_systemd() and not host.is_enabled(unit):
@@ -88,13 +91,13 @@ def ensure_backups(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str
     After a restore, a failed verification is an error: the host may have the lost cluster's files and units."""
     if not copy_to and exists(COPY_ENV) and host.has_systemd() and not host.is_enabled(_COPY_TIMER):
         run.warn(f"off-site copies are off: `coordctl setup backups` turns them on, with the remote in {COPY_ENV}")
-    keeps_token = exists(plan.BACKUP_TOKEN) and not copy_to
-    if keeps_token and backups_of(plan.BACKUPS, cluster_id) and _needs_token(ticket):
+    keeps_token = exists(layout.BACKUP_TOKEN) and not copy_to
+    if keeps_token and backups_of(layout.BACKUPS, cluster_id) and _needs_token(ticket):
         raise ConflictError(
-            f"the cluster rejects {plan.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`, or delete that"
+            f"the cluster rejects {layout.BACKUP_TOKEN}, so backups fail: run `coordctl setup backups`, or delete that"
             " file if this host should save no backups"
         )
-    is_repeated = keeps_token and exists(plan.BACKUP_ENV)
+    is_repeated = keeps_token and exists(layout.BACKUP_ENV)
     only_warns = is_repeated and not run.result["changed"] and host.has_systemd() and host.is_enabled(_SAVE_TIMER)
     try:
         _start(run, ticket, cluster_id, copy_to)
@@ -122,7 +125,7 @@ def _start(run: Run, ticket: ServerTicket, cluster_id: str, copy_to: str, *, sav
             host.restart(_FOLLOW)
         run.enable(_FOLLOW)
         _await_log(run, cluster_id)
-        run.say(f"{plan.BACKUPS} has a verified backup, and its log advances.")
+        run.say(f"{layout.BACKUPS} has a verified backup, and its log advances.")
         if copy_to:
             run.enable(_COPY_TIMER)
             host.start(_COPY)
@@ -164,26 +167,26 @@ def _may_read_acl(ticket: ServerTicket, secret: str) -> bool:
 
 def _needs_token(ticket: ServerTicket) -> bool:
     """Return whether `backup.token` is missing or rejected, unless the operator has configured another token."""
-    if exists(plan.BACKUP_ENV) and _variables(plan.BACKUP_ENV).get("COORD_TOKEN_FILE") != str(plan.BACKUP_TOKEN):
+    if exists(layout.BACKUP_ENV) and _variables(layout.BACKUP_ENV).get("COORD_TOKEN_FILE") != str(layout.BACKUP_TOKEN):
         return False
-    return not (secret := _secret_in(plan.BACKUP_TOKEN)) or not _may_read_acl(ticket, secret)
+    return not (secret := _secret_in(layout.BACKUP_TOKEN)) or not _may_read_acl(ticket, secret)
 
 
 def _create_token(run: Run, ticket: ServerTicket) -> None:
     """Create a token with a new secret: the previous one may have been revoked because it leaked."""
-    if not exists(plan.PENDING_TOKEN):
-        host.create(plan.secret_file(plan.PENDING_TOKEN, cluster.new_secret()))
+    if not exists(layout.PENDING_TOKEN):
+        host.create(plan.secret_file(layout.PENDING_TOKEN, cluster.new_secret()))
     with cluster.connect(ticket, ticket.token, _REQUEST_S) as link:
-        cluster.create_backup_token(link, _secret_in(plan.PENDING_TOKEN))
-    if exists(plan.BACKUP_TOKEN):
-        host.rename(plan.BACKUP_TOKEN, rejected := plan.BACKUP_TOKEN.with_suffix(".token.rejected"))
+        cluster.create_backup_token(link, _secret_in(layout.PENDING_TOKEN))
+    if exists(layout.BACKUP_TOKEN):
+        host.rename(layout.BACKUP_TOKEN, rejected := layout.BACKUP_TOKEN.with_suffix(".token.rejected"))
         run.changed(f"moved the token that the cluster rejects to {rejected}")
-    host.rename(plan.PENDING_TOKEN, plan.BACKUP_TOKEN)
-    run.changed(f"created the token in {plan.BACKUP_TOKEN}")
+    host.rename(layout.PENDING_TOKEN, layout.BACKUP_TOKEN)
+    run.changed(f"created the token in {layout.BACKUP_TOKEN}")
 
 
 def _has_valid_backup(cluster_id: str) -> bool:
-    for newest in backups_of(plan.BACKUPS, cluster_id)[-1:]:
+    for newest in backups_of(layout.BACKUPS, cluster_id)[-1:]:
         with suppress(InvalidError), opened(newest) as backup:
             return not backup.missing()
     return False
@@ -194,13 +197,13 @@ def _save(run: Run, ticket: ServerTicket, cluster_id: str) -> None:
     if host.has_systemd():
         host.start(_SAVE)
     else:
-        host.make_directory(plan.BACKUPS, 0o700, layout.USER, layout.USER)
-        with cluster.connect(ticket, _secret_in(plan.BACKUP_TOKEN) or ticket.token, _REQUEST_S) as link:
-            meta = save_in(link, plan.BACKUPS)[1]
+        host.make_directory(layout.BACKUPS, 0o700, layout.USER, layout.USER)
+        with cluster.connect(ticket, _secret_in(layout.BACKUP_TOKEN) or ticket.token, _REQUEST_S) as link:
+            meta = save_in(link, layout.BACKUPS)[1]
             if not exists(COPY_ENV):
                 record(link, run.call.render, meta)
-    if not (saved := backups_of(plan.BACKUPS, cluster_id)):
-        raise ConfigError(f"{_SAVE} saved no backup of this cluster in {plan.BACKUPS}: check {plan.BACKUP_ENV}")
+    if not (saved := backups_of(layout.BACKUPS, cluster_id)):
+        raise ConfigError(f"{_SAVE} saved no backup of this cluster in {layout.BACKUPS}: check {layout.BACKUP_ENV}")
     run.changed(f"saved and verified a backup: {saved[-1]}")
 
 
@@ -209,7 +212,7 @@ def _await_log(run: Run, cluster_id: str) -> None:
     first_seen: dict[Path, tuple[int, int]] = {}
 
     def require_progress() -> None:
-        for log in map(log_of, backups_of(plan.BACKUPS, cluster_id)[-2:]):
+        for log in map(log_of, backups_of(layout.BACKUPS, cluster_id)[-2:]):
             if exists(log) and (size := log.stat().st_size):
                 position = size, complete_until(log, _ANY_INDEX)
                 if first_seen.setdefault(log, position) != position:

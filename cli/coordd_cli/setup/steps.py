@@ -28,9 +28,7 @@ from coordd_cli import progress
 from coordd_cli.setup import backups, cluster, host, layout, migration, plan, restore, states, tickets
 from coordd_cli.setup.layout import AGENT, SERVER, Daemon, Facts, File
 from coordd_cli.setup.plan import Plan
-from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError
-from coordd_cli.setup.run import Run as Run
-from coordd_cli.setup.run import T as T
+from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket
 
 _UNKNOWN_ID = File(layout.CLUSTER_ID, "(the cluster's id)\n")
@@ -160,8 +158,8 @@ def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source
             return
         run.adopt(facts)
         run.update(File(layout.RESTORED, f"{source.options}\n"))
-        if host.delete(plan.BACKUP_TOKEN):
-            run.changed(f"deleted {plan.BACKUP_TOKEN}, since the restored cluster gets a new one")
+        if host.delete(layout.BACKUP_TOKEN):
+            run.changed(f"deleted {layout.BACKUP_TOKEN}, since the restored cluster gets a new one")
         if not backup.first.meta.access_control:  # for `initial_acl`
             run.create(plan.secret_file(layout.MANAGEMENT_TOKEN, ticket.token))
         settings = offline_restore.read_settings(SERVER.config, environ={})  # the unit does not get our variables
@@ -324,22 +322,22 @@ def _finish_first_host(
 ) -> AgentTicket | None:
     """Create the tokens and start the backups. Return the first agents' ticket while it is valid."""
     local = cluster.via_loopback(ticket, facts)
-    if not (secret := facts.files.get(plan.BACKUP_TOKEN, facts.files.get(plan.PENDING_TOKEN, "")).strip()):
+    if not (secret := facts.files.get(layout.BACKUP_TOKEN, facts.files.get(layout.PENDING_TOKEN, "")).strip()):
         if copy_to:
             backups.ensure_backups(run, local, members.cluster_id, copy_to)
         else:
             run.warn(
-                f"{plan.BACKUP_TOKEN} is missing, so the backups are left as they are: see `coordctl setup backups`"
+                f"{layout.BACKUP_TOKEN} is missing, so the backups are left as they are: see `coordctl setup backups`"
             )
         return None
     with cluster.connect(local, ticket.token, FOR_DAEMONS_S) as link:
-        if plan.BACKUP_TOKEN not in facts.files:
+        if layout.BACKUP_TOKEN not in facts.files:
             if ticket.origin:
                 migration.begin(link, ticket.origin)
             cluster.create_backup_token(link, secret)
             cluster.create_join_token(link, cluster.first_join_secret(secret), cluster.TICKET_HOURS)
-            host.rename(plan.PENDING_TOKEN, plan.BACKUP_TOKEN)
-            run.changed(f"created the token in {plan.BACKUP_TOKEN}")
+            host.rename(layout.PENDING_TOKEN, layout.BACKUP_TOKEN)
+            run.changed(f"created the token in {layout.BACKUP_TOKEN}")
         for_agents = cluster.agent_ticket(link, ticket, cluster.first_join_secret(secret))
     backups.ensure_backups(run, local, members.cluster_id, copy_to)
     may_be_drill = ticket.restored and not ticket.origin
@@ -348,7 +346,7 @@ def _finish_first_host(
     has_copies = exists(backups.COPY_ENV)
     if may_be_drill and not has_copies:
         run.warn("off-site copies are off: unless this is a drill, run `coordctl setup backups --copy-to REMOTE`")
-    copies = "" if has_copies else f"a copy of {plan.BACKUPS} on another site, "
+    copies = "" if has_copies else f"a copy of {layout.BACKUPS} on another site, "
     run.say(f"production.md still asks for {copies}a firewall, HTTPS and alerts.")
     return for_agents
 

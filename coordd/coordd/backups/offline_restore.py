@@ -45,8 +45,7 @@ from coordd.state.schema import ACCESS_CONTROL, ClockRow, MetaRow
 from coordd.storage.failures import storing
 from coordd.storage.files import as_owner, prepare_directory
 from coordd.storage.log_store import LogStore
-from coordd.storage.staging import is_interrupted as is_interrupted
-from coordd.storage.staging import require_empty as require_empty
+from coordd.storage.staging import require_empty as require_empty  # the CLI may not import storage
 from coordd.storage.staging import staged
 from coordd.transport.security import is_there, load_key_file
 from coordd.types import Base, Configuration, HardState, Index, LogWrite, Member

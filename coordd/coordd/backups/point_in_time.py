@@ -430,15 +430,6 @@ def _groups(machine: StateView) -> tuple[GroupArchive, ...]:
     return groups_with_keys(groups) if isinstance(groups, Groups) else ()
 
 
-def time_of(moment: Moment, backup: Path) -> int:
-    """Return the time of a moment by the leader's clock. `backup` is the newest one before it.
-    Unlike `state_at`, this can't detect a clock that is wrong from the log's first entry on."""
-    if moment.time:
-        return moment.time
-    meta, log = _meta(backup), log_of(backup)
-    return _time_at(moment.index, meta, log, _clock_steps(moment, meta, None, log))
-
-
 def _time_at(index: Index, meta: Meta, log: Path, steps: ClockSteps, clock: ClockRow | None = None) -> int:
     """Return the time of the last write up to `index`, by the leader's clock. The state has only
     replicated time, which may be hours behind."""

@@ -1,4 +1,4 @@
-"""Reads the container's memory and CPU limits from cgroup v1 or v2. Outside a container, the
+"""Reads the container's memory limit from cgroup v1 or v2. Outside a container, the
 machine's totals apply."""
 
 from contextlib import suppress
@@ -51,17 +51,6 @@ def own_limit(files: Path = _FILES, groups: Path = _GROUPS) -> int | None:
         own = root / path.strip("/")
         limits += [_number(item, (name,)) for item in (own, *own.parents) if item.is_relative_to(root)]
     return min((limit for limit in limits if limit is not None), default=None)
-
-
-def cpus(files: Path = _FILES) -> float:
-    """Return how many CPUs this container may use, such as 1.5."""
-    machine = float(psutil.cpu_count() or 1)
-    quota, _, period = _text(files, ("cpu.max",)).strip().partition(" ")
-    quota, period = quota or _text(files, ("cpu/cpu.cfs_quota_us",)), period or _text(files, ("cpu/cpu.cfs_period_us",))
-    with suppress(ValueError, ZeroDivisionError):  # "max", or "" where there are no such files
-        if (share := int(quota) / int(period)) > 0:
-            return min(machine, share)
-    return machine
 
 
 def _number(files: Path, names: tuple[str, ...]) -> int | None:

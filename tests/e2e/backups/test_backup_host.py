@@ -13,8 +13,8 @@ import pytest
 from coordd.errors import ConfigError, ConflictError, TimedOutError
 from coordd.processes.children import program
 from coordd.transport.security import ClusterSecret
-from coordd_cli.setup import backups, cluster, host, plan
-from coordd_cli.setup.steps import Run
+from coordd_cli.setup import backups, cluster, host, layout, plan
+from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import ServerTicket
 from tests.support.agents import coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster
@@ -37,12 +37,12 @@ class Units:
     def start(self, unit: str) -> None:
         settings = (Path(__file__).parents[3] / "systemd" / unit).read_text()
         environment = self.servers.environment | {"KEEP": "48", "RCLONE_CONFIG": str(backups.RCLONE_CONFIG)}
-        for file in (plan.BACKUP_ENV, backups.COPY_ENV):
+        for file in (layout.BACKUP_ENV, backups.COPY_ENV):
             environment |= backups._variables(file) if f"/{file.name}\n" in settings else {}
         arguments = settings.split("bin/coordctl")[1].splitlines()[0]
-        arguments = arguments.replace("/var/lib/coordd-backups", str(plan.BACKUPS))
+        arguments = arguments.replace("/var/lib/coordd-backups", str(layout.BACKUPS))
         command = ["sh", "-c", f"exec {shlex.join(program('coordctl'))} {arguments}"]
-        plan.BACKUPS.mkdir(exist_ok=True)
+        layout.BACKUPS.mkdir(exist_ok=True)
         if "Type=oneshot" in settings:
             subprocess.run(command, env=environment, check=True, timeout=TIMEOUT_S)
         else:
@@ -57,7 +57,8 @@ class Units:
 
 @pytest.fixture
 def units(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Units]:
-    paths = {plan: ("BACKUPS", "BACKUP_ENV", "BACKUP_TOKEN", "PENDING_TOKEN"), backups: ("COPY_ENV", "RCLONE_CONFIG")}
+    in_plan = ("BACKUP_ENV", "BACKUP_TOKEN", "PENDING_TOKEN")
+    paths = {layout: ("BACKUPS", *in_plan), plan: in_plan, backups: ("COPY_ENV", "RCLONE_CONFIG")}
     for module, names in paths.items():
         for name in names:
             monkeypatch.setattr(module, name, tmp_path / getattr(module, name).name)
@@ -95,7 +96,7 @@ def test_backup_host_gets_copies_and_is_repaired(units: Units, tmp_path: Path, m
     assert not list(tmp_path.glob("*backup*"))
     assert (set_up(), set_up()) == (True, False)
 
-    plan.BACKUP_ENV.write_text(edited := plan.BACKUP_ENV.read_text() + "KEEP=5\n")
+    layout.BACKUP_ENV.write_text(edited := layout.BACKUP_ENV.read_text() + "KEEP=5\n")
     backups.RCLONE_CONFIG.write_text(f"[offsite]\ntype = alias\nremote = {tmp_path}/remote\n")
     index = json.loads(as_root("kv", "put", "a", "archived", "--output", "json"))["index"]
     assert (set_up("offsite:prod"), set_up("offsite:prod")) == (True, False)
@@ -111,13 +112,13 @@ def test_backup_host_gets_copies_and_is_repaired(units: Units, tmp_path: Path, m
     backups.ensure_backups(run, restored, restored.restored)
     assert "copies are off" in str(run.say.mock_calls)
 
-    revoked = plan.BACKUP_TOKEN.read_text().strip()
+    revoked = layout.BACKUP_TOKEN.read_text().strip()
     as_root("acl", "token", "delete", cluster._accessor(revoked))
     with pytest.raises(ConflictError, match="coordctl setup backups"):
         backups.ensure_backups(run, ServerTicket("test", (), restored.secret), restored.restored)
     assert set_up()
-    assert plan.BACKUP_TOKEN.read_text().strip() != revoked
-    assert plan.BACKUP_ENV.read_text() == edited
+    assert layout.BACKUP_TOKEN.read_text().strip() != revoked
+    assert layout.BACKUP_ENV.read_text() == edited
 
     units.stop()
     monkeypatch.setattr(backups, "_LOG_S", 1.0)

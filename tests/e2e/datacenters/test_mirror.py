@@ -34,7 +34,7 @@ def content(cluster: Cluster) -> dict[str, bytes]:
 
 
 def mirror_status(cluster: Cluster) -> dict[str, Any]:
-    (row,) = json.loads(coordctl_output(cluster, "kv", "copies", "--output", "json"))
+    (row,) = json.loads(coordctl_output(cluster, "kv", "mirrors", "--output", "json"))
     return row
 
 
@@ -105,7 +105,8 @@ def test_former_source_becomes_read_only_after_a_promotion(pair: tuple[Cluster, 
         wait_until_mirrored(dc1, dc2)
         last = {number % 50: number for number in writer.acknowledged}
         conflicts = {
-            row["key"]: row["value"] for row in json.loads(coordctl_output(dc1, "kv", "aside", "app/", "-o", "json"))
+            row["key"]: row["value"]
+            for row in json.loads(coordctl_output(dc1, "kv", "conflicts", "app/", "-o", "json"))
         }
         kept = content(dc1)
         for key, number in last.items():
@@ -154,7 +155,8 @@ def test_restore_at_the_source_deletes_mirrored_keys_only_after_confirmation(
         wait_until_mirrored(dc1, dc2)
         assert content(dc2) == {f"app/{number}": b"old" for number in range(5)}
         conflicts = {
-            row["key"]: row["value"] for row in json.loads(coordctl_output(dc2, "kv", "aside", "app/", "-o", "json"))
+            row["key"]: row["value"]
+            for row in json.loads(coordctl_output(dc2, "kv", "conflicts", "app/", "-o", "json"))
         }
         assert conflicts == {f"app/{number}": "new" for number in range(3, 20)}
 

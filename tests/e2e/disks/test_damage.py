@@ -116,7 +116,7 @@ def test_damaged_log_is_resynced_on_request(small: ServerCluster) -> None:
     done = victim.run()
     assert done.returncode == 3, done.stderr
     assert "--resync" in done.stderr
-    done = victim.run("--refill")
+    done = victim.run("--resync")
     assert done.returncode == 0, done.stderr
     assert str(victim.data / KEPT) in done.stdout
     victim.start()
@@ -130,7 +130,7 @@ def test_damaged_log_is_resynced_on_request(small: ServerCluster) -> None:
 def test_sole_server_cannot_be_resynced(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster", 1) as cluster:
         [server] = cluster.servers
-        done = server.run("--refill")
+        done = server.run("--resync")
         assert done.returncode == 2
         assert "no server to resync from" in done.stderr
         assert not server.data.exists()

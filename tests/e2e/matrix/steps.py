@@ -279,7 +279,7 @@ class Steps:
     def _rotate(self, name: str) -> None:
         """docs/cluster.md, "Change a server's key pair"."""
         pair = self.datacenter.directory / f"{name}.new"
-        public = self.run(f"coordctl keys generate --out {pair}").split()[-1]
+        public = self.run(f"coordctl keygen generate --out {pair}").split()[-1]
         command = f"coordctl operator raft change-key {name} --public-key {shlex.quote(public)}"
         self._request(command, self.datacenter.token)  # a substitution could alter the key
         pair.rename(self.datacenter.directory / name / "server.key")
@@ -358,7 +358,7 @@ class Steps:
                 timeout_s=SETTLE_S,
             )
             return "arrives"
-        return self.other.observe(f"coordctl kv get {self.key} \n coordctl kv copies")
+        return self.other.observe(f"coordctl kv get {self.key} \n coordctl kv mirrors")
 
     def _etcd_watch(self) -> None:
         """Watch in a thread, and resume after the last revision when the connection ends, as etcd's clients do."""

@@ -36,7 +36,7 @@ def caught_up(cluster: ServerCluster, server: ServerProcess, leader: ServerProce
 
 
 def resync(server: ServerProcess) -> None:
-    server.run("--refill").check_returncode()
+    server.run("--resync").check_returncode()
 
 
 def replace_with_delta(manual: ManualCluster, leaving: ServerHost) -> ServerHost:

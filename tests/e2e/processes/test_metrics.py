@@ -62,13 +62,13 @@ def test_reported_and_declared_metrics_are_the_same(running: tuple[ServerCluster
         assert len({metric.key for metric in table}) == len(table)
 
 
-def test_counters_keep_their_old_names_and_histograms_have_samples(running: tuple[ServerCluster, AgentProcess]) -> None:
+def test_counters_are_exported_once_and_histograms_have_samples(running: tuple[ServerCluster, AgentProcess]) -> None:
     families = list(text_string_to_metric_families(scrape(running[1], "/metrics/servers")))
     samples = {sample.name: (family.type, sample.value) for family in families for sample in family.samples}
-    applied = samples["coordd_commands_applied"][1]
+    kind, applied = samples["coordd_commands_applied_total"]
+    assert kind == "counter"
     assert applied >= 40
-    assert samples["coordd_commands_applied_total"] == ("counter", applied)
-    assert samples["coordd_commands_applied"][0] == "gauge"
+    assert "coordd_commands_applied" not in samples
     histograms = {family.name for family in families if family.type == "histogram"}
     assert histograms == {f"coordd_{name}_duration_seconds" for name in ("fsync", "commit", "request", "loop_turn")}
     for name in histograms:
@@ -102,14 +102,11 @@ def test_metrics_have_text_format_0_0_4(running: tuple[ServerCluster, AgentProce
 
 
 @pytest.mark.needs("promtool")
-def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster, AgentProcess]) -> None:
-    deprecated = {
-        f"{prefix}_{metric.key}" for prefix, table in TABLES.items() for metric in table if metric.keeps_gauge
-    }
+def test_promtool_accepts_all_metrics(running: tuple[ServerCluster, AgentProcess]) -> None:
     for path in ("/metrics/servers", "/metrics/services", "/metrics"):
         text = scrape(running[1], path)
         done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
-        assert {line.split()[0] for line in (done.stdout + done.stderr).splitlines()} <= deprecated, done.stderr
+        assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
 def test_status_and_metrics_show_the_default_hold_even_after_finalize(

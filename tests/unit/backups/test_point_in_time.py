@@ -9,7 +9,7 @@ import pytest
 
 from coordd.backups.archive_file import read
 from coordd.backups.log_file import BackupLog, Start, log_of
-from coordd.backups.point_in_time import ClockSteps, Moment, newest_before, state_at, time_of
+from coordd.backups.point_in_time import ClockSteps, Moment, newest_before, state_at
 from coordd.errors import InvalidError, NotFoundError, UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import KvPut, encode
@@ -134,7 +134,6 @@ def test_temporary_clock_error_does_not_affect_the_restore(machine: Machine, tmp
     for number in range(2, 6):
         (directory := tmp_path / str(number)).mkdir()
         assert value_at(Moment(time=number * 10 * SECOND), file, directory) == (number, b"%d" % number)
-        assert time_of(Moment(index=number), file) == number * 10 * SECOND
         (directory := tmp_path / f"index-{number}").mkdir()
         rebuilt = state_at(Moment(index=number), file, archive, directory, io.BytesIO())
         assert rebuilt.meta.time == number * 10 * SECOND, "Raft groups are restored to this time"
@@ -219,7 +218,6 @@ def test_index_before_the_damage_of_a_log_can_be_restored(backup: Path, tmp_path
     content = log_of(backup).read_bytes()
     log_of(backup).write_bytes(content[:-3] + b"bad" + content[-40:])
     assert value_at(Moment(index=2), backup, tmp_path) == (2, b"2")
-    assert time_of(Moment(index=3), backup) == 200
 
 
 def test_backup_without_all_tables_is_not_rolled_forward(machine: Machine, tmp_path: Path) -> None:

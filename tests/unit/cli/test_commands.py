@@ -737,12 +737,12 @@ def test_invalid_rules_are_refused_before_anything_is_sent(cli: Cli, server: Sma
 
 def test_keys_generate(environment: Environment, tmp_path: Path) -> None:
     out = tmp_path / "server.key"
-    done = coordctl("keys", "generate", "--out", str(out), environment=environment)
+    done = coordctl("keygen", "generate", "--out", str(out), environment=environment)
     public = done.stdout.strip()
     assert len(public) == 40
     assert stat.S_IMODE(out.stat().st_mode) == 0o600
     assert public in out.read_text()
-    again = coordctl("keys", "generate", "--out", str(out), environment=environment)
+    again = coordctl("keygen", "generate", "--out", str(out), environment=environment)
     assert (again.returncode, "exists already" in again.stderr) == (2, True)
 
 

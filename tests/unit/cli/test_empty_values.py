@@ -110,7 +110,6 @@ def test_accepted_empty_value_changes_only_its_target(site: Site, name: str) -> 
         ("kv put key --cas ''", "--cas is empty"),
         ("kv put key value -cas ''", "--cas is empty"),
         ("kv conflicts '' --delete", "PREFIX is empty"),
-        ("kv aside '' --delete", "PREFIX is empty"),
         ("--datacenter '' kv put key value", "give the local cluster_name"),
         ("lock --also '' job -- true", "--also is empty"),
     ],

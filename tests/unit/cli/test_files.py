@@ -107,7 +107,7 @@ def test_files_that_root_creates_in_a_service_directory_belong_to_the_service(
         os.chown(directory, 0, group)
         for words in (("tls", "ca", "create"), ("tls", "cert", "create", "h1")):
             assert coordctl(*words, "--dir", str(directory), environment=environment).returncode == 0
-        assert coordctl("keys", "generate", "--out", str(directory / "key"), environment=environment).returncode == 0
+        assert coordctl("keygen", "generate", "--out", str(directory / "key"), environment=environment).returncode == 0
     owners = {path.name: (path.stat().st_uid, path.stat().st_mode & 0o777) for path in theirs.iterdir()}
     assert owners["h1-key.pem"] == owners["key"] == (user.pw_uid, 0o600)
     assert owners["h1.pem"] == (user.pw_uid, 0o644)

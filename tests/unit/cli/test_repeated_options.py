@@ -25,7 +25,7 @@ def agent(agent: SmallCluster) -> SmallCluster:
         ("kv put a b --fence a:1 --fence b:2", "use `coordctl txn`"),
         ("-otable -o json kv list", "--output is repeated"),
         ("--timeout 50 --timeout 60 kv", "--timeout is repeated"),
-        ("lock a --places 2 --limit 3 true", "--limit is repeated"),
+        ("lock a -limit 2 --limit 3 true", "--limit is repeated"),
         ("services register web --meta a=secret1 --meta a=secret2", "--meta repeats a key"),
         ("services register web --http http://u:secret@127.0.0.1/a --http http://127.0.0.1/b", "services_dir"),
         ("lock a --purpose -- true", "--purpose has no value before --"),

@@ -944,7 +944,7 @@ def test_client_follows_a_rebootstrapped_cluster() -> None:
     harness.reported["m3"] = ""
     assert harness.run(60) == "new"
     assert {"new0", "new1", "new2"} <= harness.core.targets.keys()
-    assert [text.startswith("the cluster was bootstrapped again") for text in harness.core.complaints] == [True]
+    assert [text.startswith("the cluster was bootstrapped again") for text in harness.core.warnings] == [True]
 
 
 @pytest.mark.parametrize(
@@ -965,7 +965,7 @@ def test_foreign_servers_do_not_take_over_the_client(reported: dict[str, str]) -
     assert harness.run(60) == "old"
     harness.reported = dict.fromkeys(harness.reported, "old")
     assert harness.run(60) == "old"
-    assert not any("bootstrapped again" in text for text in harness.core.complaints)
+    assert not any("bootstrapped again" in text for text in harness.core.warnings)
 
 
 def test_rejected_key_is_reported_until_its_server_connects() -> None:
@@ -1247,7 +1247,7 @@ def test_refused_subscription_backs_off_and_is_logged_once() -> None:
         answered = len(subscribes)
         harness.advance(0.2)
     assert 15 <= answered <= 40
-    assert sum(text.endswith("keeps being rejected: no more of them") for text in harness.core.complaints) == 1
+    assert sum(text.endswith("keeps being rejected: no more of them") for text in harness.core.warnings) == 1
 
 
 def test_denied_subscription_ends() -> None:

@@ -194,10 +194,10 @@ class RoutingFixture:
 
     @property
     def cores(self) -> list[ClientCore]:
-        return [self.core.first, *self.core.group_cores]
+        return [self.core.root, *self.core.group_cores]
 
     def submit(self, body: Body, timeout: float = 10.0, numbered: bool = True) -> Call:
-        call = self.core.first.new_call(body, self.now, timeout=timeout, numbered=numbered and isinstance(body, Write))
+        call = self.core.root.new_call(body, self.now, timeout=timeout, numbered=numbered and isinstance(body, Write))
         self.core.start(call, self.now)
         self.run()
         return call
@@ -263,7 +263,7 @@ def test_relayed_write_is_deduplicated_in_its_group(fixture: RoutingFixture, by_
     faults = iter(["reply"])
     fixture.fault = lambda: next(faults, "")
     body = wrap_for_forwarding("metrics", put(A, b"once")) if by_name else put(A, b"once")
-    call = fixture.core.first.new_call(body, fixture.now, timeout=10, numbered=not by_name, or_once=True, token="")
+    call = fixture.core.root.new_call(body, fixture.now, timeout=10, numbered=not by_name, or_once=True, token="")
     fixture.core.start(call, fixture.now)
     fixture.run()
     fixture.advance(0.3)
@@ -344,7 +344,7 @@ def test_call_in_a_group_is_cancelled_once(fixture: RoutingFixture) -> None:
 def test_new_token_applies_in_groups_too(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(Read(KvGet(A)))
-    fixture.core.first.token = "new"
+    fixture.core.root.token = "new"
     fixture.request(put(A))
     assert [request.token for request in fixture.group.seen if isinstance(request.body, Write)] == ["new", "new"], (
         "registration and write"
@@ -469,7 +469,7 @@ def test_relayed_shard_map_of_a_remote_datacenter_does_not_route_local_keys(fixt
 @pytest.mark.parametrize("loses_reply", [False, True])
 def test_write_reaches_a_group_of_a_remote_datacenter_once(fixture: RoutingFixture, loses_reply: bool) -> None:
     add_remote_datacenter(fixture)
-    fixture.core.first.datacenter = "dc2"
+    fixture.core.root.datacenter = "dc2"
     fixture.request(put(B))  # registers the client
     faults = iter(["", "reply" if loses_reply else ""])
     fixture.fault = lambda: next(faults, "")
@@ -555,7 +555,7 @@ def test_subscription_follows_its_keys_to_a_group_and_back(fixture: RoutingFixtu
     fixture.run()
     assert [view.index for _, view in fixture.views if isinstance(view, View)] == [500]
     fixture.move()
-    fixture.core.first.received("main:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), fixture.now)
+    fixture.core.root.received("main:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), fixture.now)
     fixture.advance(1)
     assert [view.index for _, view in fixture.views if isinstance(view, View)] == [500, INDEXES + 100]
     (group,) = fixture.core.group_cores

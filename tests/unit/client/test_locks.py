@@ -13,7 +13,7 @@ from coordd.client import AsyncHttpClient, Client, HttpClient, WantedLock, reque
 from coordd.client.aio import AsyncClient
 from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import lock_steps, locks, renewals
-from coordd.client.recipes.locks import Guard, Hold, LockSettings, new_hold
+from coordd.client.recipes.locks import Guard, Hold, LockSettings, Phase, new_hold
 from coordd.errors import (
     ConflictError,
     CoorddError,
@@ -906,7 +906,7 @@ def test_acquire_gives_up_on_permanent_errors_or_at_its_deadline(
 ) -> None:
     clock = Clock()
     attempts = locks.Attempts(LockSettings("job", wait=wait), clock)
-    attempts.begin().created = created
+    attempts.begin().advance(Phase.IN_SESSION if created else Phase.NEW)
     if wait:
         clock.now += 3
         assert attempts.pause_after(error) <= 2

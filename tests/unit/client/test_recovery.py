@@ -77,7 +77,7 @@ def test_start_and_end_of_writes_without_deduplication_are_logged_once() -> None
     harness.core.token = "enrolled"
     forward_write(harness)
     harness.registered()
-    start, end = harness.core.complaints
+    start, end = harness.core.warnings
     assert "without deduplication" in start
     assert DENIED.text in start
     assert "deduplicated again" in end

@@ -5,14 +5,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordd.processes.cgroup import Memory, cpus, memory, own_limit
+from coordd.processes.cgroup import Memory, memory, own_limit
 
 MIB = 1 << 20
 V2 = {
     "memory.max": "268435456\n",
     "memory.current": "76079104\n",
     "memory.stat": "anon 69632\nfile 75628544\ninactive_anon 12288\ninactive_file 75628544\nactive_file 0\n",
-    "cpu.max": "50000 100000\n",
 }
 """Recorded on Linux 6.1, after a child cgroup had read a large file. `memory.stat` is shortened."""
 V1 = {
@@ -20,8 +19,6 @@ V1 = {
     "memory/memory.usage_in_bytes": "266981376\n",
     "memory/memory.stat": "cache 0\nrss 0\ninactive_file 0\nactive_file 0\nhierarchical_memory_limit 268435456\n"
     "total_cache 266424320\ntotal_rss 0\ntotal_inactive_file 266362880\ntotal_active_file 61440\n",
-    "cpu/cpu.cfs_quota_us": "50000\n",
-    "cpu/cpu.cfs_period_us": "100000\n",
 }
 """Recorded on Linux 7.3, after a child cgroup had written a large file. `memory.stat` is shortened."""
 
@@ -58,21 +55,19 @@ def test_container_limits_apply_and_page_cache_is_not_used_memory(
     write(tmp_path, files)
     assert memory(tmp_path) == Memory(256 * MIB, used)
     assert memory(tmp_path).percent == 0.2
-    assert cpus(tmp_path) == 0.5
 
 
 @pytest.mark.parametrize(
     "files",
     [
         {},
-        {"memory.max": "max\n", "cpu.max": "max 100000\n"},
-        {"memory/memory.limit_in_bytes": "9223372036854771712\n", "cpu/cpu.cfs_quota_us": "-1\n"},
+        {"memory.max": "max\n"},
+        {"memory/memory.limit_in_bytes": "9223372036854771712\n"},
     ],
 )
 def test_machine_totals_apply_without_limits(tmp_path: Path, files: dict[str, str]) -> None:
     write(tmp_path, files)
     assert memory(tmp_path).total == psutil.virtual_memory().total
-    assert cpus(tmp_path) == psutil.cpu_count()
 
 
 def test_shared_memory_counts_as_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,5 @@
 """Properties in the command table: which commands free space, and which permissions they need."""
 
-import msgspec
 import pytest
 
 from coordd.access.authorizer import DENY_ALL
@@ -46,7 +45,3 @@ def test_token_without_write_permission_cannot_fill_the_log_with_empty_commands(
     state: StateHarness, command: c.Command
 ) -> None:
     assert not all(needed.granted(DENY_ALL) for needed in state.machine.required(command))
-
-
-def test_released_result_decoder_still_exists() -> None:
-    assert c.result_decoder.decode(msgspec.msgpack.encode(c.Done(7))) == c.Done(7)

@@ -74,7 +74,8 @@ def _pages(
 def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[TimelineEvent]:
     """Yield the changes made to keys after they moved to groups. Each entry's text names the
     group."""
-    from coordd_cli.backups.groups import ShardMap, places
+    from coordd.backups.with_groups import ShardMap
+    from coordd_cli.backups.groups import places
     from coordd_cli.commands.groups.moves import Side
 
     for group in (places(call.link) or ShardMap()).with_keys:

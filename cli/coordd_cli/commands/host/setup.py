@@ -221,10 +221,10 @@ def switch(
 @command
 def backups(call: Call, copy_to: CopyTo = "", dry_run: DryRun = False) -> None:
     """Make this server the backup host, or repair its backups. It needs the management token."""
-    from coordd_cli.setup import steps
     from coordd_cli.setup.backups import set_up_backups
+    from coordd_cli.setup.run import Run
 
-    with steps.Run(call, dry_run=dry_run) as run:
+    with Run(call, dry_run=dry_run) as run:
         set_up_backups(run, copy_to)
 
 
@@ -242,6 +242,7 @@ def ticket(
 ) -> None:
     """Print a new ticket, on a server. One for agents needs a token that may write `acl`."""
     from coordd_cli.setup import steps
+    from coordd_cli.setup.run import Run
 
-    with steps.Run(call) as run:
+    with Run(call) as run:
         steps.print_ticket(run, kind, hours)

@@ -40,7 +40,7 @@ from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns, to_json
 from coordd.state.schema import CoordinateRow, NodeRow, ServiceDetailsRow, ServiceRow
 from coordd.state.services import drains, extension_fields, health, ownership
-from coordd.state.services.check_rows import touch_instance
+from coordd.state.services.check_rows import touch_instance, touch_service
 from coordd.state.topics import fold
 
 T = TypeVar("T", Register, Deregister)
@@ -214,7 +214,7 @@ def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) ->
         timeline.note(rows, "node", row.node, "joined", node=row.node)
     _touch_nodes(rows, row.node)
     for service in _services(rows, command.node):
-        health.touch_service(rows, service)
+        touch_service(rows, service)
     if rows.feature_level >= levels.INSTANCE_TOPICS and old is not None and old.address != row.address:
         rows.touch("checks")  # instances without an address of their own have moved, see `_put_service`
     return True
@@ -235,11 +235,11 @@ def _put_service(rows: Rows, node: str, service: ServiceDefinition, details_chan
     rows.services.put(row)
     if old is None:
         timeline.note(rows, "service", row.id, "registered", node=node, service=row.name)
-    health.touch_service(rows, row)
+    touch_service(rows, row)
     if rows.feature_level >= levels.INSTANCE_TOPICS:
         rows.touch("instances")
     if old is not None and fold(old.name) != fold(row.name):
-        health.touch_service(rows, old)
+        touch_service(rows, old)
     if old is None or (old.name, old.tags) != (row.name, row.tags):
         rows.touch("services")
         _touch_checks_of(rows, row)  # lists of checks show the name and tags of the service
@@ -295,7 +295,7 @@ def _remove_service(rows: Rows, node: str, service_id: str) -> None:
 
 
 def _delete_service(rows: Rows, service: ServiceRow) -> None:
-    health.touch_service(rows, service)
+    touch_service(rows, service)
     rows.services.delete(service.node, service.id)
     timeline.note(rows, "service", service.id, "deregistered", node=service.node, service=service.name)
     rows.service_details.delete(service.node, service.id)

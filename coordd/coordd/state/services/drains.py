@@ -136,5 +136,5 @@ def delays_reaping(rows: Rows, node: str, time: int) -> bool:
     """Return whether the whole node is drained, and has been silent for less than `MAX_SPARED_S` at this replicated
     time. Hosts are often drained and then terminated. Only the leader decides by this."""
     # A failure from an old feature level has no time, so the drain's own time counts.
-    since = rows.check_times.get(node, health.SERF_HEALTH) or rows.check_times.get(node, RECORD)
+    since = rows.check_times.get(node, check_rows.SERF_HEALTH) or rows.check_times.get(node, RECORD)
     return drain_reason(rows, node, "") is not None and since is not None and time - since.since < MAX_SPARED_S * 10**9

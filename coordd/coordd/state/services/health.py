@@ -23,8 +23,7 @@ from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns
 from coordd.state.schema import CheckDetailsRow, CheckRow
 from coordd.state.services import check_rows, extension_fields
-from coordd.state.services.check_rows import SERF_HEALTH as SERF_HEALTH
-from coordd.state.services.check_rows import touch_service as touch_service
+from coordd.state.services.check_rows import SERF_HEALTH
 from coordd.state.topics import fold
 
 _AFTER = "DeregisterCriticalServiceAfter"

@@ -69,7 +69,7 @@ async def test_metrics_of_several_servers_have_a_name_label() -> None:
     assert values["coordd_info", (("name", "here"), ("role", "leader"))] == 1.0
 
 
-async def test_metric_names_use_base_units_and_keep_their_old_names() -> None:
+async def test_metric_names_use_base_units() -> None:
     metrics = {
         "tick_late_ms_max": 250.0,
         "oldest_entry_age_s": 3,
@@ -80,9 +80,7 @@ async def test_metric_names_use_base_units_and_keep_their_old_names() -> None:
     values = samples(exposition("coordd", {"": metrics}).decode())
     assert values.pop(("coordd_fsync_seconds", ())) != 0  # NaN
     assert values == {
-        ("coordd_tick_late_ms_max", ()): 250.0,
         ("coordd_tick_late_max_seconds", ()): 0.25,
-        ("coordd_oldest_entry_age_s", ()): 3.0,
         ("coordd_oldest_entry_age_seconds", ()): 3.0,
         ("coordd_info", (("role", "leader"),)): 1.0,
     }

@@ -72,7 +72,7 @@ async def following(client: AsyncClient, query: Query) -> AsyncIterator[tuple[li
 
 
 def server_with_subscriptions(cluster: SimulatedCluster, host: SimulatedHost) -> SocketServer:
-    (address,) = {subscription.server for subscription in host.agent._client._core.first._subscriptions.placed()}
+    (address,) = {subscription.server for subscription in host.agent._client._core.root._subscriptions.placed()}
     return cluster.servers["s" + address.removesuffix(":8311")[-1]]
 
 

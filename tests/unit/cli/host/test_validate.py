@@ -78,7 +78,7 @@ def test_installed_agent_gets_the_variables_of_its_unit(etc: Path, monkeypatch: 
 
 def test_server_file_is_recognized_by_its_content(etc: Path, environment: Environment) -> None:
     key = etc / "server.key"
-    assert coordctl("keys", "generate", "--out", str(key), environment=environment).returncode == 0
+    assert coordctl("keygen", "generate", "--out", str(key), environment=environment).returncode == 0
     file = etc / "alpha.toml"
     file.write_text(
         "name = 'alpha'\ncluster_name = 'c'\ndata_dir = 'data'\nkey_file = 'server.key'\nraft_address = '10.0.0.1:8310'\n"

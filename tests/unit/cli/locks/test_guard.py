@@ -235,33 +235,6 @@ def test_waiter_needs_no_file_of_the_package(
     assert (waiter.returncode, output) == (0, "ran\n"), errors
 
 
-@pytest.mark.parametrize(
-    ("path", "options"),
-    [
-        pytest.param("coordd/processes/guarded.py", ["{report}", "2.0"], id="d2d2f475"),
-        pytest.param("coordd/guarded.py", ["{report}"], id="215bbca5"),
-        pytest.param("coordd_cli/guarded.py", ["{report}"], id="6a3db44"),
-        pytest.param("coordd_cli/guarded.py", [], id="7b237d0"),
-    ],
-)
-def test_waiter_of_an_older_version_finds_its_guard(
-    cleanup: ExitStack, tmp_path: Path, path: str, options: list[str]
-) -> None:
-    """The test acts as that version's coordctl, with its command line and its signals."""
-    report = cleanup.enter_context((tmp_path / "report").open("w")).fileno()
-    watch = [sys.executable, "-I", "-S", str(install(tmp_path) / path), "watch", str(os.getpid())]
-    watch += [option.format(report=report) for option in options]
-    assert start(cleanup, [*watch, "sh", "-c", "exit 7"], None, (report,)).wait(TIMEOUT_S) == 7
-    guard = start(cleanup, [*watch, "sh", "-c", f"trap 'echo signalled' TERM USR1; {LOOP}"], None, (report,))
-    pid = int(read_line(guard))
-    os.killpg(guard.pid, signal.SIGUSR1)
-    assert read_line(guard) == "signalled"
-    guard.send_signal(signal.SIGRTMAX - 1)
-    assert read_line(guard) == "signalled"
-    guard.send_signal(signal.SIGRTMAX)
-    assert (guard.wait(TIMEOUT_S), has_ended(pid)) == (128 + signal.SIGKILL, True)
-
-
 @pytest.mark.parametrize("error", [FileNotFoundError, PermissionError])
 def test_locale_is_kept_if_the_original_is_unreadable(monkeypatch: pytest.MonkeyPatch, error: type[OSError]) -> None:
     monkeypatch.setattr(guarded, "open", Mock(side_effect=error), raising=False)

@@ -20,7 +20,7 @@ from tests.support.server.harness import member
 
 
 def advice(directory: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:
-    """Return the advice for s1, whose directory is new or, if it has a cluster id, was emptied by --refill."""
+    """Return the advice for s1, whose directory is new or, if it has a cluster id, was emptied by --resync."""
     target = JoinSettings(address="10.0.0.2:8311", public_key=key("s2"))
     given = settings(
         directory, join=target if join else ("s1", "s2", "s3") if expect else None, expect=expect, auto_bootstrap=True
