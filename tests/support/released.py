@@ -2,7 +2,9 @@
 
 import subprocess
 import sys
+from contextlib import AbstractContextManager
 from pathlib import Path
+from unittest.mock import patch
 
 from coordd.messages import levels
 from package_version import HISTORY, RELEASES
@@ -19,6 +21,11 @@ def is_in_history(revision: str = LAST_RELEASE) -> bool:
         return not subprocess.run(["git", "cat-file", "-e", revision], cwd=ROOT, capture_output=True).returncode
     except FileNotFoundError:
         return False
+
+
+def accepting_old_peers() -> AbstractContextManager[object]:
+    """Let the clients in this process use servers and agents before 0.9, so that a test can set them up."""
+    return patch("coordd.client.protocol.old_peers.proves_too_old", return_value=False)
 
 
 def unpack(directory: Path, revision: str = LAST_RELEASE) -> str:

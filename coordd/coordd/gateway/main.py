@@ -33,7 +33,7 @@ from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.query import KvList, ReadTransaction
-from coordd.messages.reasons import reply_of
+from coordd.messages.reasons import UNREADABLE_REQUEST, reply_of
 from coordd.processes.log_output import open_log
 from coordd.transport.pipe import Pipe, wait_for_hangup
 
@@ -140,7 +140,8 @@ class Gateway:
             raise NoPathError(NO_PATH)
         body: Body | None = unwrap_forwarded(Elsewhere(request.datacenter, request.body))
         if body is None:
-            raise InvalidError("the forwarded request is unreadable, or is itself addressed to another datacenter")
+            text = "the forwarded request is unreadable, or is itself addressed to another datacenter"
+            raise InvalidError(text, reason=UNREADABLE_REQUEST)
         if not request.service:
             return await self._forward(link, body, request.token, request)
         read, authorizer = failover.request(request, body)

@@ -653,3 +653,6 @@ ReplyBody: TypeAlias = (
 class Reply(msgspec.Struct, frozen=True, array_like=True):
     id: int
     body: ReplyBody
+    level: int = 0
+    """The highest feature level that the sender supports, which `encode_reply` fills in. It is 0 from
+    versions before 0.10. A forwarded reply has the leader's level, and a relayed one has the agent's."""

@@ -6,12 +6,13 @@ import msgspec
 
 from coordd import limits
 from coordd.errors import InvalidError, TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Body, Reply, ReplyBody, Request
+from coordd.messages import levels
+from coordd.messages.client import PROTOCOL_VERSION, PUSHED, Body, Error, Reply, ReplyBody, Request
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.peer import Envelope, PeerMessage
 from coordd.messages.query import QueryResult
-from coordd.messages.reasons import reply_of
+from coordd.messages.reasons import UNREADABLE_REQUEST, reply_of
 
 PEER_VERSION = 1
 MAX_FRAME_BYTES = 8 * 1024 * 1024
@@ -21,6 +22,8 @@ MAX_LARGE_VALUE_BYTES = limits.ETCD_VALUE.size
 MAX_COMMAND_BYTES = limits.NATIVE_COMMAND.size
 MAX_VALUE_BYTES = limits.KV_VALUE.size
 """Largest value of a key, as in Consul."""
+_MAX_CAUSE = 200
+"""The decoder's error may quote a string of the request."""
 
 
 class _RequestHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -113,13 +116,29 @@ def request_id(frame: bytes) -> int:
         raise TransportError(f"unreadable request: {error}") from error
 
 
+def unreadable_reply(frame: bytes, error: TransportError, receiver: str) -> Reply | None:
+    """Return the reply to a request that can't be decoded, or None if the frame has no request id."""
+    try:
+        request = request_id(frame)
+    except TransportError:
+        return None
+    return None if request == PUSHED else Reply(request, unreadable_error(error, receiver))
+
+
+def unreadable_error(error: TransportError, receiver: str) -> Error:
+    """Return the error for a request that `receiver`, such as "agent", can't decode."""
+    text = f"{str(error)[:_MAX_CAUSE]}; if the {receiver} is older than this program, upgrade it first"
+    return reply_of(InvalidError(text, reason=UNREADABLE_REQUEST))
+
+
 def encode_value(value: QueryResult) -> bytes:
     """Encode a result for use as the value of a reply."""
     return _encoder.encode(value)
 
 
 def encode_reply(reply: Reply) -> bytes:
-    return _encoder.encode(reply)
+    """Encode a reply with this version's level."""
+    return _encoder.encode((reply.id, reply.body, levels.SUPPORTED))
 
 
 def encode_size_error(request: int, size: int) -> bytes:

@@ -18,7 +18,8 @@ batch or as a single request.
 batches only on a connection on which the server has replied with `Servers.write_batches`. A batch is
 not a `Body`, so it can't be relayed by an agent or forwarded to a remote datacenter.
 
-**Limits.** A server drops a batch that exceeds `MAX_WRITES` or `MAX_FRAME_BYTES` as unreadable.
+**Limits.** A server drops a batch that exceeds `MAX_WRITES` or `MAX_FRAME_BYTES`. If it can't decode a
+batch within these limits, it refuses each write.
 """
 
 from typing import Annotated
@@ -26,7 +27,7 @@ from typing import Annotated
 import msgspec
 
 from coordd.errors import TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Request, Write
+from coordd.messages.client import PROTOCOL_VERSION, PUSHED, Request, Write
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.shapes import Wire
 
@@ -61,12 +62,35 @@ class WriteBatch(Wire, frozen=True, tag="wb"):
         return Request(self.version, write.id, self.token, write.budget_ms, body)
 
 
+class _WriteHeader(msgspec.Struct, frozen=True, array_like=True):
+    id: int
+
+
+class _BatchHeaders(Wire, frozen=True, tag="wb"):
+    """A `WriteBatch` of which only the request ids are decoded."""
+
+    version: msgspec.Raw
+    token: msgspec.Raw
+    client: msgspec.Raw
+    lowest: msgspec.Raw
+    writes: Annotated[tuple[_WriteHeader, ...], msgspec.Meta(max_length=MAX_WRITES)]
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(WriteBatch).decode
 
 
 def encode_batch(batch: WriteBatch) -> bytes:
     return _encode(batch)
+
+
+def request_ids(frame: bytes) -> list[int]:
+    """Return the ids to answer in a batch that `decode_batch` refuses, if they can be read."""
+    try:
+        writes = msgspec.msgpack.decode(frame, type=_BatchHeaders).writes if len(frame) <= MAX_FRAME_BYTES else ()
+    except UNREADABLE:
+        return []
+    return [write.id for write in writes if write.id != PUSHED]
 
 
 def decode_batch(frame: bytes) -> WriteBatch:

@@ -16,7 +16,7 @@ from package_version import HISTORY
 from tests.support.agents import coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster, get_value, put, retry
 from tests.support.group_cluster import GroupCluster
-from tests.support.released import unpack
+from tests.support.released import LAST_RELEASE, accepting_old_peers, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
@@ -66,19 +66,21 @@ def test_tokens_and_revisions_grow_when_one_backup_is_restored_twice(tmp_path: P
 
 @pytest.mark.needs("history")
 @pytest.mark.parametrize("commit", [pytest.param(row.commit, id=row.release) for row in HISTORY if row.release])
-def test_release_runs_the_data_restored_from_its_backup(tmp_path: Path, commit: str) -> None:
+def test_backup_of_each_release_is_restored(tmp_path: Path, commit: str) -> None:
     file, release = tmp_path / "a.snap", {"PYTHONPATH": unpack(tmp_path, commit)}
-    with ServerCluster(tmp_path / "lost", count=1) as lost:
+    with ServerCluster(tmp_path / "lost", count=1) as lost, accepting_old_peers():
         lost.servers[0].environment = release
         lost.bootstrap(wait_for_level=False)
         level = next(row.level for row in HISTORY if row.commit == commit)
         wait_for(lambda: lost.metrics(lost.servers[0])["feature_level"] == level, "the release's level")
-        run_coordctl(lost, "kv", "put", "a", "1")
+        with lost.client() as client:
+            put(client, "a", b"1")
         save = [sys.executable, "-P", "-c", "from coordd_cli.main import main; main()", "backup", "save", str(file)]
         subprocess.run(save, env=lost.environment | release, check=True, timeout=TIMEOUT_S)
     with ServerCluster(tmp_path / "new", count=1) as new:
         recover(new, file, "--write")
-        new.servers[0].environment = release
+        if commit == LAST_RELEASE:  # only that release can run beside this version
+            new.servers[0].environment = release
         new.start()
         with new.client() as client:
             put(client, "b", b"2")
@@ -86,7 +88,7 @@ def test_release_runs_the_data_restored_from_its_backup(tmp_path: Path, commit: 
             retry(lambda: client.request(second.add_request()))
             new.converged()
             assert get_value(client, "a") == b"1"
-        assert new.metrics(second)["feature_level"] == level
+        assert new.metrics(second)["feature_level"] >= level
 
 
 def test_keys_of_groups_return_to_the_root_cluster(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ class Deployment:
     @cached_property
     def released_agent(self) -> AgentProcess:
         (source := self.cluster.directory / "released").mkdir()
-        return self._start_agent("host-old", unpack(source, "0.3.0"))  # the last without key versions
+        return self._start_agent("host-old", unpack(source))
 
     @cached_property
     def proxy_url(self) -> str:

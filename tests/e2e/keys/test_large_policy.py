@@ -11,7 +11,6 @@ import pytest
 
 from coordd.errors import DeniedError
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.support import released
 from tests.support.agents import AgentProcess, coordctl, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.group_cluster import GroupCluster
@@ -95,22 +94,3 @@ def test_raft_group_enforces_a_large_policy(tmp_path: Path) -> None:
                 app.kv_get(HIDDEN)
             for listed in ("teams/", ""):
                 assert [pair.key for pair in app.kv_list(listed)] == [ALLOWED]
-
-
-@pytest.mark.extended
-@pytest.mark.needs("history")
-def test_agent_of_0_3_0_fails_closed_for_that_token_only(cluster: ServerCluster, tmp_path: Path) -> None:
-    (source := tmp_path / "released").mkdir()
-    rules = {"agent_prefix": {"": "read"}}
-    with AgentProcess(cluster, "old") as agent, cluster.client(token="root") as root:
-        agent.wrapper = ["env", f"PYTHONPATH={released.unpack(source, 'a5af06c4')}"]
-        start_with_acls(cluster, agent)
-        for name in ("grows", "other"):
-            root.write(AclPutPolicy(name, json.dumps(rules)))
-            root.write(AclPutToken(name, hashed(name), (name,)))
-            wait_for(lambda: ask(agent, name, "GET", "/v1/agent/self")[0] == 200, "the token")  # noqa: B023
-        root.write(AclPutPolicy("grows", native_policy()))
-        wait_for(lambda: "longer than 65536" in ask(agent, "grows", "GET", "/v1/agent/self")[1], "the refusal")
-        assert ask(agent, "other", "GET", "/v1/agent/self")[0] == 200
-        assert ask(agent, "grows", "PUT", f"/v1/kv/{ALLOWED}", 1) == (200, True)
-        assert ask(agent, "grows", "PUT", f"/v1/kv/{HIDDEN}", 1)[0] == 403

@@ -11,12 +11,11 @@ import pytest
 
 from coordd.client import Client
 from coordd.errors import DeniedError
-from coordd.messages import levels
 from coordd.messages.client import ClusterHealth, HealthRequest
 from coordd.transport.security import ClusterSecret
 from tests.e2e.members.recovery import recover, survivor
 from tests.e2e.members.shared_secret import TOKEN, bootstrapped_ids, initial_acl, share_secret
-from tests.support import fork_server, released
+from tests.support import fork_server
 from tests.support.cluster import ServerCluster, ServerProcess, get_value, put, retry, wait_for_log
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -227,27 +226,3 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
                 health = retry(lambda: client.request(HealthRequest()))
             assert isinstance(health, ClusterHealth)
             assert any("two clusters are named test" in text for text in health.advice)
-
-
-@pytest.mark.needs("history")
-@pytest.mark.parametrize("older", ["s1", "s2"])
-def test_server_of_0_3_takes_part_only_without_initial_acl(tmp_path: Path, older: str) -> None:
-    (source := tmp_path / "released").mkdir()
-    with ServerCluster(tmp_path / "cluster", 2) as cluster:
-        share_secret(cluster, expect=2, auto_bootstrap=None)  # 0.3.0 lacks the setting
-        old, (new,) = cluster.named(older), [server for server in cluster.servers if server.name != older]
-        old.environment["PYTHONPATH"] = released.unpack(source, "0.3.0")
-        edit(new, "auto_bootstrap = true")
-        new.environment["COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE"] = str(
-            initial_acl(tmp_path)["management_token_file"]
-        )
-        cluster.start()
-        wait_for_log(new, f"{older} lacks it or runs an older version")
-        assert not bootstrapped_ids(cluster)
-        new.kill()
-        new.environment.clear()
-        new.start()
-        with cluster.client() as client:
-            put(client, "a", b"1")
-        supported = cluster.metrics(old)["feature_level_supported"]
-        wait_for(lambda: cluster.metrics(new)["feature_level"] == min(supported, levels.SUPPORTED), "the level to rise")

@@ -1,4 +1,4 @@
-"""Real servers forward for an agent that can't reach their leader, and versions can be mixed."""
+"""Real servers forward for an agent that can't reach their leader."""
 
 import hashlib
 import json
@@ -9,19 +9,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from coordd.errors import NoLeaderError
-from coordd.messages.client import AddServerRequest
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.support import released
-from tests.support.agents import AgentProcess, coordctl
-from tests.support.cluster import ServerCluster, ServerProcess, get_value, put
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 RULES = '{"key_prefix": {"mine/": "write"}, "session_prefix": {"": "write"}, "node_prefix": {"": "write"}}'
-BEFORE_FORWARDING = "a5af06c4"
-BEFORE_PROMOTE = "0.8.0"
 
 
 def hide_leader(cluster: ServerCluster, **settings: Any) -> str:
@@ -36,11 +29,11 @@ def hide_leader(cluster: ServerCluster, **settings: Any) -> str:
 
 
 @contextmanager
-def agent_without(cluster: ServerCluster, hidden: ServerProcess, source: str = "") -> Iterator[AgentProcess]:
-    """Run an agent whose settings have only the other servers. `source` is the PYTHONPATH of another version."""
+def agent_without(cluster: ServerCluster, hidden: ServerProcess) -> Iterator[AgentProcess]:
+    """Run an agent whose settings have only the other servers."""
     everyone, cluster.servers = cluster.servers, [server for server in cluster.servers if server is not hidden]
     try:
-        agent = AgentProcess(cluster, "a", source=source)
+        agent = AgentProcess(cluster, "a")
         agent.configure()
     finally:
         cluster.servers = everyone
@@ -88,74 +81,3 @@ def test_restricted_user_is_served_through_a_follower(tmp_path: Path) -> None:
             return {record["outcome"] for record in records if record["accessor"] == "user" and "via" in record}
 
         wait_for(lambda: forwarded_outcomes() == {"done", "denied"}, "both outcomes in the leader's audit log")
-
-
-@pytest.mark.needs("history")
-@pytest.mark.parametrize("older", ["leader", "followers"])
-def test_older_servers_redirect_and_nothing_vanishes(tmp_path: Path, older: str) -> None:
-    (source := tmp_path / "released").mkdir()
-    path = released.unpack(source, BEFORE_FORWARDING)
-    with ServerCluster(tmp_path / "cluster") as cluster:
-        leader, *followers = cluster.servers
-        address = hide_leader(cluster)
-        for server in [leader] if older == "leader" else followers:
-            server.environment["PYTHONPATH"] = path
-        cluster.bootstrap(wait_for_level=False)
-        cluster.make_leader(leader)
-        with cluster.client() as client:
-            put(client, "k", b"direct")
-
-        def is_refused() -> bool:
-            """A stall may let a follower lead for a moment."""
-            with cluster.client(only=followers[0], timeout=2) as client:
-                try:
-                    client.kv_put("other", b"")
-                except NoLeaderError as error:
-                    return f"the leader at {address} can't be reached" in error.text
-            return False
-
-        wait_for(is_refused, "an error that promises no effect, and names the leader")
-        if older == "leader":
-            with cluster.client(only=followers[0]) as client:
-                assert get_value(client, "k") == b"direct", "a read needs only the leader's read index"
-
-
-@pytest.mark.needs("history")
-@pytest.mark.parametrize("older", ["leader", "forwarder", "agent"])
-def test_promote_is_refused_until_its_whole_path_is_upgraded(tmp_path: Path, older: str) -> None:
-    """The only voter always leads, and the agent reaches it only through the learner."""
-    (source := tmp_path / "released").mkdir()
-    path = released.unpack(source, BEFORE_PROMOTE)
-
-    def upgrade(server: ServerProcess) -> None:
-        server.kill()
-        del server.environment["PYTHONPATH"]
-        server.start()
-
-    with ServerCluster(tmp_path / "cluster", 1) as cluster:
-        (leader,) = cluster.servers
-        hide_leader(cluster)
-        leader.environment["PYTHONPATH"] = path  # keeps the feature level low enough for an older learner
-        cluster.bootstrap(wait_for_level=False)
-        learner = cluster.join("s2")
-        if older == "forwarder":
-            learner.kill()
-            learner.environment["PYTHONPATH"] = path
-            learner.start()
-        cluster.operate(AddServerRequest("s2", learner.raft_address, learner.client_address, learner.public_key, True))
-        if older != "leader":
-            upgrade(leader)
-        promote = ("operator", "raft", "promote", "s2")
-        with agent_without(cluster, leader, path if older == "agent" else "") as agent:
-            result = coordctl(cluster, *promote, agent=agent)
-            assert result.returncode == 1, result
-            assert "needs version 0.9 or later" in result.stderr
-            assert not cluster.is_voter(learner)
-            if older == "agent":
-                agent.kill()
-                agent.source = ""
-                agent.start()
-            else:
-                upgrade(leader if older == "leader" else learner)
-            wait_for(lambda: coordctl(cluster, *promote, agent=agent).returncode == 0, "the promotion")
-            assert cluster.is_voter(learner)

@@ -28,7 +28,6 @@ from tests.support.agents import coordctl, run_coordctl
 from tests.support.helm import CHART, render, server_settings
 from tests.support.launchers import python_launcher
 from tests.support.ports import own_ports
-from tests.support.released import unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SETUP_ACL, CHECK_UPGRADE = (
@@ -36,7 +35,6 @@ SETUP_ACL, CHECK_UPGRADE = (
 )
 set_up = SETUP_ACL["set_up"]
 NAMES = ("management", "agent", "metrics")
-LAST_RELEASE_WITHOUT_INITIAL_ACL = "a5af06c4"
 
 
 class Server(LocalProgram):
@@ -53,7 +51,7 @@ def add_tokens(directory: Path, *names: str) -> None:
 
 
 @contextmanager
-def empty_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
+def empty_servers(directory: Path, replicas: int) -> Iterator[str]:
     """Start empty servers with the chart's file and variables, but local paths and ports. Yield `COORD_SERVERS`."""
     text = "".join(render("acl.enabled=true", "prometheus.enabled=true", f"servers.replicas={replicas}"))
     values = server_settings(text)
@@ -63,7 +61,7 @@ def empty_servers(directory: Path, replicas: int, source: str = "") -> Iterator[
     del values["secret_file"]
     values |= {"secret": secret, "join": [f"coordd-{number}={address}" for number, address in enumerate(join)]}
     values |= {"data_dir": "data", "storage": {"reserve_mib": 0}, "bootstrap_wait_ms": 0}
-    launcher = python_launcher(clean_environment(directory, **variables), source=source)
+    launcher = python_launcher(clean_environment(directory, **variables))
     with ExitStack() as stack:
         for number in range(replicas):
             server = Server(directory / str(uuid.uuid4()), f"coordd-{number}", launcher=launcher)
@@ -82,9 +80,9 @@ def run_bootstrap_job(servers: str, directory: Path) -> None:
 
 
 @contextmanager
-def rendered_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
+def rendered_servers(directory: Path, replicas: int) -> Iterator[str]:
     """Yield `COORD_SERVERS` for the cluster that the chart's job has bootstrapped from `empty_servers`."""
-    with empty_servers(directory, replicas, source) as servers:
+    with empty_servers(directory, replicas) as servers:
         run_bootstrap_job(servers, directory)
         yield servers
 
@@ -157,18 +155,6 @@ def test_new_cluster_is_closed_without_the_job_which_then_adds_no_token(tmp_path
             set_up(servers, tmp_path, "deny")
             agent.kv_put("a", "the job has updated the initial token's policy")
         assert manager.read(ListTokens()).value.tokens == before
-
-
-@pytest.mark.needs("helm", "history")
-def test_older_image_ignores_the_initial_tokens_and_is_closed_by_the_job(tmp_path: Path) -> None:
-    add_tokens(tmp_path, *NAMES)
-    (tmp_path / "source").mkdir()
-    source = unpack(tmp_path / "source", LAST_RELEASE_WITHOUT_INITIAL_ACL)
-    with rendered_servers(tmp_path, 1, source) as servers, connect(servers) as anonymous:
-        anonymous.kv_put("a", "1")
-        set_up(servers, tmp_path, "deny")
-        with pytest.raises(DeniedError):
-            anonymous.kv_put("a", "2")
 
 
 def test_tokens_before_an_upgrade_leave_access_control_as_it_is(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`coordctl maint --node` with real processes, for a host with the current agent and one with that of 0.8.0."""
+"""`coordctl maint --node` with real processes, for a host with the current agent and one with that of 0.9.0."""
 
 import asyncio
 import http.server
@@ -39,7 +39,7 @@ zmq.Socket.connect = lambda self, address: connect(self, {}.get(address, address
 """
 
 
-@pytest.fixture(scope="module", params=["current", pytest.param("0.8.0", marks=pytest.mark.needs("history"))])
+@pytest.fixture(scope="module", params=["current", pytest.param("0.9.0", marks=pytest.mark.needs("history"))])
 def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> str:
     return "" if request.param == "current" else released.unpack(tmp_path_factory.mktemp("released"), request.param)
 
@@ -138,8 +138,8 @@ def test_drained_host_gets_no_request(tmp_path: Path, source: str, option: str) 
 
         manual.shell(f"coordctl maint --node h2 --enable{option}", target, status=4)
         manual.shell(enable.replace("--node h2", f"--node h2{option}"))
-        if not source:  # root has no token on this host
-            wait_for(lambda: "new disk" in manual.shell("coordctl maint", target), "the drain in the local list")
+        # Root has no token on this host.
+        wait_for(lambda: "new disk" in manual.shell("coordctl maint", target), "the drain in the local list")
         wait_for(gets_no_request, "the proxy to reload")
         served = statuses[DRAINED]
         for event in disturb(manual, target, register, partition):

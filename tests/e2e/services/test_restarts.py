@@ -13,10 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from coordd.messages.local import CheckSpec, DeregisterService
+from coordd.messages.local import CheckSpec
 from coordd.messages.query import ListChecks
 from tests.e2e.manual.cluster import ManualCluster
-from tests.support import released
 from tests.support.agents import AgentProcess, coordctl, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.launchers import python_command
@@ -207,54 +206,6 @@ def test_maintenance_waits_for_the_checks_and_for_the_catalog(agent: AgentProces
     assert agent.services()["web"].maintenance is None
     agent.cluster.servers[0].kill()
     assert "the catalog does not know yet" in services(agent, "maintenance on web --wait 1s", 124).stderr
-
-
-@pytest.mark.needs("history")
-@pytest.mark.parametrize("is_deregistered", [False, True])
-def test_rollback_keeps_the_drain_and_forgets_the_restart(
-    agent: AgentProcess, tmp_path: Path, is_deregistered: bool
-) -> None:
-    services(agent, "restart web --min-healthy 0 --drain 0 --observe 0 -- false", 1)
-    if is_deregistered:
-        agent.ask(DeregisterService("web"))
-    agent.stop()
-    (tmp_path / "released").mkdir()
-    agent.source = released.unpack(tmp_path / "released", "0.7.0")
-    agent.start()
-    wait_for(lambda: not tickets(agent), "the removal of the ticket")
-    wait_for(lambda: "restarts" not in json.loads((agent.data / "services.json").read_text()), "the rewritten file")
-    if is_deregistered:
-        agent.register("web", port=80)
-    assert agent.services()["web"].maintenance
-    for line in ("restart web -- true", "maintenance off web --wait 1s"):
-        assert "upgrade and restart this host's coordd-agent" in services(agent, line, 1).stderr
-    services(agent, "maintenance on web --wait 30s")
-    agent.stop()
-    agent.source = ""
-    agent.start()
-    assert agent.services()["web"].maintenance
-    run_coordctl(agent.cluster, "services", "maintenance", "off", "web", agent=agent)
-    assert (agent.services()["web"].maintenance, tickets(agent)) == (None, [])
-
-
-@pytest.mark.needs("history")
-def test_rollback_during_the_observation_fails_the_restart(agent: AgentProcess, tmp_path: Path) -> None:
-    (tmp_path / "released").mkdir()
-    source, line = released.unpack(tmp_path / "released", "0.8.0"), "restart web --min-healthy 0 --drain 0"
-    agent.register("web", CheckSpec(tcp=agent.cluster.servers[0].client_address), port=80)
-    with ThreadPoolExecutor() as pool:
-        observing = pool.submit(services, agent, f"{line} --observe 20s -- true", 1)
-        wait_for(lambda: '"has_returned":true' in (agent.data / "services.json").read_text(), "the observation")
-        agent.stop()
-        agent.source = source
-        agent.start()
-        assert all(part in observing.result().stderr for part in ("does not support --observe", "stays out of DNS"))
-    wait_for(lambda: tickets(agent) == ["failed"])
-    assert agent.services()["web"].maintenance
-    services(agent, "restart web --abandon")
-    assert "version 0.9 or later" in services(agent, f"{line} -- true", 1).stderr
-    assert not agent.services()["web"].maintenance
-    services(agent, f"{line} --observe 0 -- true")
 
 
 def test_rollback_of_the_first_host_does_not_release_the_waiting_one(manual: ManualCluster, tmp_path: Path) -> None:

@@ -40,10 +40,9 @@ KEY = re.compile(r"report/w\d{6}")
 
 @pytest.fixture(scope="module")
 def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The old build is 0.5.0, the last release whose setup knew no copies."""
     root, old, new = map(tmp_path_factory.mktemp, ("debian", "old", "new"))
     install_debian(root, "rclone")
-    released.unpack(old, "0.5.0")
+    released.unpack(old)
     build_package(old, root, OLD)
     copy_sources(new)
     build_package(new, root, NEW)

@@ -4,6 +4,7 @@ from coordd.client.protocol.calls import Call, Policy
 from coordd.client.protocol.servers import ServerList
 from coordd.errors import (
     BusyError,
+    InvalidError,
     NoAnswerError,
     NoLeaderError,
     NotLeaderError,
@@ -12,7 +13,7 @@ from coordd.errors import (
     TimedOutError,
     TransportError,
 )
-from coordd.messages.reasons import JOIN_PORT, UNCONFIRMED_WRITE
+from coordd.messages.reasons import JOIN_PORT, PEER_TOO_OLD, UNCONFIRMED_WRITE
 
 _MAYBE_APPLIED = "; the write may or may not have taken effect"
 _ONLY_JOIN_PORT = (
@@ -84,6 +85,13 @@ def unknown_outcome(call: Call, refusal: RequestError | None, unanswered: str) -
     if call.doubt is None or call.doubt.reason != UNCONFIRMED_WRITE:  # else an agent has built the text already
         text += _MAYBE_APPLIED + (f"; another attempt was refused: {refusal.text}" if refusal else "")
     return OutcomeUnknownError(text, reason=UNCONFIRMED_WRITE)
+
+
+def too_old_error(peer: str, *, may_have_taken_effect: bool = False) -> RequestError:
+    text = f"{peer} runs a version before 0.9, or its servers do: upgrade the servers, then the agents"
+    if may_have_taken_effect:
+        return OutcomeUnknownError(f"{text}; the request may have taken effect in part", reason=PEER_TOO_OLD)
+    return InvalidError(text, reason=PEER_TOO_OLD)
 
 
 def more_informative(known: RequestError | None, new: RequestError) -> RequestError:

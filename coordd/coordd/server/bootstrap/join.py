@@ -27,7 +27,7 @@ from coordd.errors import CoorddError, NoLeaderError, RequestError, TransportErr
 from coordd.messages import reasons
 from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
 from coordd.messages.client import BootstrapRequest, Reply, ReplyBody, Request, Servers, ServersRequest
-from coordd.messages.codec import encode_reply
+from coordd.messages.codec import encode_reply, unreadable_reply
 from coordd.messages.join import (
     NOT_A_CLIENT_PORT,
     Announcement,
@@ -175,7 +175,9 @@ class JoinPort:
         for connection, frame in self._socket.iter_messages(_MESSAGES, _BYTES):
             try:
                 message = decode_join_message(frame)
-            except TransportError:
+            except TransportError as error:
+                if (reply := unreadable_reply(frame, error, "server")) is not None:
+                    self._socket.send(connection, encode_reply(reply))
                 continue
             if isinstance(message, Request):
                 self._serve(connection, message, now)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordd.client import KvGet
-from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
+from coordd.errors import CoorddError, DeniedError, NotFoundError
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.query import ListSessions, Transacted
@@ -54,8 +54,7 @@ async def calls_share_a_connection(t: Trial) -> None:
         async with client:
             for _ in range(10):
                 await client.kv_get(t.name)
-            # An older agent gets no idle connections. On a busy machine, a probe may time out.
-            assert proxy.accepted == 10 if t.variant.route == "released_agent" else proxy.accepted <= 3
+            assert proxy.accepted <= 3  # on a busy machine, a probe may time out
         await t.until(lambda: not proxy.open, "the connections to close")
 
 
@@ -159,9 +158,6 @@ async def versions_are_read(t: Trial) -> None:
     await t.admin.write(EnableVersions(prefix))
     for value in ("old", "new"):
         await t.admin.kv_put(prefix + t.name, value)
-    if t.variant.route == "released_agent":  # it does not know the query
-        assert (await t.read(lambda: t.client.kv_get(prefix + t.name))).value == b"new"
-        return
     versions = await t.read(lambda: t.client.kv_history(prefix + t.name))
     assert [version.value for version in versions] == [b"new", b"old"]
 
@@ -221,10 +217,6 @@ async def instances_omit_critical_ones(t: Trial) -> None:
 
 async def put_sets_and_removes_a_ttl(t: Trial) -> None:
     await t.write(lambda: t.client.kv_put(t.name, "1", ttl=3600), t.stored)
-    if t.variant.route == "released_agent":  # it hides the date
-        with pytest.raises(ConflictError):
-            await t.client.kv_ttl(t.name)
-        return
     assert 0 < await t.client.kv_ttl(t.name) < 3700
     await t.client.kv_put(t.name, "2")
     assert await t.client.kv_ttl(t.name) is None

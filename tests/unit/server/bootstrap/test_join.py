@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 
+from coordd.messages import levels
 from coordd.messages.bootstrap import JoinRequest, Prepare
 from coordd.messages.client import (
     PROTOCOL_VERSION,
@@ -215,6 +216,13 @@ def exchange(server: JoiningServer, pair: KeyPair, *frames: bytes) -> list[bytes
     return replies
 
 
+def test_unreadable_request_gets_an_error(servers: list[JoiningServer]) -> None:
+    servers.append(server := JoiningServer("s2", ports_of("s1", "s2")))
+    later = encode_request(Request(PROTOCOL_VERSION + 1, 6, "", 1000, InfoRequest()))
+    refused, _ = map(decode_reply, exchange(server, generate(), later))
+    assert (refused.id, refused.body.reason) == (6, "UNREADABLE_REQUEST")
+
+
 def test_public_key_reveals_only_the_server_list(servers: list[JoiningServer]) -> None:
     ports = ports_of("s1", "s2")
     servers.append(server := JoiningServer("s2", ports))
@@ -226,7 +234,7 @@ def test_public_key_reveals_only_the_server_list(servers: list[JoiningServer]) -
     frames = [encode_greeting(Greeting(proof, prepare)) for proof in (b"", copied)]
     refused, listing = map(decode_reply, exchange(servers[0], client, *frames, b"garbage", info))
     assert isinstance(refused.body, Error)
-    assert listing == Reply(7, Servers("", "test", server.listed, 1))
+    assert listing == Reply(7, Servers("", "test", server.listed, 1), levels.SUPPORTED)
     assert servers[0].participant._record == BootstrapRecord()
     proved = encode_greeting(Greeting(SECRET.prove(client.public), prepare))
     assert len(exchange(servers[0], client, proved)) == 2

@@ -51,12 +51,30 @@ def with_extra_field(frame: bytes) -> bytes:
     return bytes([frame[0] + 1]) + frame[1:] + NESTED
 
 
-def test_token_that_is_not_a_string_is_dropped(server: RequestHarness) -> None:
+def test_token_that_is_not_a_string_is_invalid(server: RequestHarness) -> None:
     frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
     server.inbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
     server.run()
-    assert server.replies.bodies == []
+    assert [body.reason for _, body in server.replies.bodies] == ["UNREADABLE_REQUEST"]
+    server.replies.bodies.clear()
     assert isinstance(server.request(ServersRequest()), Servers), "the server keeps responding"
+
+
+@pytest.mark.parametrize(
+    ("message", "replies"),
+    [
+        ((2, 7, "", 1000, ServersRequest()), 1),
+        ((1, 0, "", 1000, ["zz"]), 0),
+        (("wb", 2, "", 700, 1, [(7, "later"), (0, "later"), (8, "later")]), 2),
+        (("wb", 2, "", 700, 1, [(7, "later")] * 65), 0),
+        ("another protocol", 0),
+    ],
+    ids=["later version", "id 0", "batch", "long batch", "no id"],
+)
+def test_unreadable_frame_gets_an_error_for_each_id(server: RequestHarness, message: object, replies: int) -> None:
+    server.inbox.frames.append((b"c", msgspec.msgpack.encode(message)))
+    server.run()
+    assert [body.reason for _, body in server.replies.bodies] == ["UNREADABLE_REQUEST"] * replies
 
 
 def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(server: RequestHarness) -> None:
