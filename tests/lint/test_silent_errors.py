@@ -13,6 +13,8 @@ MAY_BE_SILENT = {
     "AsyncEphemeralKey._begin": "the caller gets the first error, and the session expires anyway",
     "AsyncRenewer._retry": "the lock has reported the error, and the cleanup is retried",
     "Client.close": "the client's registration expires anyway",
+    "HttpClient._probe_version": "an unanswered probe refuses nothing",
+    "AsyncHttpClient._probe_version": "an unanswered probe refuses nothing",
     "AsyncClient.__aexit__": "the client's registration expires anyway",
     "HttpClient._find_agent_current": "any refusal but one is the answer",
     "AsyncHttpClient._find_agent_current": "any refusal but one is the answer",

@@ -118,3 +118,18 @@ def test_library_of_0_9_decodes_replies_with_a_level(cluster: ServerCluster, sou
         agent.start()
         command = [sys.executable, "-P", "-c", RELEASED_CLIENTS, *cluster.seeds[0], f"ipc://{agent.socket}", agent.http]
         subprocess.run(command, env=os.environ | {"PYTHONPATH": sources["0.9.0"]}, check=True, timeout=3 * TIMEOUT_S)
+
+
+def test_gateway_refuses_a_datacenter_of_0_8(cluster: ServerCluster, sources: dict[str, str], tmp_path: Path) -> None:
+    old = {"PYTHONPATH": sources["0.8.0"]}
+    with ServerCluster(tmp_path / "remote", 1) as remote:
+        remote.name, invitation = "dc2", str(tmp_path / "invitation")
+        remote.configure()
+        remote.servers[0].environment |= old
+        cluster.bootstrap()
+        with released.accepting_old_peers():
+            remote.bootstrap(wait_for_level=False)
+        invite = [sys.executable, "-P", "-c", "from coordd_cli.main import main; main()", "datacenter", "invite"]
+        subprocess.run([*invite, "--out", invitation], env=remote.environment | old, check=True, timeout=TIMEOUT_S)
+        result = coordctl(cluster, "datacenter", "join", invitation)
+        assert (result.returncode > 0, "before 0.9" in result.stderr) == (True, True), result

@@ -218,6 +218,7 @@ def exchange(server: JoiningServer, pair: KeyPair, *frames: bytes) -> list[bytes
 
 def test_unreadable_request_gets_an_error(servers: list[JoiningServer]) -> None:
     servers.append(server := JoiningServer("s2", ports_of("s1", "s2")))
+    server.listed = (ServerInfo(server.id, "s2:1", "s2:2", server.pair.public, True, False),)
     later = encode_request(Request(PROTOCOL_VERSION + 1, 6, "", 1000, InfoRequest()))
     refused, _ = map(decode_reply, exchange(server, generate(), later))
     assert (refused.id, refused.body.reason) == (6, "UNREADABLE_REQUEST")
