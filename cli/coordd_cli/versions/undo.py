@@ -65,7 +65,7 @@ def make_plan(versions: Iterable[KeyVersion], rewritten: Iterable[KvPair], *, is
 def require_last_change(version: KeyVersion) -> None:
     """Raise ConflictError if the key has changed since its newest version in a way that versions don't record."""
     if version.status == "current" and version.modify_index > version.index:
-        undo = shell_command(f"coordctl kv undo {{}} --index {version.index}", version.key)
+        undo = shell_command("coordctl kv undo {} --index {}", version.key, str(version.index))
         raise ConflictError(
             f"nothing was changed: the last write of {version.key!r} kept its value, as a change of its TTL does."
             f" To change the TTL, use `kv put` with or without --ttl; to undo the last change of the value: {undo}"
