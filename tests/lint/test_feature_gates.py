@@ -54,4 +54,4 @@ def test_every_feature_gates_something() -> None:
 
 def test_table_of_levels_is_current() -> None:
     assert PAGE.read_text(encoding="utf-8") == page(), "run `python -m tests.reference.feature_levels`"
-    assert "|  |" not in page(), "a level has no description"
+    assert "\n- " in page(), "the newest level has no description"

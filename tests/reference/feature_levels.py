@@ -10,13 +10,6 @@ from tests.reference.markdown import table
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "feature-levels.md"
 FEATURES = {name: row for name, row in vars(levels).items() if isinstance(row, levels.Feature)}
-_NEW_COMMANDS = {
-    1: "The first version.",
-    5: "Adds the watch history and etcd's API.",
-    7: "Adds automatic address changes, the timeline and joined datacenters.",
-    8: "Adds Raft groups.",
-}
-"""What a level added through new kinds of command, which need no gate."""
 
 
 def _commits(level: int) -> str:
@@ -34,14 +27,12 @@ def _rebase_links(text: str) -> str:
 
 
 def page() -> str:
-    """Return the page with a current table."""
-    rows = []
-    for level in range(levels.FIRST, levels.SUPPORTED + 1):
-        changes = [feature.description for feature in FEATURES.values() if feature == level]
-        summary = " ".join([_NEW_COMMANDS.get(level, ""), *changes])
-        rows.append((str(level), _releases(level), _commits(level), _rebase_links(summary)))
-    current = table(("Level", "Release", "Commits", "Changes"), rows) + "\n"
-    return re.sub(r"\| Level \| Release \|.*\n(\|.*\n)+", lambda _: current, PAGE.read_text(encoding="utf-8"))
+    """Return the page with a current table, and with the changes of the newest level."""
+    rows = [(str(level), _releases(level), _commits(level)) for level in range(levels.FIRST, levels.SUPPORTED + 1)]
+    changes = [f"- {_rebase_links(row.description)}" for row in FEATURES.values() if row == levels.SUPPORTED]
+    introduction = PAGE.read_text(encoding="utf-8").partition("| Level | Release |")[0]
+    parts = [table(("Level", "Release", "Commits"), rows), f"Level {levels.SUPPORTED} has these changes:"]
+    return introduction + "\n\n".join([*parts, "\n".join(changes)]) + "\n"
 
 
 if __name__ == "__main__":

@@ -69,9 +69,9 @@ entry, under the module to import it from."""
 
 _REASONS = """\
 A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
-if the cause has none. Texts may be reworded. Errors have the reasons below even with older servers and agents.
-Other reasons, and those of a transaction's steps, are "" if an older version has answered or relayed the request,
-and may be "" below feature level 14."""
+if the cause has none. Texts may be reworded. A client refuses a server or agent before 0.9 with the reason
+`PEER_TOO_OLD`, in an `InvalidError`, or in an `OutcomeUnknownError` if a write may have taken effect in part.
+Other reasons include these:"""
 
 
 def page() -> str:
