@@ -90,7 +90,7 @@ class Bootstrap:
         for to, message in outgoing:
             self._send(server.name, to, message)
         if server.node.configuration is None and participant.configuration is not None:
-            server.bootstrap(participant.configuration)
+            server.bootstrap(participant.configuration, self._sim.initial_level)
 
     def _new_participant(self, server: VirtualServer) -> BootstrapParticipant:
         def write(record: BootstrapRecord) -> None:

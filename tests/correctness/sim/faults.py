@@ -66,6 +66,7 @@ class Faults:
 
     def begin(self) -> None:
         for server in self._sim.servers.values():
+            server.on_rise = self._crash_during_rise
             if server.disk.health.faulty:
                 server.disk.health.on_replacement = partial(self._undo_truncation, server)
         self._env.schedule.after(self._rng.expovariate(1.0) * self._interval + 0.5, self._next)
@@ -139,6 +140,13 @@ class Faults:
     def _crash_leader(self) -> bool:
         leader = self._sim.leader()
         return leader is not None and self._pick_victim() is not None and self._crash(leader)
+
+    def _crash_during_rise(self, leader: VirtualServer) -> None:
+        """Crash most leaders that raise an old feature level, before or after the entry is committed."""
+        if self._rng.happens(0.7):
+            self._env.counts["crashes during the level's rise"] += 1
+            delay = self._rng.expovariate(1.0) * self._env.tuning.write_latency * self._rng.choice([1, 5])
+            self._env.schedule.after(delay, self._kill, leader, leader.incarnation)
 
     def _crash_many(self) -> bool:
         victims = [server for server in self._sim.members() if server.up and self._rng.happens(0.7)]

@@ -16,6 +16,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CoorddError
+from coordd.messages import levels
 from coordd.messages.query import KvList, KvPairs
 from coordd.raft.membership import begin_promotion
 from coordd.raft.settings import RaftSettings
@@ -87,6 +88,8 @@ class Simulation:
         names = [f"s{number}" for number in range(1, options.servers + 3)]
         self.servers.update({name: VirtualServer(self.env, name, rng.branch(name)) for name in names})
         self._initial_voters = names[: options.servers]
+        old_level = rng.branch("level").randrange(levels.FIRST, levels.OLDEST_SERVED)
+        self.initial_level = levels.SUPPORTED if options.seed % 3 else old_level
         self.history = History()
         mix = Mix.draw(rng.branch("mix"), locks=options.locks)
         count = rng.branch("clients").randint(5, 10)
@@ -224,7 +227,7 @@ class Simulation:
             return
         for name in self._initial_voters:
             self.servers[name].start()
-            self.servers[name].bootstrap(self._initial_configuration)
+            self.servers[name].bootstrap(self._initial_configuration, self.initial_level)
 
     def _deliver(self, receiver: str, message: object) -> None:
         if self._bootstrap is not None and self._bootstrap.deliver(receiver, message):

@@ -41,6 +41,12 @@ def test_rule_77_servers_bootstrap_their_cluster_under_faults(servers: int) -> N
         run_passing(Options(seed, seconds=5, servers=servers, bootstrap=True))
 
 
+def test_rule_95_old_level_rises_although_leaders_crash() -> None:
+    counts = [run_passing(Options(seed, seconds=4, servers=3)).summary.counts for seed in (3, 6, 9)]
+    assert sum(each["crashes during the level's rise"] for each in counts)
+    assert all(each["operations"] for each in counts)
+
+
 def test_rule_75_wiped_servers_rejoin_without_data_loss() -> None:
     replaced = 0
     for seed in range(4, 7):

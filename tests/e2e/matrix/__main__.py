@@ -3,7 +3,7 @@
     python -m tests.e2e.matrix                                           all pairs
     python -m tests.e2e.matrix --part 1/2                                half of the clusters
     python -m tests.e2e.matrix --feature lease-freed --event imported    one pair, alone in its cluster
-    python -m tests.e2e.matrix --event upgraded --old 61c3528b           from that version
+    python -m tests.e2e.matrix --event upgraded --old 8c27bff5           from that version
     python -m tests.e2e.matrix --initial all                             all drills from each initial state
     python -m tests.e2e.matrix --initial grown --event disk-replaced     one drill
 
@@ -29,7 +29,7 @@ from tests.e2e.matrix.trial import run_trial
 from tests.e2e.matrix.verdicts import Verdict, fault
 from tests.support import fork_server
 from tests.support.part import add_option, part_of
-from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, unpack
+from tests.support.released import LAST_RELEASE, unpack
 from tests.support.runner.needs import is_there
 
 
@@ -52,7 +52,7 @@ def run_and_report(trial: Trial, sources: dict[str, str], old: str) -> list[Verd
 def old_version(trial: Trial, chosen: str) -> str:
     """Return the revision with which the trial begins, or "" for this version."""
     is_old = EVENTS[trial.event].old or (trial.initial_state and INITIAL_STATES[trial.initial_state].old)
-    return (chosen or LAST_RELEASE_OF_A_LOWER_LEVEL) if is_old else ""
+    return (chosen or LAST_RELEASE) if is_old else ""
 
 
 def main() -> int:

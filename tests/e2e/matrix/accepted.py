@@ -11,7 +11,6 @@ PREFIX_RESTORE = "backup.md#restore-one-key-prefix"
 FROM_CONSUL = "from-consul.md#main-differences"
 LOCKS = "locks.md#exclusive-locks"
 CHANGES = "watches.md#every-change-of-a-key-in-order"
-LEVELS = "reference/feature-levels.md#levels-and-releases"
 FROM_ETCD = "from-etcd.md#main-differences"
 GROUP_DATA = "reference/groups.md#differences-for-clients"
 GROUP_FAILURES = "reference/groups.md#failure-modes"
@@ -58,10 +57,6 @@ ACCEPTED = (
     ("versions", RESTORED, f'*"restore"{VERSIONS} | refused: *restore* | * yes 7 90d 4 *', VERSION_BACKUPS),
     ("versions", COPIED, f'*"value": "two"*"delete"{VERSIONS} | {{*"gone"* | * yes 7 90d 6 *', RECORDED),
     ("versions", "followed promoted", "refused: *no versions*; to record them*", VERSION_BACKUPS),
-    ("timeline", "upgraded", "*", LEVELS),
-    ("history", "upgraded", "*", LEVELS),
-    ("transaction-across-groups", "upgraded", '{ "keys": * | refused: *permission denied* | {"Results":*', LEVELS),
-    ("fenced-write-in-group", "upgraded", "refused: *not held under token 1: nothing was written | one", LEVELS),
     ("watch", GROUPS, "lost *coordctl: *", GROUP_DATA),
     ("etcd-watch", GROUPS, "lost *'canceled': True*", GROUP_DATA),
     ("*", "acl-denies", "right at first, then *", ENABLE_ACLS),

@@ -43,7 +43,7 @@ INITIAL_STATES = {
         "can-stop s1 \n upgrade s1 \n coordctl operator upgrade hold \n upgrade-all \n can-stop s1",
         servers=3,
         old=True,
-        check="until finalize coordctl operator upgrade status",
+        check="until held coordctl operator upgrade status",
         drills="upgrade-rolled-back upgrade-finalized",
     ),
     "group": InitialState(GROUP, check="until busy coordctl group list"),

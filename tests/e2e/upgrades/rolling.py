@@ -29,13 +29,13 @@ from urllib.error import HTTPError
 import pytest
 
 from coordd.client import Client
-from coordd.errors import ConflictError, DeniedError, InvalidError, RequestError
+from coordd.errors import DeniedError, RequestError
 from coordd.messages.command import ServiceDefinition
-from coordd.messages.levels import KEY_EXPIRY, SUPPORTED
+from coordd.messages.levels import SUPPORTED
 from coordd.messages.local import RegisterService
-from tests.e2e.expiring_keys import HOUR_MS, put_expiring, wait_for_expiry
+from tests.e2e.expiring_keys import put_expiring, wait_for_expiry
 from tests.support.agents import AgentProcess, run_coordctl
-from tests.support.cluster import ServerCluster, ServerProcess, retry
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -118,13 +118,6 @@ class VersionedAgent:
             with pytest.raises((DeniedError, HTTPError)) as refusal:
                 put()
             assert isinstance(refusal.value, DeniedError) or refusal.value.code == 403, refusal.value
-
-    def assert_ttl_is_refused(self) -> None:
-        """Check that no mix of versions stores the key without its TTL."""
-        key = f"app/{self.name}/ttl"
-        with pytest.raises((ConflictError, InvalidError)):
-            put_expiring(self._client, key, HOUR_MS)
-        assert retry(lambda: self._client.kv_get(key, consistency="consistent")) is None
 
     def assert_key_expires(self) -> None:
         key = f"app/{self.name}/ttl"
@@ -247,8 +240,6 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
                     progress(f"leader {server.name}, before it is {stage}")
                     _restart_as_leader(cluster, server, environment)
                     progress(f"leader {server.name}, {stage}")
-                    for agent in agents if old_level < KEY_EXPIRY else ():
-                        agent.assert_ttl_is_refused()
                 assert levels() == {old_level}
             run_coordctl(cluster, "operator", "upgrade", "finalize")
             wait_for(lambda: levels() == {SUPPORTED}, "the new feature level")

@@ -1,4 +1,4 @@
-"""Agents of 0.6.0 and of this version answer from each other's disk cache."""
+"""Agents of the last release and of this version answer from each other's disk cache."""
 
 from pathlib import Path
 
@@ -6,7 +6,6 @@ import pytest
 
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from coordd_agent.cluster.disk_cache import FILE
 from tests.e2e.services.support import resolve
 from tests.support.agents import AgentProcess
 from tests.support.cluster import ServerCluster
@@ -18,10 +17,10 @@ pytestmark = pytest.mark.needs("history")
 ANSWERS = {"web.service.consul": {"10.1.0.1"}, "geo-web.query.consul": {"10.1.0.1"}, "n1.node.consul": {"10.3.0.1"}}
 
 
-@pytest.mark.parametrize("first", ["0.6.0", "this version"])
+@pytest.mark.parametrize("first", ["last release", "this version"])
 def test_disk_cache_survives_an_upgrade_and_a_rollback(cluster: ServerCluster, tmp_path: Path, first: str) -> None:
     (tmp_path / "old").mkdir()
-    sources = [unpack(tmp_path / "old", "0.6.0"), ""][:: 1 if first == "0.6.0" else -1]
+    sources = [unpack(tmp_path / "old"), ""][:: 1 if first == "last release" else -1]
     with cluster.client(timeout=TIMEOUT_S) as client:
         client.write(Register("n1", "10.3.0.1", services=(ServiceDefinition("web", "web", address="10.1.0.1"),)))
         client.write(PutPreparedQuery("q1", PreparedQuery("${name.suffix}", "geo-", template=True)))
@@ -31,7 +30,6 @@ def test_disk_cache_survives_an_upgrade_and_a_rollback(cluster: ServerCluster, t
         for server in cluster.servers:
             server.kill()
         agent.stop()
-        assert ('"index":' in (agent.data / FILE).read_text()) == (first != "0.6.0"), "the wrong version has run"
         for source in reversed(sources):
             agent.source = source
             agent.start(registers=False)

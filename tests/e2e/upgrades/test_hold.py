@@ -1,32 +1,30 @@
-"""Tests holding, rolling back and finalizing an upgrade from an earlier release, under load."""
+"""Tests holding, rolling back and finalizing an upgrade from the last release, under load.
+
+Only an upgrade to a higher feature level can be held, so the upgraded servers run this code with one more level.
+"""
 
 import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 
 from coordd.backups.log_file import log_of
-from coordd.errors import ConflictError
 from coordd.messages import levels
 from coordd.messages.client import InfoRequest
-from coordd.messages.command import KvPut, Step, Transaction
-from package_version import HISTORY
-from tests.e2e.expiring_keys import HOUR_MS, expiry_date, put_expiring, wait_for_expiry
 from tests.support.agents import coordctl, run_coordctl
-from tests.support.cluster import ServerProcess, retry
+from tests.support.cluster import ServerProcess
 from tests.support.group_cluster import GroupCluster
 from tests.support.moments import time_between_writes
-from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, unpack
+from tests.support.released import unpack
 from tests.support.waiting import wait_for
 from tests.support.writers import Writers, violations
 
-BEFORE_HOLDS = "d2d2f475"
-"""The last release whose servers don't support `coordctl operator upgrade hold`."""
-LEVELS = {milestone.commit: milestone.level for milestone in HISTORY}
+OLD, NEW = levels.OLDEST_SERVED, levels.SUPPORTED + 1
+NEXT_VERSION = f"from coordd.messages import levels; levels.SUPPORTED = {NEW}"
+"""The content of a `sitecustomize.py`, which also reaches the processes of Raft groups."""
 
 pytestmark = pytest.mark.needs("history")
 
@@ -36,15 +34,15 @@ def newest_in(directory: Path) -> Path:
 
 
 class Upgrade:
-    """A cluster of an earlier release with a Raft group, and writers in both."""
+    """A cluster of the last release with a Raft group, and writers in both."""
 
-    def __init__(self, cluster: GroupCluster, old_path: str, old_level: int) -> None:
-        self.cluster, self.old_level = cluster, old_level
-        self._old = {"PYTHONPATH": old_path}
+    def __init__(self, cluster: GroupCluster, old_path: str, new_path: str) -> None:
+        self.cluster = cluster
+        self._old, self._new = {"PYTHONPATH": old_path}, {"PYTHONPATH": new_path}
         for server in cluster.servers:
             server.environment = self._old
         cluster.bootstrap()
-        wait_for(lambda: self.levels() == {self.old_level}, "the old version's level")
+        wait_for(lambda: self.levels() == {OLD}, "the old version's level")
         cluster.add_group("metrics")
         cluster.wait_for_group("metrics")
         self.run("group", "move", "metrics/", "--to", "metrics")
@@ -85,25 +83,6 @@ class Upgrade:
             client.kv_delete("metrics/v")  # the writers expect only their own keys
         return at
 
-    def assert_ttl_is_refused(self) -> None:
-        """Check puts and transactions, in one Raft group and across both. Without the TTL, each must work."""
-        keys = ["ttl", "metrics/ttl"]
-
-        def writes(ttl_ms: int) -> list[KvPut | Transaction]:
-            puts = [KvPut(key, b"x", ttl_ms=ttl_ms) for key in keys]
-            steps = tuple(Step(change=put) for put in puts)
-            return [*puts, *(Transaction(part) for part in (steps[:1], steps[1:], steps))]
-
-        with self.cluster.client() as client:
-            for write in writes(HOUR_MS):
-                with pytest.raises(ConflictError, match="coordctl operator upgrade finalize"):
-                    retry(partial(client.write, write))
-            assert [client.kv_get(key) for key in keys] == [None, None]
-            for write in writes(0):
-                retry(partial(client.write, write))
-            assert [expiry_date(client, key) for key in keys] == [0, 0]
-            client.kv_delete("metrics/ttl")  # the writers expect only their own keys
-
     def levels(self) -> set[object]:
         return {(self.cluster.info(server) or {}).get("feature_level") for server in self.cluster.servers}
 
@@ -114,9 +93,9 @@ class Upgrade:
 
     def restart(self, server: ServerProcess, *, old: bool, **environment: str) -> None:
         assert server.stop() == 0
-        server.environment = self._old if old else environment
+        server.environment = self._old if old else self._new | environment
         server.start()
-        supported = self.old_level if old else levels.SUPPORTED
+        supported = OLD if old else NEW
         wait_for(lambda: (self.cluster.info(server) or {}).get("feature_level_supported") == supported, "the restart")
         self.wait_for_writes()
 
@@ -133,10 +112,12 @@ class Upgrade:
 
 
 @pytest.fixture
-def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
-    (tmp_path / "old").mkdir()
-    with GroupCluster(tmp_path / "cluster", fails_nodes=True) as cluster:  # older versions lack the timeout's setting
-        upgrade = Upgrade(cluster, unpack(tmp_path / "old", release), LEVELS[release])
+def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
+    (old := tmp_path / "old").mkdir()
+    (new := tmp_path / "new").mkdir()
+    (new / "sitecustomize.py").write_text(NEXT_VERSION)
+    with GroupCluster(tmp_path / "cluster") as cluster:
+        upgrade = Upgrade(cluster, unpack(old), str(new))
         try:
             yield upgrade
         finally:
@@ -145,15 +126,12 @@ def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("release", [LAST_RELEASE_OF_A_LOWER_LEVEL])
 def test_upgrade_held_by_default_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=False)
     upgrade.wait_for_writes(200)
-    assert (upgrade.levels(), upgrade.group_level()) == ({upgrade.old_level}, upgrade.old_level)
+    assert (upgrade.levels(), upgrade.group_level()) == ({OLD}, OLD)
     assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
-    if upgrade.old_level < levels.KEY_EXPIRY:
-        upgrade.assert_ttl_is_refused()
     (backups := tmp_path / "backups").mkdir()
     at = upgrade.archive(backups)
     for server in upgrade.cluster.servers:
@@ -164,14 +142,10 @@ def test_upgrade_held_by_default_is_rolled_back_without_loss(upgrade: Upgrade, t
     assert (saved.stdout, logged.stdout) == ("saved", "logged"), saved.stderr + logged.stderr
 
 
-@pytest.mark.parametrize("release", [BEFORE_HOLDS])
 def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade: Upgrade) -> None:
     first, *others = upgrade.cluster.servers
-    refused = coordctl(upgrade.cluster, "operator", "upgrade", "hold")
-    assert refused.returncode != 0
-    assert "upgraded servers hold it" in refused.stderr
     upgrade.restart(first, old=False, COORDD_UPGRADE_HOLD="false")
-    assert "held by s1." in upgrade.run("operator", "upgrade", "hold")
+    upgrade.run("operator", "upgrade", "hold")
     assert "upgrade s2, s3" in coordctl(upgrade.cluster, "operator", "upgrade", "finalize").stderr
     for server in (*others, first):  # the first holder restarts last, so another server leads
         upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="false")
@@ -180,12 +154,10 @@ def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade
         rows = json.loads(upgrade.run("--output", "json", "operator", "upgrade", "status"))
         return [(row["level"], row["holds"]) for row in rows]
 
-    wait_for(lambda: holds() == [(upgrade.old_level, True)] * 3, "all servers to adopt the hold")
+    wait_for(lambda: holds() == [(OLD, True)] * 3, "all servers to adopt the hold")
     upgrade.run("operator", "upgrade", "finalize")
-    assert holds() == [(levels.SUPPORTED, False)] * 3
+    assert holds() == [(NEW, False)] * 3
     assert "is final, and can't be rolled back" in upgrade.run("operator", "upgrade", "hold")
-    wait_for(lambda: upgrade.group_level() == levels.SUPPORTED, "the group's level")
-    with upgrade.cluster.client() as client:
-        wait_for_expiry(client, {key: put_expiring(client, key, 1_000) for key in ("ttl", "metrics/ttl")})
+    wait_for(lambda: upgrade.group_level() == NEW, "the group's level")
     upgrade.wait_for_writes()
     upgrade.assert_nothing_lost()

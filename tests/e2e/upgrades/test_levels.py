@@ -1,12 +1,12 @@
 """Tests that the feature level rises after the last server is upgraded, and that an older version then refuses to
 start.
 
-The "next version" is this code with one more level, which introduces prefix deletion. The "released version" is this
-code limited to level 1 or, with `COORDD_RELEASED=DIRECTORY`, the source of 7b237d0 in that directory.
+The "next version" is this code with one more level, which introduces prefix deletion.
+Servers of 0.8.0 show what happens below the oldest served level.
 """
 
-import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,19 +15,14 @@ from msgspec import Raw
 from coordd.client import request_types
 from coordd.errors import ConflictError
 from coordd.messages import levels as features
-from coordd.messages.client import BootstrapRequest, Error, Write
+from coordd.messages.client import Error, Write
 from coordd.messages.command import (
-    CheckDefinition,
-    CheckDetails,
     KvDeleteTree,
-    Register,
-    ServiceDefinition,
-    ServiceDetails,
     encode,
 )
-from coordd.messages.query import Catalog, NodeCatalog
 from tests.support.agents import run_coordctl
-from tests.support.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess
+from tests.support.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess, retry
+from tests.support.released import unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 OLD, NEW = features.SUPPORTED, features.SUPPORTED + 1
@@ -37,8 +32,6 @@ NEXT_VERSION = [
     f"levels.INTRODUCED[command.KvDeleteTree] = {NEW}",
 ]
 UNSUPPORTED = 5
-RELEASED = ["from coordd.messages import levels", "levels.SUPPORTED = 1"]
-RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 
 
 def upgrade(cluster: ServerCluster, server: ServerProcess) -> None:
@@ -115,51 +108,56 @@ def test_upgrade_is_held_by_default_until_it_is_finalized(tmp_path: Path) -> Non
         assert levels(cluster) == [NEW]
 
 
-PROXY = Register(
-    "n1",
-    "10.0.0.1",
-    services=(ServiceDefinition("p", "web-proxy", port=20_000, weight_passing=5),),
-    checks=(CheckDefinition("tcp", "TCP", "passing", "p"),),
-    service_details=(ServiceDetails("p", "connect-proxy", "web"),),
-    check_details=(CheckDetails("tcp", '{"TCP":"10.0.0.1:20000"}'),),
-)
+def start_0_8(cluster: ServerCluster, source: Path) -> dict[str, str]:
+    """Bootstrap a cluster of 0.8.0 with the key `a`, and return the environment that selects that version."""
+    source.mkdir()
+    old = {"PYTHONPATH": unpack(source, "0.8.0")}
+    for server in cluster.servers:
+        server.environment = old
+    cluster.start()
+    for arguments in ("operator raft bootstrap", "kv put a 1"):
+        wait_for(lambda arguments=arguments: old_coordctl(cluster, old, arguments).returncode == 0, arguments)
+    return old
 
 
-def start_released(server: ServerProcess) -> None:
-    if RELEASED_SOURCE:
-        server.environment = {"PYTHONPATH": str(Path(RELEASED_SOURCE) / "coordd")}
-        server.start()
-    else:
-        server.start(preload=RELEASED)
+def old_coordctl(cluster: ServerCluster, old: dict[str, str], arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-P", "-m", "coordd_cli.main", *arguments.split()]
+    return subprocess.run(command, env=cluster.environment | old, capture_output=True, text=True)
 
 
-def details(cluster: ServerCluster) -> tuple[str, str]:
-    """Register the proxy again, and return its kind and check definition from the catalog."""
-    with cluster.client(timeout=TIMEOUT_S) as client:
-        client.ask(request_types.write(PROXY, timeout=TIMEOUT_S))
-        catalog = client.read(NodeCatalog("n1")).value
-    assert isinstance(catalog, Catalog)
-    (entry,) = catalog.entries
-    assert entry.services[0].service == PROXY.services[0]
-    return entry.services[0].kind, entry.checks[0].definition
+@pytest.mark.needs("history")
+def test_server_exits_beside_0_8_and_can_go_on_with_that_version(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path / "cluster") as cluster:
+        old = start_0_8(cluster, tmp_path / "source")
+        first, second, _ = cluster.servers
+        assert first.stop() == 0
+        first.environment = {}
+        first.start()
+        assert first.process.wait(2 * TIMEOUT_S) == UNSUPPORTED
+        assert "runs a version before 0.9" in first.log
+        first.environment = old
+        first.start()
+        assert second.stop() == 0  # the quorum now needs the first server
+        wait_for(lambda: old_coordctl(cluster, old, "kv put b 2").returncode == 0, "a write")
+        assert old_coordctl(cluster, old, "kv get a").stdout.strip() == "1"
 
 
-def test_catalog_details_are_stored_only_after_the_last_server_is_upgraded(tmp_path: Path) -> None:
-    """Until then an upgraded leader accepts such registrations, but drops the details."""
-    with ServerCluster(tmp_path, fails_nodes=True) as cluster:  # the oldest version has another name for the timeout
+@pytest.mark.needs("history")
+def test_server_of_0_8_exits_if_it_returns_after_the_rise(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path / "cluster") as cluster:
+        start_0_8(cluster, tmp_path / "source")
+        *upgraded, late = cluster.servers
         for server in cluster.servers:
-            start_released(server)
-        with cluster.client(only=cluster.servers[0]) as client:
-            client.request(BootstrapRequest(), timeout=TIMEOUT_S)
-        cluster.leader()
-        for server in cluster.servers:
-            wait_for(lambda: set(levels(cluster)) == {1}, "the level of the released version everywhere")
-            if server is not cluster.servers[0]:
-                cluster.make_leader(cluster.servers[0])
-                assert details(cluster) == ("", "")
-            assert server.stop() == 0
-            server.environment = {"COORDD_UPGRADE_HOLD": "false"}
+            server.kill()
+        for server in upgraded:
+            server.environment = {}
             server.start()
-        wait_for(lambda: set(levels(cluster)) == {features.SUPPORTED}, "the new level")
-        assert details(cluster) == ("connect-proxy", '{"TCP":"10.0.0.1:20000"}')
+        with cluster.client(timeout=TIMEOUT_S) as client:
+            assert retry(lambda: client.kv_get("a")).value == b"1"
+        wait_for(lambda: {cluster.metrics(server)["feature_level"] for server in upgraded} == {OLD}, "the rise")
+        late.start()
+        assert late.process.wait(2 * TIMEOUT_S) == UNSUPPORTED
+        late.environment = {}
+        late.start()
         cluster.converged()
+        cluster.assert_equal_states()

@@ -1,13 +1,9 @@
-"""No login gains a permission by an upgrade: random claims, rules and policies, on real servers of each release.
-
-The claims avoid what 0.3.0 read wrongly, as the changelog says: pointers into arrays, and `value is empty`.
-"""
+"""No login gains a permission by an upgrade: random claims, rules and policies, on this version and the last release."""
 
 import json
 import random
 import urllib.error
 import urllib.request
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,11 +12,10 @@ from typing import Any, NamedTuple
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from tests.support import fork_server
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.identity_provider import Signer
-from tests.support.released import unpack
+from tests.support.released import LAST_RELEASE, unpack
 from tests.support.seeds import seeded_rng
 from tests.support.waiting import TIMEOUT_S
 
@@ -108,12 +103,6 @@ class Case(NamedTuple):
         for selector, bind_type, name in self.rules:
             yield "binding-rule", {"AuthMethod": "sso", "Selector": selector, "BindType": bind_type, "BindName": name}
 
-    def uses_unreadable_claim(self, claims: dict[str, Any]) -> bool:
-        used = json.dumps(self.rules)
-        return any(f"value.{name}" in used and isinstance(claims[name], list | dict) for name in "abc") or (
-            "list.g" in used and claims["g"] == [{}]
-        )
-
 
 def draw_selector(rng: random.Random, depth: int = 2) -> str:
     if depth and (kind := rng.random()) < 0.35:
@@ -151,42 +140,13 @@ def draw_case(rng: random.Random) -> Case:
 
 @pytest.mark.parametrize("default", ["deny", "allow"])
 def test_login_gains_nothing_by_an_upgrade(tmp_path: Path, default: str) -> None:
-    rng, counts = seeded_rng(), Counter[str]()
+    rng, accepted = seeded_rng(), 0
     with ExitStack() as stack:
-        sites = [Site(stack, tmp_path / (release or "new"), release) for release in ("0.3.0", "0.4.0", "")]
+        sites = [Site(stack, tmp_path / (release or "new"), release) for release in (LAST_RELEASE, "")]
         for site in sites:
             site.set_default(default)
         for case in (draw_case(rng) for _ in range(METHODS)):
-            for claims, in_3, in_4, now in zip(case.logins, *(site.permissions(case) for site in sites), strict=True):
-                about = case._replace(logins=[claims])
-                if now is not None:
-                    assert in_3 is not None, about
-                    assert now <= in_3, about
-                    assert in_4 is None or now <= in_4, about
-                if in_3 is not None and in_3 == in_4 and now is not None:
-                    assert now == in_3, about
-                if case.uses_unreadable_claim(claims) or in_3 is None:
-                    continue
-                counts["logins"] += 1
-                counts["refused by 0.4.0"] += in_4 is None
-                counts["refused now"] += now is None
-                counts["gained in 0.4.0"] += in_4 is not None and not in_4 <= in_3
-    print(counts)
-    assert counts["gained in 0.4.0"] > 0, "the cases don't reach the rules that 0.4.0 dropped"
-    assert counts["refused now"] < counts["refused by 0.4.0"] / 2
-
-
-@pytest.mark.parametrize("old", ["server", "agent"])
-def test_browser_login_says_to_upgrade(tmp_path: Path, old: str) -> None:
-    source = unpack(tmp_path, "0.8.0")
-    with ServerCluster(tmp_path / "cluster", 1) as cluster:
-        cluster.servers[0].environment = {"PYTHONPATH": source if old == "server" else ""}
-        cluster.bootstrap()
-        with AgentProcess(cluster, "h1", source=source if old == "agent" else "") as agent:
-            agent.start()
-            run_coordctl(cluster, "acl", "bootstrap")
-            destinations = [{"COORD_AGENT": str(agent.socket)}, {"COORD_HTTP": agent.http}]
-            for destination in destinations + ([cluster.environment] if old == "server" else []):
-                for line in ("login --port 0", "acl sso setup https://id.invalid --client-id a"):
-                    done = fork_server.run("coordctl", line.split(), destination | {"HOME": str(tmp_path)})
-                    assert (done.returncode, "upgrade" in done.stderr) == (1, True), done
+            for claims, before, now in zip(case.logins, *(site.permissions(case) for site in sites), strict=True):
+                assert now is None or now == before, case._replace(logins=[claims])
+                accepted += now is not None
+    assert accepted > METHODS

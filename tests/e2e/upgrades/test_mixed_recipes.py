@@ -11,11 +11,9 @@ import pytest
 from coordd.client import RateLimit, WorkQueue
 from coordd.errors import TimedOutError
 from coordd.testing import Cluster
-from package_version import RELEASES
-from tests.support.released import is_in_history, unpack
+from tests.support.released import unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-RELEASE = "0.6.0"
 SHARDS, JOBS, ROUNDS = 12, 60, 15
 PROGRAM = f"""
 import os, sys, time
@@ -70,7 +68,7 @@ with connect(timeout={TIMEOUT_S}) as client, RateLimit(client, "api", 0.001, ttl
         print(limit.members, limit.error, flush=True)
 """
 
-pytestmark = pytest.mark.skipif(not is_in_history(RELEASES[RELEASE]), reason="needs 0.6.0 in the git history")
+pytestmark = pytest.mark.needs("history")
 
 
 def replay(journal: Path) -> tuple[Counter[str], Counter[str]]:
@@ -90,7 +88,7 @@ def replay(journal: Path) -> tuple[Counter[str], Counter[str]]:
 def test_programs_of_both_versions_exclude_each_other(tmp_path: Path) -> None:
     (old := tmp_path / "old").mkdir()
     (journal := tmp_path / "journal").touch()
-    versions = {"old": ({"PYTHONPATH": unpack(old, RELEASE)}, str(old)), "new": ({}, "")}
+    versions = {"old": ({"PYTHONPATH": unpack(old)}, str(old)), "new": ({}, "")}
     with (
         Cluster(1) as cluster,
         cluster.agent() as agent,

@@ -60,6 +60,7 @@ from coordd.raft.events import Bootstrapped
 from coordd.raft.output import SendSnapshot
 from coordd.raft.settings import RaftSettings
 from coordd.server.assembly import Parts
+from coordd.server.bootstrap.participant import initial_entries
 from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.loop import Loop, ProcessHooks
 from coordd.server.peer_handler import PeerHandler
@@ -306,6 +307,7 @@ class NodeHarness:
         bootstrapped: bool = True,
         seed: int = 1,
         limits: LimitSettings | None = None,
+        level: int = levels.SUPPORTED,
     ) -> None:
         self.now = 1000.0
         self.directory = directory
@@ -334,7 +336,7 @@ class NodeHarness:
         if bootstrapped:
             members = (member(self.me), *map(member, self.peers))
             self.configuration = Configuration("c1", "test", tuple(sorted(members, key=lambda m: m.id)))
-            self.node.bootstrap(Bootstrapped(self.configuration), self.now)
+            self.node.bootstrap(Bootstrapped(self.configuration, entries=initial_entries(level, None)), self.now)
             self.settle()
 
     def open(self) -> None:
@@ -659,21 +661,15 @@ def request_and_wait(server: RequestHarness, body: Body) -> ReplyBody:
     return reply
 
 
-def upgrade(server: RequestHarness, level: int = levels.SUPPORTED) -> None:
-    """Make the peers announce a feature level, and run until the leader has raised it."""
+def upgrade(server: RequestHarness) -> None:
+    """Make the peers announce the supported feature level, and run until the cluster has it."""
     for peer in server.peers:
-        server.levels.heard(builders.key(server_name(peer)), msgspec.structs.replace(builders.hello(peer), level=level))
-    run_until(server, lambda: server.node.machine.feature_level >= level)
+        server.levels.heard(builders.key(server_name(peer)), builders.hello(peer))
+    run_until(server, lambda: server.node.machine.feature_level >= levels.SUPPORTED)
 
 
 MakeServer = Callable[..., RequestHarness]
 MakeNode = Callable[..., NodeHarness]
-
-
-def raise_level(server: RequestHarness) -> None:
-    """Propose the highest feature level without waiting for the peers to announce it."""
-    server.clients.writes.propose(c.RaiseFeatureLevel(server.node.raft.replica.term, levels.SUPPORTED), server.now)
-    server.run()
 
 
 def code(body: ReplyBody) -> str:

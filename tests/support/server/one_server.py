@@ -8,29 +8,30 @@ import tempfile
 import time
 from pathlib import Path
 
+from coordd.messages import levels
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import Command
 from coordd.raft.events import Bootstrapped
+from coordd.server.bootstrap.participant import initial_entries
 from coordd.server.rpc.replies import Waiter
 from coordd.server.settings import ClientSettings
 from coordd.types import Configuration, Member
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness
 
 
 class OneServer(RequestHarness):
-    """A leader at this feature level, which lists itself with this client address and key."""
+    """A leader that lists itself with this client address and key."""
 
     CLIENT_SETTINGS = ClientSettings(heartbeat_timeout_ms=3_600_000)
     """Seeded nodes have no agent, and must not fail during a test."""
 
-    def __init__(self, cluster_id: str, client_address: str, public_key: str, feature_level: int) -> None:
+    def __init__(self, cluster_id: str, client_address: str, public_key: str) -> None:
         super().__init__(Path(tempfile.mkdtemp(prefix="coordd-test-")), bootstrapped=False)
         self.wall = time.time()
         member = Member(self.me, "127.0.0.1:1", client_address, public_key, voter=True)
-        self.node.bootstrap(Bootstrapped(Configuration(cluster_id, "test", (member,))), self.now)
-        self.levels.root_level = feature_level  # keeps the leader from raising it further
+        configuration = Configuration(cluster_id, "test", (member,))
+        self.node.bootstrap(Bootstrapped(configuration, entries=initial_entries(levels.SUPPORTED, None)), self.now)
         self.become_leader()
-        upgrade(self, feature_level)
         self._clock_offset = self.now - time.monotonic()
 
     def seed(self, command: Command) -> None:

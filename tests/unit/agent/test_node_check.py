@@ -6,7 +6,6 @@ from collections.abc import Callable
 import pytest
 
 from coordd.errors import NoLeaderError
-from coordd.messages import levels
 from coordd.messages.command import Deregister, NodeStatus, Register, SetNodeStatus
 from coordd.messages.query import CheckInfo
 from coordd.server.leader.expiry import HeartbeatTimers
@@ -30,13 +29,12 @@ async def sync(cluster: UnitCluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [2, levels.SUPPORTED])
 @pytest.mark.parametrize("was_external", [False, True])
 @pytest.mark.parametrize("writes", [1, 2])
 async def test_node_fails_if_its_agent_dies_before_any_heartbeat(
-    start_cluster: StartCluster, level: int, was_external: bool, writes: int
+    start_cluster: StartCluster, was_external: bool, writes: int
 ) -> None:
-    cluster = await start_cluster(level, clients=ClientSettings())
+    cluster = await start_cluster(clients=ClientSettings())
     if was_external:
         cluster.state.done(Register(NODE.name, NODE.address, NODE.node_id))
     cluster.proxy.on_request = lambda request: NoLeaderError() if len(cluster.proxy.commands) > writes else None

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
-from coordd.messages import levels, write_batch
+from coordd.messages import write_batch
 from coordd.messages.client import (
     Body,
     Error,
@@ -47,7 +47,7 @@ class SmallCluster(Listening):
         self.errors: dict[type, Error] = {}
         self.replies: dict[type, ReplyBody] = {}
         self.hold_replies = False
-        self.cluster_id, self.feature_level = "c1", levels.SUPPORTED
+        self.cluster_id = "c1"
         """Both can be changed until the first request or seed."""
         self._seeds: list[Command] = []
         super().__init__(path=path)
@@ -62,7 +62,7 @@ class SmallCluster(Listening):
     @cached_property
     def state(self) -> OneServer:
         """Start the server at its first use. Only the listener's thread may use its database."""
-        return OneServer(self.cluster_id, self.address, self.pair.public, self.feature_level)
+        return OneServer(self.cluster_id, self.address, self.pair.public)
 
     def seed(self, command: Command) -> None:
         """Apply a command without authorization, and wait until that is done."""

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from coordd.access.sealing import hash_of
-from coordd.messages import levels
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
 from coordd.messages.client import Error
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
@@ -46,13 +45,11 @@ def test_put_keeps_the_meaning_of_a_stored_policy(server: SmallCluster, root: Cl
     assert "warning" not in root("acl", "policy", "read", "p")
 
 
-@pytest.mark.parametrize("level", range(levels.FIRST, levels.SUPPORTED + 1))
-def test_put_works_at_every_feature_level(server: SmallCluster, cli: Cli, level: int) -> None:
-    server.feature_level = level
+def test_put_keeps_the_text_of_the_rules(cli: Cli) -> None:
     for rules in ('{"operator": "write"}', OPERATOR):
         output = cli("acl", "policy", "put", "p", rules)
         assert cli.stdout("acl", "policy", "read", "p") == rules + "\n"
-    assert ("also grants acl:read" in output) == (level == levels.FIRST)
+    assert "also grants acl:read" not in output
 
 
 @pytest.mark.parametrize("verb", ["put", "write"])

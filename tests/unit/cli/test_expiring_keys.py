@@ -51,12 +51,6 @@ def test_held_key_gets_no_ttl(cli: Cli, server: SmallCluster) -> None:
     assert "both a TTL and a session" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
 
 
-def test_lower_feature_level_refuses_a_ttl(cli: Cli, server: SmallCluster) -> None:
-    server.feature_level = 16
-    assert "--ttl is not available yet" in cli("kv", "put", "k", "v", "--ttl", "1h", status=1)
-    cli("kv", "get", "k", status=3)
-
-
 @pytest.mark.parametrize(
     "write",
     [

@@ -11,7 +11,7 @@ from coordd.messages.client import Written
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import FireEvent
 from tests.support.server.builders import expect, hello, key, write
-from tests.support.server.harness import MakeServer, RequestHarness, code, raise_level
+from tests.support.server.harness import MakeServer, RequestHarness, code
 
 ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
 SECRETS = (ROOT, NOBODY, USER)
@@ -33,7 +33,6 @@ def secured(make_server: MakeServer) -> RequestHarness:
         server.levels.heard(key(f"s{number}"), greeting)
     server.clients.tick(server.now)
     server.run()
-    assert server.node.machine.feature_level == levels.SUPPORTED
     commands: list[c.Command] = [
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("some", RULES),
@@ -47,7 +46,6 @@ def secured(make_server: MakeServer) -> RequestHarness:
     for command in commands:
         body = expect(Written, server.request(write(command), token=ROOT))
         assert isinstance(body.result, c.Done), body
-    raise_level(server)
     later: tuple[c.Command, ...] = (
         p.PutPreparedQuery("query1", p.PreparedQuery("web", "some")),
         FireEvent("event1", "deploy"),

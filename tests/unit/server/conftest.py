@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from coordd.messages.levels import SUPPORTED
 from coordd.server.settings import LimitSettings
 from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, RequestHarness, upgrade
 
@@ -13,9 +14,12 @@ from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, Requ
 def make_server(tmp_path: Path) -> Iterator[MakeServer]:
     harnesses: list[RequestHarness] = []
 
-    def make(servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, **limits: int) -> RequestHarness:
+    def make(
+        servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, level: int = SUPPORTED, **limits: int
+    ) -> RequestHarness:
         directory = tmp_path / f"server{len(harnesses)}"
-        harnesses.append(RequestHarness(directory, servers, bootstrapped=bootstrapped, limits=LimitSettings(**limits)))
+        settings = LimitSettings(**limits)
+        harnesses.append(RequestHarness(directory, servers, bootstrapped=bootstrapped, limits=settings, level=level))
         if lead and bootstrapped:
             harnesses[-1].become_leader()
         return harnesses[-1]
@@ -43,8 +47,12 @@ def upgraded(make_server: MakeServer) -> RequestHarness:
 def make_node(tmp_path: Path) -> Iterator[MakeNode]:
     harnesses: list[NodeHarness] = []
 
-    def make(servers: int = 1, *, lead: bool = False, bootstrapped: bool = True) -> NodeHarness:
-        harnesses.append(NodeHarness(tmp_path / f"node{len(harnesses)}", servers, bootstrapped=bootstrapped))
+    def make(
+        servers: int = 1, *, lead: bool = False, bootstrapped: bool = True, level: int = SUPPORTED
+    ) -> NodeHarness:
+        harnesses.append(
+            NodeHarness(tmp_path / f"node{len(harnesses)}", servers, bootstrapped=bootstrapped, level=level)
+        )
         if lead:
             harnesses[-1].become_leader()
         return harnesses[-1]

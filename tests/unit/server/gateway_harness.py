@@ -8,7 +8,7 @@ from coordd.messages.client import Written
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.transport.pipe import Pipe
 from tests.support.server.builders import write
-from tests.support.server.harness import RequestHarness, raise_level
+from tests.support.server.harness import RequestHarness
 
 DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
 
@@ -44,7 +44,6 @@ class GatewayFixture:
         self.watched, self.logged = server.watched, server.log.events
         server.start_gateway = self._start
         self.gateway = server.clients.gateway
-        raise_level(server)
 
     def _start(self) -> tuple[Pipe, FakeGateway]:
         self.children.append(FakeGateway())

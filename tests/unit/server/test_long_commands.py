@@ -25,7 +25,7 @@ from coordd.messages.peer import Heartbeat
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.machine import Machine
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RequestHarness, raise_level
+from tests.support.server.harness import MakeServer, RequestHarness
 from tests.unit.server.acl_setup import ROOT, hashed
 from tests.unit.server.work import WorkPerTurn
 
@@ -41,7 +41,6 @@ LIST = KvList("k")
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:
     server = make_server()
-    raise_level(server)
     server.write(SetHistory())
     server.write(CreateSession(LEASE, "", "", 60_000, 0, "delete", ()))
     for first in range(0, KEYS, 100):

@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 
 from coordd.messages.acl import AclConfigure
-from coordd.messages.command import RaiseFeatureLevel
+from coordd.messages.command import KvPut
 from coordd.raft.events import Bootstrapped
 from coordd.server.notices import Notices
 from coordd.server.peers.foreign_clusters import Sighting
@@ -96,9 +96,8 @@ def test_disabled_access_control_is_logged(make_server: MakeServer) -> None:
     """Disabling access control at run time is logged too."""
     server = make_server(1)
     fixture = NoticesFixture(server)
-    term = server.node.raft.replica.term
     for command, count in (
-        (RaiseFeatureLevel(term, 5), 1),
+        (KvPut("a", b""), 1),
         (AclConfigure(), 1),
         (AclConfigure(disabled=True), 2),
         (AclConfigure("allow"), 2),

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self, TextIO
 
 from coordd.client.aio import AsyncClient
+from coordd.messages import levels
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.raft.settings import RaftSettings
 from coordd.server.peers.roster import Contact
@@ -30,6 +31,7 @@ from tests.correctness.sim.trace import Trace
 from tests.correctness.sim.virtual.environment import Environment, Options, Tuning
 from tests.correctness.sim.virtual.network import Link, Network
 from tests.correctness.sim.virtual.partitions import between
+from tests.correctness.sim.virtual.server import VirtualServer
 from tests.support.waiting import TIMEOUT_S
 
 _STEP_S = 0.02
@@ -171,10 +173,22 @@ class SimulatedCluster:
         ]
         configuration = Configuration(f"{rng.getrandbits(128):032x}", "dc1", tuple(members))
         for server in self.servers.values():
-            server.bootstrap(configuration)
+            server.bootstrap(configuration, self._options.initial_level)
         async with asyncio.timeout(TIMEOUT_S):
-            while not (self.has_leader and self.leader.machine.feature_level >= self._options.level):  # noqa: ASYNC110
-                await asyncio.sleep(_STEP_S)
+            await self._wait_for_rise(rng.branch("rise"))
+
+    async def _wait_for_rise(self, rng: SeededRandom) -> None:
+        """Wait for a leader that serves. Restart up to two leaders that have just proposed to raise an old level."""
+        rising: list[VirtualServer] = []
+        for server in self.servers.values():
+            server.on_rise = rising.append
+        crashes = rng.randint(1, 2)
+        while not (self.has_leader and self.leader.node.ready):
+            await asyncio.sleep(_STEP_S if self._options.initial_level == levels.SUPPORTED else rng.uniform(0, 0.01))
+            if rising and crashes:
+                crashes -= 1
+                (leader := rising.pop()).crash()
+                leader.start()
 
     def add_server(self) -> SocketServer:
         """Start an empty server, which is no member yet. New clients and agents have it in their settings."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, cast
 
-import msgspec
 from zmq.utils import z85
 
 from coordd.messages import levels
@@ -47,8 +46,8 @@ def contact_of(name: str, client_address: str) -> Contact:
 
 @dataclass(frozen=True, kw_only=True)
 class ServerOptions:
-    level: int = levels.SUPPORTED
-    """The feature level to which the cluster rises."""
+    initial_level: int = levels.SUPPORTED
+    """The feature level of a new cluster. Leaders that raise an old level may crash."""
     limits: LimitSettings = dataclasses.field(default_factory=LimitSettings)
     clients: ClientSettings = dataclasses.field(default_factory=ClientSettings)
     budget: Budget = dataclasses.field(default_factory=Budget)
@@ -121,7 +120,8 @@ class SocketServer(VirtualServer):
         self._links.follow_roster()
 
     def _set_up_membership(self, deps: Deps) -> Handshake:
-        self.parts.levels.supported_by = lambda member: self.options.level
+        if self.options.initial_level == levels.SUPPORTED:  # otherwise the rise must wait for real hellos
+            self.parts.levels.supported_by = lambda member: levels.SUPPORTED
         return Handshake(self.node, deps, self.parts.levels, IDLE)
 
     def _deps(self) -> Deps:
@@ -136,10 +136,9 @@ class SocketServer(VirtualServer):
             sockets, sockets, roster, deps.resolver, deps.server_metrics, deps.log, cluster_id=self._identity.cluster_id
         )
         self._links.env, self._links.name = self.env, self.name
-        hello = introduction(deps.settings, self.id, self._identity.boot)
         return dataclasses.replace(
             deps,
-            hello=msgspec.structs.replace(hello, level=self.options.level),
+            hello=introduction(deps.settings, self.id, self._identity.boot),
             links=self._links,
             roster=roster,
             requests=socket,

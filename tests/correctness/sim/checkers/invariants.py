@@ -18,7 +18,7 @@ from coordd.messages.peer import (
 )
 from coordd.raft.output import Output, Role
 from coordd.raft.progress import Progress
-from coordd.types import Base, Configuration, HardState, Index, LogSlice, LogWrite, ServerId, Term
+from coordd.types import BOOTSTRAP_TERM, Base, Configuration, HardState, Index, LogSlice, LogWrite, ServerId, Term
 from tests.correctness.sim.checkers.core_view import CoreView
 from tests.correctness.sim.checkers.ledger import Ledger, Position, Record, TermLog, is_quorum
 from tests.correctness.sim.checkers.violation import Violation, check
@@ -228,7 +228,8 @@ class Invariants:
             )
             record.check(term >= previous, 2, "terms decrease along the log", index=index, term=term)
             if is_new:
-                own = (view.role is Role.LEADER and term == view.term) or (index == 1 and len(ledger.entries) == 1)
+                is_initial = log_slice.first == 1 and term == BOOTSTRAP_TERM and len(ledger.entries) == index
+                own = is_initial or (view.role is Role.LEADER and term == view.term)
                 record.check(own, 2, "an entry that no leader created", index=index, term=term, role=view.role)
                 if entry[0] == CONFIGURATION and index > 1:
                     self._check_configuration(record, index, view)

@@ -33,9 +33,11 @@ from coordd.raft.replica import Rng
 from coordd.raft.settings import RaftSettings
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
+from coordd.server.bootstrap.participant import initial_entries
 from coordd.server.consensus.node import Node
 from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.loop import Loop, ProcessHooks
+from coordd.server.members.feature_levels import Levels
 from coordd.server.members.handshake import Handshake
 from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks
@@ -204,6 +206,8 @@ class VirtualServer:
         self.on_exit: Callable[[VirtualServer], None] = lambda server: None
         """Called when the process has exited on a disk error."""
         self.on_elected: Callable[[VirtualServer], None] = lambda server: None
+        self.on_rise: Callable[[VirtualServer], None] = lambda server: None
+        """Called when this leader has proposed the oldest served feature level."""
         self.on_applied: Callable[[Machine], None] = lambda machine: None
         self.logged = env.counts
         """How often each event was logged."""
@@ -316,6 +320,7 @@ class VirtualServer:
         self.parts.duties.admits_in_any_term = True  # a fault may depose the first leader before it applies `admit`
         self.node, self.snapshots, self.maintenance = parts.node, parts.snapshots, parts.maintenance
         self.node.on_machine, self.node.apply_some = self._machine_replaced, self._apply_some
+        parts.levels.raise_to_oldest_served = self._raise_to_oldest_served
         peers = PeerHandler(parts, deps, store, self._set_up_membership(deps), IDLE)
         hooks = ProcessHooks(peer_sockets=_PEERS, wakeup=_WAKEUP, on_wakeup=self._run_actions)
         self.loop = Loop(parts, deps, peers, hooks)
@@ -327,6 +332,12 @@ class VirtualServer:
         if not self.env.options.admit:  # only the operator's changes keep a quorum of healthy disks
             self.parts.autopilot._change_automatically = lambda now: None
         return IDLE
+
+    def _raise_to_oldest_served(self, now: float) -> None:
+        last = self.node.raft.replica.log.last
+        Levels.raise_to_oldest_served(self.parts.levels, now)
+        if self.node.raft.replica.log.last > last:
+            self.on_rise(self)
 
     def _on_state_checkpoint(self) -> None:
         self.disk.state_synced(self.node.state_file)
@@ -681,8 +692,9 @@ class VirtualServer:
 
     # --- for the operator --------------------------------------------------------------------------------------------
 
-    def bootstrap(self, configuration: Configuration) -> None:
-        self.act(self.incarnation, lambda: self.node.bootstrap(Bootstrapped(configuration), self.now()))
+    def bootstrap(self, configuration: Configuration, level: int = levels.SUPPORTED) -> None:
+        event = Bootstrapped(configuration, entries=initial_entries(level, None))
+        self.act(self.incarnation, lambda: self.node.bootstrap(event, self.now()))
 
     @property
     def leads(self) -> bool:

@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 from urllib.parse import parse_qs, quote
 
@@ -104,8 +104,6 @@ NOT_BLOCKING = {
     *("/v1/query/{id}/execute", "/v1/query/{id}/explain"),
     *("/metrics/servers", "/metrics/services", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
 }
-PRELOADED = 2
-"""The length of a new server's log."""
 ONLY_SORTS = {"near"}
 """As in Consul, new coordinates do not wake a sorted list: they change all the time."""
 
@@ -166,13 +164,12 @@ class BlockingReaders(ConsulApi):
         woken = done.pop().result()
         return "" if (woken.status, woken.body) == (new.status, new.body) else f"the waiter got {woken.text}"
 
-    def replace_state(self, log: list[Batch]) -> Machine:
+    def replace_state(self, log: Iterator[Batch]) -> Machine:
         """Let the server answer from an empty state, to which the test applies the entries. Raft would not accept them:
         they have their own indexes, times and configurations."""
         machine, server = open_state(), self.cluster.server
-        for batch in log[:PRELOADED]:
-            machine.apply(machine.applied + 1, batch)
-        assert machine.applied >= server.node.committed
+        while machine.applied < server.node.committed:
+            machine.apply(machine.applied + 1, next(log))
         server.machine.close()
         server.node._use(machine)
         server.parts.clients.machine_replaced()
@@ -180,9 +177,9 @@ class BlockingReaders(ConsulApi):
         server.parts.clients.api._authority.of = lambda token: (OBJECT_ID, ALLOW_ALL)
         return machine
 
-    async def replay(self, log: list[Batch], changed: set[str]) -> list[str]:
+    async def replay(self, log: Iterator[Batch], changed: set[str]) -> list[str]:
         """Return the changes that a waiter misses, and add the targets whose response changed to `changed`."""
-        machine, missed, log = self.replace_state(log), [], log[PRELOADED:]
+        machine, missed = self.replace_state(log), []
         before = await self.read_all()
         for batch in log:
             self.block(before)
@@ -238,11 +235,12 @@ async def test_every_change_raises_the_index_and_wakes_the_waiter(
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._COALESCE_S", 0.0001)
     monkeypatch.setattr("coordd.server.consensus.role.BOOTSTRAP_TERM", 0)  # the replayed entries have term 1
+    monkeypatch.setattr("coordd.server.consensus.role.OLDEST_SERVED", levels.FIRST)  # and pass through old levels
     changed: set[str] = set()
     missed: list[str] = []
     for log in (field_changes(), every_command()):
-        async with UnitCluster(levels.FIRST) as cluster:
-            missed += await BlockingReaders(cluster).replay(log, changed)
+        async with UnitCluster() as cluster:
+            missed += await BlockingReaders(cluster).replay(iter(log), changed)
     assert not missed, "\n".join(missed)
     assert changed == set(TARGETS), "no write changes these responses, so they test nothing"
 

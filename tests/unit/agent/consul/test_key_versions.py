@@ -4,14 +4,10 @@ import asyncio
 from typing import Any
 from urllib.parse import quote
 
-import pytest
-
-from coordd.messages import levels
 from coordd.messages.command import KvDeleteTree, KvPut
 from coordd.messages.key_versions import EnableVersions
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
-from tests.unit.agent.support.cluster import UnitCluster
 
 PATH = "/v1/coordd/keys/versions"
 
@@ -69,13 +65,6 @@ async def test_token_sees_only_the_versions_of_readable_keys(acl_api: AclApi) ->
     (version,) = (await acl_api.get(f"{PATH}?recurse", **headers)).json["Versions"]
     assert (version["Key"], version["Author"], version["AccessorID"]) == ("a", "alice", token["AccessorID"])
     assert (await acl_api.get(f"{PATH}?key=b", **headers)).status == 403
-
-
-@pytest.mark.usefixtures("virtual_time")
-async def test_lower_feature_level_has_no_versions() -> None:
-    async with UnitCluster(levels.KEY_VERSIONS - 1) as cluster:
-        page = (await ConsulApi(cluster).get(f"{PATH}?key=a")).json
-    assert page == {"Versions": [], "Next": "", "Enabled": False, "Incomplete": False}
 
 
 @for_each("query", ["", "key=a&limit=x", "key=a&after=x", "key=a&change=-1", f"key=a&change={2**63}"])

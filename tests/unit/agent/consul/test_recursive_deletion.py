@@ -104,18 +104,6 @@ async def test_deletion_spares_later_writes_without_the_shard_map(virtual_time: 
         assert keys(cluster) == {"d/later"}
 
 
-@APIS
-async def test_deletion_completes_at_a_feature_level_without_until(virtual_time: None, api: str) -> None:
-    async with UnitCluster(level=6) as cluster:
-        consul = ConsulApi(cluster)
-        for transaction in fill("d/", 300):
-            cluster.state.run(transaction)
-        assert (await consul.ask("DELETE", "/v1/kv/d/?recurse&until=1")).status != 200
-        assert len(keys(cluster)) == 300
-        await delete(consul, api)
-        assert keys(cluster) == set()
-
-
 def delayed(seconds: float) -> Handler:
     async def handle(body: Body, forward: Forward) -> ReplyBody:
         await asyncio.sleep(seconds)

@@ -186,20 +186,6 @@ async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: EtcdApi
         await etcd.call("UserGet", secret, name="ann")
 
 
-@pytest.mark.parametrize("level", [5, 6])
-async def test_older_servers_support_all_but_password_changes(start_cluster: StartCluster, level: int) -> None:
-    """Agents may be upgraded first."""
-    etcd = EtcdApi(await start_cluster(level))
-    await etcd.root()
-    await add_user(etcd, "ann", "web", {"key": b"a"})
-    with pytest.raises(EtcdError, match="user name already exists"):
-        await etcd.call("UserAdd", name="ann", password="b")
-    with pytest.raises(EtcdError, match="once all servers have been upgraded"):
-        await etcd.call("UserChangePassword", name="ann", password="b")
-    await etcd.call("AuthEnable")
-    await etcd.call("Range", await etcd.login("ann", "a"), key=b"a")
-
-
 @pytest.mark.parametrize("role", ["web", "team/web", "team_2Fweb", "a b", "ünï", "-", "_", "etcd_", "%2F", "\n"])
 async def test_roles_may_have_any_name(etcd: EtcdApi, role: str) -> None:
     await add_user(etcd, role, role, {"key": b"a"})

@@ -49,7 +49,7 @@ async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: 
 
 
 async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: StartCluster) -> None:
-    etcd = EtcdApi(await start_cluster(5))
+    etcd = EtcdApi(await start_cluster())
     for key in ("a/1", "a/2", "a/3"):
         etcd.state.run(KvChange(Put(key, bytes(600_000))))
 
@@ -73,7 +73,7 @@ async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: 
 async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartCluster) -> None:
     """A large sorted range is read in pages. Each page must continue the previous one, since sorting the range again is
     slow on the leader."""
-    etcd = EtcdApi(await start_cluster(7))
+    etcd = EtcdApi(await start_cluster())
     for number in range(12):
         etcd.state.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))
 
@@ -102,7 +102,7 @@ async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartC
 
 
 async def test_sort_target_without_an_order_sorts_only_the_limited_keys(start_cluster: StartCluster) -> None:
-    etcd = EtcdApi(await start_cluster(7))
+    etcd = EtcdApi(await start_cluster())
     for key in "dcba":
         etcd.state.run(KvChange(Put(key, key.encode())))
     response = await etcd.call("Range", key=b"a", range_end=b"z", limit=2, sort_target=3)

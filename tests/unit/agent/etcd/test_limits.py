@@ -11,7 +11,6 @@ from coordd_agent.etcd.errors import OUT_OF_RANGE, EtcdError
 from coordd_agent.limits import REFUSALS
 from tests.support.state.ranges import put_all
 from tests.unit.agent.etcd.served import EtcdApi
-from tests.unit.agent.support.fixtures import StartCluster
 
 PREFIX: dict[str, Any] = {"key": b"a/", "range_end": b"a0"}
 
@@ -39,9 +38,8 @@ async def test_lease_ttl_reaches_etcds_maximum(etcd: EtcdApi, ttl: int) -> None:
     assert (await etcd.call("LeaseTimeToLive", ID=lease)).grantedTTL == ttl
 
 
-@pytest.mark.parametrize(("level", "ttl"), [(10, 86_401), (11, 9_000_000_001)])
-async def test_longer_lease_ttl_gets_etcds_error(start_cluster: StartCluster, level: int, ttl: int) -> None:
-    error = await refused_at("lease_ttl", EtcdApi(await start_cluster(level)), "LeaseGrant", TTL=ttl)
+async def test_longer_lease_ttl_gets_etcds_error(etcd: EtcdApi) -> None:
+    error = await refused_at("lease_ttl", etcd, "LeaseGrant", TTL=9_000_000_001)
     assert (error.code, error.text) == (OUT_OF_RANGE, "etcdserver: too large lease TTL")
 
 
@@ -53,19 +51,17 @@ async def test_time_to_live_rounds_down(etcd: EtcdApi, left_ms: int, seconds: in
     assert (response.TTL, response.grantedTTL) == (seconds, 60)
 
 
-async def test_value_of_etcds_largest_request_is_stored(start_cluster: StartCluster, etcd: EtcdApi) -> None:
+async def test_value_of_etcds_largest_request_is_stored(etcd: EtcdApi) -> None:
     await etcd.call("Put", key=b"k" * 2_048, value=bytes(1_572_864))
     assert len((await etcd.call("Range", key=b"k" * 2_048)).kvs[0].value) == 1_572_864
     error = await refused_at("request_bytes", etcd, "Put", key=b"k", value=bytes(1_572_865))
     assert error.text == "etcdserver: request is too large"
-    await refused_at("request_bytes", EtcdApi(await start_cluster(10)), "Put", key=b"k", value=bytes(1_572_800))
     await refused_at("key_size", etcd, "Put", key=b"k" * 2_049)
 
 
-async def test_transactions_nest_as_deep_as_protobuf_decodes(start_cluster: StartCluster, etcd: EtcdApi) -> None:
+async def test_transactions_nest_as_deep_as_protobuf_decodes(etcd: EtcdApi) -> None:
     await etcd.call("Txn", **nested(49))
     assert (await etcd.call("Range", key=b"deep")).count == 1
-    await refused_at("txn_depth", EtcdApi(await start_cluster(10)), "Txn", **nested(9))
 
 
 async def test_key_in_an_error_is_not_taken_for_a_limit(etcd: EtcdApi) -> None:

@@ -1,6 +1,5 @@
 """etcd's Maintenance service: status, hashes and snapshots."""
 
-import gzip
 import hashlib
 import io
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -16,7 +15,6 @@ from coordd_agent.etcd import members
 from coordd_agent.etcd.caller import Caller
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import EtcdApi
-from tests.unit.agent.support.fixtures import StartCluster
 
 
 async def test_hash_changes_only_with_the_keys(etcd: EtcdApi) -> None:
@@ -67,13 +65,6 @@ async def test_snapshot_is_recorded_only_after_its_last_chunk(etcd: EtcdApi) -> 
     assert not is_recorded()
     await save_snapshot(etcd)
     await eventually(is_recorded)
-
-
-@pytest.mark.usefixtures("real_io")
-async def test_snapshot_is_plain_gzip_while_older_versions_may_restore_it(start_cluster: StartCluster) -> None:
-    snapshot = await save_snapshot(EtcdApi(await start_cluster(12)))
-    assert len(snapshot) % 512 == 32
-    assert gzip.decompress(snapshot).startswith(b"meta.json")
 
 
 @pytest.mark.usefixtures("real_io")

@@ -15,7 +15,6 @@ from typing import Any, TypeVar, cast
 from unittest.mock import patch
 
 from coordd.errors import InternalError, OutcomeUnknownError, RequestError
-from coordd.messages import levels
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import Read, ReplyBody, Request, Write, Written
 from coordd.messages.command import (
@@ -62,7 +61,7 @@ class _SlowDiskLoop(VirtualLoop):
 class DiscoveryHarness:
     """A host whose agent can be stopped, killed and started again. Call `close` at the end."""
 
-    def __init__(self, level: int = levels.SUPPORTED) -> None:
+    def __init__(self) -> None:
         self.disk: dict[str, bytes] = {}
         self.files: dict[str, FileContent] = {}
         self.health: dict[str, CheckStatus] = {}
@@ -88,13 +87,13 @@ class DiscoveryHarness:
             "services.persistence.write_durably": lambda path, content: self.disk.update({path.name: content}),
         }.items():
             self._patches.enter_context(patch(f"coordd_agent.{name}", value))
-        self.cluster = self.run(self._start_cluster(level))
+        self.cluster = self.run(self._start_cluster())
         self.cluster.proxy.on_request, self.cluster.proxy.on_reply = self._on_request, self._on_reply
         self.cluster.agent_client.token = "agent"
         self._started_at = self._loop.time()
 
-    async def _start_cluster(self, level: int) -> UnitCluster:
-        return await UnitCluster(level, tick_s=_TICK_S).__aenter__()
+    async def _start_cluster(self) -> UnitCluster:
+        return await UnitCluster(tick_s=_TICK_S).__aenter__()
 
     def _on_request(self, request: Request) -> RequestError | None:
         # The client would retry a transient error, and then send a command that is seconds old.
@@ -216,8 +215,8 @@ class DiscoveryHarness:
 
 
 @contextlib.contextmanager
-def started(level: int = levels.SUPPORTED) -> Iterator[DiscoveryHarness]:
-    with contextlib.closing(DiscoveryHarness(level)) as host:
+def started() -> Iterator[DiscoveryHarness]:
+    with contextlib.closing(DiscoveryHarness()) as host:
         host.start()
         yield host
 

@@ -7,7 +7,6 @@ from functools import partial
 import msgspec
 import pytest
 
-from coordd.messages import levels
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus, Deregister, ServiceDefinition
 from coordd.messages.definition import worst_of
@@ -215,13 +214,12 @@ def test_saved_results_keep_the_format_of_the_previous_release(host: DiscoveryHa
 # --- a service and its checks -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("level", "writes"), [(levels.SUPPORTED, 1), (10, 3)])
-def test_replacing_checks_never_shows_the_instance_as_passing(level: int, writes: int) -> None:
-    with started(level) as host:
+def test_replacing_checks_never_shows_the_instance_as_passing() -> None:
+    with started() as host:
         put(host, dead("a"), dead("b"))
         history = record_statuses(host)
         put(host, dead("c"))
-        assert history == [{"shop": "critical"}] * writes
+        assert history == [{"shop": "critical"}]
         assert host.anti_entropy.unsynced == 0
         assert [info.check.id for info in host.entry().checks] == ["c", "serfHealth"]
 

@@ -22,7 +22,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from coordd.errors import RequestError
-from coordd.messages import levels
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus, Command, ServiceDefinition
 from coordd.messages.definition import severity, worst_of
@@ -46,7 +45,6 @@ pytestmark = pytest.mark.slow
 LIMIT_S = 60
 SAVED_WITHIN_S = 1.3
 """A killed agent may lose results that are younger than this."""
-ATOMIC_LEVEL = 11
 
 SERVICE_IDS = st.sampled_from(["a", "m", "z"])
 OWNERS = SERVICE_IDS | st.just("")
@@ -100,9 +98,9 @@ def instances(services: dict[str, ServiceDefinition], checks: dict[str, tuple[st
 
 
 class Discovery(RuleBasedStateMachine):
-    @initialize(level=st.sampled_from([levels.SUPPORTED, ATOMIC_LEVEL - 1]))
-    def start(self, level: int) -> None:
-        self.host = DiscoveryHarness(level)
+    @initialize()
+    def start(self) -> None:
+        self.host = DiscoveryHarness()
         self.registered = NO_REGISTRATIONS
         self.checks: dict[str, ModelCheck] = {}
         self.catalog: dict[str, Instance] = {}
@@ -201,7 +199,7 @@ class Discovery(RuleBasedStateMachine):
                 assert wanted is not None, f"{key} is no longer registered: {command}"
                 assert severity(getattr(shown, status)) >= severity(getattr(wanted, status)), f"{key}: {command}"
                 assert shown.check_ids >= wanted.check_ids, f"{key} lacks a check: {command}"
-                if self.host.cluster.level >= ATOMIC_LEVEL and not self.host.denied:
+                if not self.host.denied:
                     assert shown[:3] == wanted[:3], f"{key} changed in more than one write: {command}"
 
     @invariant()

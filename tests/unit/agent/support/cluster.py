@@ -14,7 +14,6 @@ from typing import Any, Self
 from unittest import mock
 
 from coordd.errors import request_error
-from coordd.messages import levels
 from coordd.messages.client import Error, ReplyBody, Written
 from coordd.messages.command import Command, CommandResult, Register, ServiceDefinition
 from coordd.messages.query import Catalog, CatalogEntry, Health, NodeCatalog, ServiceHealth
@@ -60,7 +59,6 @@ class UnitCluster(SimulatedCluster):
 
     def __init__(
         self,
-        level: int = levels.SUPPORTED,
         *,
         seed: int = 0,
         tick_s: float = 0.5,
@@ -70,10 +68,9 @@ class UnitCluster(SimulatedCluster):
     ) -> None:
         options = {"clients": _NO_NODE_FAILURES, "tick_s": _FIRST_TICK_S, **options}
         self._tick_s = tick_s
-        super().__init__(seed=seed, options=ServerOptions(level=level, **options), tuning=_TUNING)
+        super().__init__(seed=seed, options=ServerOptions(**options), tuning=_TUNING)
         self.network.usual = Conditions(min_delay=1e-5, mean_delay=0.0)
         self._addresses = {SERVER: f"{address}:8311"}
-        self.level = level
         self._limits = state_limits or Limits()
         self.proxy = Proxy(VirtualConnector(self.switch, CLIENT_HOST))
         self.loop = running_loop()

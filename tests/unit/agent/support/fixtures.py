@@ -35,8 +35,8 @@ async def start_cluster(virtual_time: None) -> AsyncIterator[StartCluster]:
     seeds = itertools.count()
     async with contextlib.AsyncExitStack() as stack:
 
-        async def start(*arguments: Any, **options: Any) -> UnitCluster:
-            return await stack.enter_async_context(UnitCluster(*arguments, seed=next(seeds), **options))
+        async def start(**options: Any) -> UnitCluster:
+            return await stack.enter_async_context(UnitCluster(seed=next(seeds), **options))
 
         yield start
 

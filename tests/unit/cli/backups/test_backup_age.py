@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from coordd.messages import levels
 from coordd.messages.archive import RecordBackup
 from coordd.messages.client import Error, Write
 from coordd.messages.command import command_decoder
@@ -55,11 +54,3 @@ def test_backup_that_is_not_stored_is_not_recorded(
 def test_failure_to_record_is_only_a_warning(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     server.errors[RecordBackup] = Error("busy", "the disk is full")
     assert "the backup is complete, but" in cli("backup", "save", str(tmp_path / "a.snap"))
-
-
-def test_older_cluster_gets_no_write_and_has_no_metric(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
-    server.feature_level = levels.BACKUP_AGE - 1
-    assert cli.run("backup", "save", str(tmp_path / "a.snap")).stderr == ""
-    assert writes(server) == []
-    info = cli("info", "-o", "json")
-    assert ("feature_level" in info, "backup" in info) == (True, False)

@@ -27,7 +27,7 @@ from coordd_cli.backups.clusters import Origin
 from coordd_cli.backups.moments import opened_at
 from tests.support.seeds import SEED, seeds
 from tests.support.server.builders import expect
-from tests.support.server.harness import RequestHarness, raise_level
+from tests.support.server.harness import RequestHarness
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +50,6 @@ class History:
         self.seconds = count()
         self.is_archiving = False
         server.become_leader()
-        raise_level(server)
         self.wait(1)
         self.write()
         self.begin_save()

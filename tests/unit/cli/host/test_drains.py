@@ -50,18 +50,6 @@ def test_each_outcome_has_its_exit_code(cli: Cli, server: SmallCluster) -> None:
         assert text in cli("maint", *line.split(), status=status), line
 
 
-@pytest.mark.parametrize("knows_command", [True, False])
-def test_drain_needs_level_17(cli: Cli, server: SmallCluster, knows_command: bool) -> None:
-    server.feature_level = 16
-    register(server)
-    if not knows_command:
-        server.errors[SetDrain] = Error("invalid", "unreadable command: Invalid value 'cD'")
-    advice = "needs feature level 17" if knows_command else "upgrade all servers"
-    assert advice in cli("maint", "--node", "h2", "--enable", status=1)
-    with Client([server.option[1]]) as client, pytest.raises(ConflictError, match=advice):
-        client.drain("h2")
-
-
 @pytest.mark.parametrize("unset", ["", None])
 def test_unset_service_is_not_the_whole_host(server: SmallCluster, unset: str) -> None:
     register(server)

@@ -8,7 +8,7 @@ from coordd.messages.query import KvGet
 from coordd.server.groups.root_link import RootRegistration
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
 from coordd.server.rpc.delegated_acl import KEPT_S, DelegatedAcl
-from tests.support.server.harness import MakeServer, raise_level
+from tests.support.server.harness import MakeServer
 
 ROOT_CLUSTER = FirstCluster(
     name="main", cluster_id="c1", token="s" * 64, servers=(ServerOfFirstCluster(address="h:1", public_key="k" * 40),)
@@ -25,7 +25,6 @@ def test_leader_registers_the_root_cluster_once_the_level_allows(make_server: Ma
     registration.tick(server.now)
     server.advance(1)
     assert machine.datacenters() == []
-    raise_level(server)
     for _ in range(3):
         registration.tick(server.now)
         server.advance(1)
@@ -41,7 +40,6 @@ def test_leader_registers_the_root_cluster_once_the_level_allows(make_server: Ma
 
 def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_server: MakeServer) -> None:
     server = make_server(3)
-    raise_level(server)
     delegated_acl = DelegatedAcl(cast(Any, None), server.clock)
     registration = RootRegistration(server.node, SETTINGS, server.clients.writes.propose_for, delegated_acl)
     registration.tick(server.now)

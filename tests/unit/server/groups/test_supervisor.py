@@ -27,7 +27,7 @@ from coordd.transport.pipe import Pipe
 from coordd.transport.security import ClusterSecret, generate, load_key_file
 from coordd.types import Member, make_server_id
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, RequestHarness, raise_level
+from tests.support.server.harness import MakeServer, RequestHarness
 
 SECRET = "s" * 64
 GROUP = GroupRow("metrics", 1, SECRET, "s2", "main", 7)
@@ -193,7 +193,6 @@ class GroupsFixture:
         self.watched: set[Pipe] = set()
         self.start_error = ""
         self.directory = server.directory / "groups"
-        raise_level(server)
         self.groups = self.begin()
 
     def begin(self) -> Groups:

@@ -4,17 +4,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
-from coordd.messages import drain, levels
-from coordd.messages.client import AgentBeat, Error, Read, ReadResult, UpgradeRequest, Written
+from coordd.messages import drain
+from coordd.messages.client import AgentBeat, Read, ReadResult, Written
 from coordd.messages.command import Done, Register, RegisterClient, ServiceDefinition, SetDrain
 from coordd.messages.entry import decode_command
 from coordd.messages.query import ListChecks
 from coordd.server.requests.proposals import Proposals
 from coordd.state.services import drains
-from coordd.types import server_name
-from tests.support.server.builders import expect, hello, key, write
+from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
 
 
@@ -36,16 +34,6 @@ def test_drain_of_a_whole_host_delays_reaping_and_an_election_does_not_extend_th
     server.become_leader()
     server.advance(105.0)
     assert server.node.machine.nodes_alive() == {}
-
-
-def test_held_upgrade_refuses_a_drain(server: RequestHarness) -> None:
-    upgrade(server, levels.DRAINS - 1)
-    server.request(UpgradeRequest(hold=True))
-    for peer in server.peers:
-        server.levels.heard(key(server_name(peer)), replace(hello(peer), level=levels.SUPPORTED))
-    server.write_all(Register("n1", "10.1.1.1"))
-    refusal = expect(Error, server.request(write(SetDrain("n1", reason=""))))
-    assert (refusal.code, "coordctl operator upgrade finalize" in refusal.text) == ("conflict", True)
 
 
 def reason_of(server: RequestHarness) -> str | None:

@@ -26,7 +26,7 @@ from coordd.server.leader.auto_join import Membership, decide_admission
 from coordd.server.leader.autopilot import Advice, Server
 from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
 from tests.support.server.builders import expect, hello, key, sid, write
-from tests.support.server.harness import RequestHarness, member, raise_level, run_until
+from tests.support.server.harness import RequestHarness, member, run_until
 
 A, B, C = (Server(sid(name), voter=True, stable=60) for name in "abc")
 D = Server(sid("d"), voter=False, standby=True, stable=60)
@@ -75,7 +75,6 @@ def test_group_admits_only_root_members_even_if_it_removed_them() -> None:
 
 def with_group(server: RequestHarness) -> tuple[str, ...]:
     """Add the group g, and return the names of the root cluster's servers."""
-    raise_level(server)
     assert isinstance(server.request(write(AddGroup("g", "main", "s" * 64))), Written)
     server.clients.writes.propose(RenewDatacenter("g", "c2", SERVERS), server.now)
     server.advance(0.2)
@@ -187,7 +186,6 @@ def age_of_event(server: RequestHarness, name: str, event: str) -> float:
 def test_timeline_of_a_quiet_cluster_dates_changes_when_they_happen(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    raise_level(server)
     server.advance(4)
     with monkeypatch.context() as slow_learner:
         slow_learner.setattr(membership, "consider_promotions", lambda *_: None)

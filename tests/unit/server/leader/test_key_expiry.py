@@ -8,8 +8,6 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import command as c
-from coordd.messages import reasons
-from coordd.messages.client import Error, Write
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.peer import HeartbeatResponse, RaftMessage
@@ -135,31 +133,12 @@ def test_leader_overrides_the_clients_date(leader: RequestHarness, form: Form, e
     assert logged(leader, before) == [c.encode(form(c.KvPut("k", b"")))]
 
 
-@pytest.mark.parametrize("level", [16, 17])
-def test_only_plain_puts_take_the_fast_path(server: RequestHarness, level: int) -> None:
-    upgrade(server, level)
+def test_only_plain_puts_take_the_fast_path(server: RequestHarness) -> None:
     assert c.encode(c.KvPut("a", b"1")) == PUT_OF_0_8
     array16 = b"\xdc\x00\x0a" + c.encode(put("k", 5, expires_at=1))[1:]
     others = [*map(c.encode, (put("k", 5), put("k", 0, expires_at=1), put("k", 5, expires_at=1))), array16]
     admit = server.clients.writes._admit_ordinary
     assert [admit("", [(c.command_decoder.decode(raw), raw)]) for raw in (PUT_OF_0_8, *others)] == [1, 0, 0, 0, 0]
-
-
-def test_unused_fields_do_not_reach_the_log_of_level_16(server: RequestHarness) -> None:
-    upgrade(server, 16)
-    padded, before = b"\x9a" + PUT_OF_0_8[1:] + b"\0\0", server.last_index
-    transaction = msgspec.msgpack.encode(["tr", [[None, msgspec.Raw(padded), None]]])
-    assert [code(server.request(Write(msgspec.Raw(raw)))) for raw in (padded, transaction)] == ["Written"] * 2
-    assert logged(server, before) == [PUT_OF_0_8, transaction.replace(padded, PUT_OF_0_8)]
-
-
-@either_form
-@pytest.mark.parametrize("command", [put("k", 5), put("k", 0, expires_at=1)], ids=["ttl", "date"])
-def test_level_16_refuses_the_new_fields(server: RequestHarness, form: Form, command: c.KvPut) -> None:
-    upgrade(server, 16)
-    before = server.last_index
-    assert expect(Error, server.request(write(form(command)))).reason == reasons.FEATURE_LEVEL_TOO_LOW
-    assert server.last_index == before
 
 
 @either_form

@@ -4,14 +4,13 @@ from dataclasses import replace
 from unittest.mock import Mock, patch
 
 import msgspec
-import pytest
 
 from coordd.messages.command import KvPut
 from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.reports import ClusterStatus, LeaderMove, RootView, ServerCondition, ServerReport
 from coordd.raft.events import ChangeRequested, RemoveServers
 from coordd.types import ServerId, make_server_id
-from tests.support.server.harness import RequestHarness, agreeing_response, raise_level, upgrade
+from tests.support.server.harness import RequestHarness, agreeing_response, upgrade
 
 
 def sid(name: str) -> ServerId:
@@ -58,10 +57,7 @@ def test_no_voter_can_take_over_during_a_membership_change(server: RequestHarnes
     assert list(status(server).priorities) == ["s1"]
 
 
-def test_reports_start_at_feature_level_12(server: RequestHarness) -> None:
-    server.advance(2)
-    assert server.links.reports == []
-    raise_level(server)
+def test_reports_reach_all_peers(server: RequestHarness) -> None:
     server.advance(2)
     assert {sent.receiver for sent in server.links.reports} == {sid("s2"), sid("s3")}
 
@@ -110,9 +106,8 @@ def with_priorities(message: RaftMessage) -> RaftMessage | None:
     return reply
 
 
-@pytest.mark.parametrize("level", [11, 12])
-def test_group_applies_priorities_itself_until_the_root_places_its_leader(server: RequestHarness, level: int) -> None:
-    upgrade(server, level)
+def test_group_leaves_priorities_to_its_root_cluster(server: RequestHarness) -> None:
+    upgrade(server)
     node = server.node
     server.autopilot._deps = replace(server.autopilot._deps, delegated_acl=Mock())
     node.raft.replica.settings = msgspec.structs.replace(node.raft.replica.settings, priority_hold=1.0)
@@ -121,5 +116,4 @@ def test_group_applies_priorities_itself_until_the_root_places_its_leader(server
         patch("tests.support.server.harness.agreeing_response", with_priorities),
     ):
         server.advance(3)
-    assert node.machine.feature_level == level
-    assert [call.args[0] for call in transfer.call_args_list] == ([sid("s3")] if level == 11 else [])
+    transfer.assert_not_called()

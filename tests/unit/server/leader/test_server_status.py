@@ -142,15 +142,6 @@ def test_failed_server_that_answers_again_is_not_critical_while_it_lags(
     assert statuses(leader)[1] == "warning"
 
 
-def test_held_upgrade_publishes_nothing(tmp_path: Path) -> None:
-    server = RequestHarness(tmp_path, servers=3)
-    server.become_leader()
-    upgrade(server, 14)
-    server.links.unreachable = {server.peers[0]}
-    server.advance(FAILED_S + 1)
-    assert (statuses(server), health_of_s2(server)) == ([""] * 3, (Problem.SILENT, 0))
-
-
 def test_server_with_a_full_disk_is_not_ready(leader: RequestHarness) -> None:
     assert find_obstacle(leader.node, leader.now) == ""
     leader.node.reserve.whole = False

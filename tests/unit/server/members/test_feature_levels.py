@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 
 from coordd.errors import ConflictError, InvariantError
 from coordd.messages import levels
-from coordd.messages.archive import ClearRestore
 from coordd.messages.client import (
     AddServerRequest,
     Error,
@@ -26,7 +25,7 @@ from tests.support.server import harness as support
 from tests.support.server.builders import expect, hello, key, sid, write
 from tests.support.server.harness import MakeServer, RequestHarness, run_until
 
-NEW, OLD = levels.SUPPORTED + 1, levels.FIRST
+NEW, OLD = levels.SUPPORTED + 1, levels.SUPPORTED
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +77,7 @@ def test_rule_95_level_rises_when_the_last_server_was_upgraded(server: RequestHa
     tick(server)
     assert level(server) == NEW
     log = expect(LogTail, server.request(LogRequest()))
-    assert [record.kind for record in log.records].count("RaiseFeatureLevel") == 1
+    assert [record.kind for record in log.records].count("RaiseFeatureLevel") == 2  # the first is the bootstrap's
     tick(server)
     assert server.levels.due() is None
 
@@ -124,8 +123,8 @@ def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_serve
     announce(server, 2, OLD)
     assert refusal(server.request(write(KvDeleteTree("a")))) == (
         "conflict",
-        f"KvDeleteTree needs feature level {NEW}, the cluster is at 1: not until every server has been upgraded:"
-        " s2 supports level 1 only, s3 is not reached",
+        f"KvDeleteTree needs feature level {NEW}, the cluster is at {OLD}: not until every server has been upgraded:"
+        f" s2 supports level {OLD} only, s3 is not reached",
     )
     assert isinstance(server.request(write(KvPut("a", b""))), Written)
     announce(server, 2, NEW)
@@ -199,7 +198,7 @@ def test_rule_95_server_that_supports_less_is_not_added(server: RequestHarness) 
     raise_to_new(server)
     (body,) = server.replies.to(add(server, OLD))
     assert refusal(body)[0] == "conflict"
-    assert f"supports feature level 1, the cluster is at {NEW}: first upgrade" in refusal(body)[1]
+    assert f"supports feature level {OLD}, the cluster is at {NEW}: first upgrade" in refusal(body)[1]
     assert server.node.configuration is not None
     assert server.node.configuration.member(sid("s4")) is None
 
@@ -261,12 +260,12 @@ def test_group_does_not_rise_above_its_root_cluster(server: RequestHarness, root
 def test_command_is_retryable_until_a_peer_stays_silent(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A restore right after a bootstrap must not fail with the advice to upgrade the servers."""
-    assert expect(Error, server.request(write(ClearRestore()))).code == "busy"
+    """A new leader knows no levels yet, and must not advise to upgrade the servers."""
+    assert expect(Error, server.request(write(KvDeleteTree("a")))).code == "busy"
     respond, silent = support.agreeing_response, server.peers[1]
     monkeypatch.setattr(
         support, "agreeing_response", lambda message: None if message.receiver == silent else respond(message)
     )
     server.advance(6)
-    error = expect(Error, server.request(write(ClearRestore())))
+    error = expect(Error, server.request(write(KvDeleteTree("a"))))
     assert (error.code, "s3 is not reached" in error.text) == ("conflict", True)

@@ -59,7 +59,8 @@ def test_adopted_hold_is_durable_and_concerns_one_upgrade(tmp_path: Path, monkey
 
 @pytest.mark.parametrize("is_member", [True, False])
 def test_setting_holds_only_an_existing_cluster_at_the_first_level(make_node: MakeNode, is_member: bool) -> None:
-    harness = make_node(lead=is_member, bootstrapped=is_member)
+    harness = make_node(bootstrapped=is_member, level=levels.FIRST)
+    harness.advance(2)
     harness.node.commit_state(harness.now)
     harness.settings = replace(harness.settings, upgrade_hold=True)
     harness.restart()

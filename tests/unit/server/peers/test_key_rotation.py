@@ -134,21 +134,21 @@ def listed(server: RequestHarness, name: str) -> ServerInfo:
 def test_leader_drops_the_old_key_after_a_hello_with_the_new_one(server: RequestHarness) -> None:
     two = server.peers[0]
     assert "needs feature level 2" in text(server.request(ChangeKeyRequest("s2", NEW)))
-    upgrade(server, 2)
+    upgrade(server)
     assert isinstance(request_and_wait(server, ChangeKeyRequest("s2", NEW)), Ok)
     server.advance(1)
     assert (listed(server, "s2").public_key, listed(server, "s2").next_key) == (OLD, NEW)
-    server.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2, boot=7))
+    server.levels.heard(NEW, msgspec.structs.replace(hello(two), boot=7))
     server.advance(1)
     assert listed(server, "s2").next_key == NEW, "that hello is from another boot"
-    server.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2))
+    server.levels.heard(NEW, hello(two))
     server.levels._hellos.pop(OLD)
     run_until(server, lambda: listed(server, "s2").public_key == NEW)
     assert listed(server, "s2").next_key == ""
 
 
 def test_reply_waits_until_the_server_has_the_change(server: RequestHarness) -> None:
-    upgrade(server, 2)
+    upgrade(server)
     server.links.unreachable = {server.peers[0]}
     number = server.send(ChangeKeyRequest("s2", NEW))
     server.advance(1)
@@ -160,7 +160,7 @@ def test_reply_waits_until_the_server_has_the_change(server: RequestHarness) -> 
 
 def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness) -> None:
     """Its key pair may be lost, so it can't start until the cluster has accepted a new one."""
-    upgrade(server, 2)
+    upgrade(server)
     server.links.unreachable = {server.peers[0]}
     number = server.send(ChangeKeyRequest("s2", NEW))
     server.advance(4)
@@ -176,7 +176,7 @@ def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness
     ],
 )
 def test_invalid_key_change_is_refused(server: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
-    upgrade(server, 2)
+    upgrade(server)
     assert code(server.request(body)) == expected
 
 
@@ -197,7 +197,7 @@ def test_outdated_key_in_the_file_is_detected_after_the_rotation() -> None:
 
 @pytest.mark.parametrize("silent_s", [0.0, 3.5])
 def test_rotation_waits_for_a_server_that_is_restarting_for_its_own(server: RequestHarness, silent_s: float) -> None:
-    upgrade(server, 2)
+    upgrade(server)
     request_and_wait(server, ChangeKeyRequest("s2", NEW))
     server.links.unreachable = {server.peers[0]}
     server.advance(silent_s)
@@ -213,7 +213,7 @@ def test_rotation_waits_for_a_server_that_is_restarting_for_its_own(server: Requ
 
 
 def test_rotation_warns_if_the_restart_would_cost_the_quorum(server: RequestHarness) -> None:
-    upgrade(server, 2)
+    upgrade(server)
     server.links.unreachable = {server.peers[0]}
     reply = expect(Ok, request_and_wait(server, ChangeKeyRequest("s3", NEW)))
     assert reply.warnings == ("the cluster has no quorum while s3 restarts: first start s2",)

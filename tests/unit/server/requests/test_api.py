@@ -58,7 +58,7 @@ from coordd.state.locks.sessions import SessionAlive
 from coordd.types import LogSlice
 from tests.support.server import harness as support
 from tests.support.server.builders import expect, put, write
-from tests.support.server.harness import MakeServer, RequestHarness, agreeing_response, code, raise_level, run_until
+from tests.support.server.harness import MakeServer, RequestHarness, agreeing_response, code, run_until
 from tests.unit.server.acl_setup import NOBODY, ROOT, SECRETS, USER, hashed, secured
 from tests.unit.server.requests.examples import BODIES, COMMANDS
 from tests.unit.state.example_queries import (
@@ -957,7 +957,6 @@ def test_agent_claims_its_node_once_the_level_supports_run_ids(server: RequestHa
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
     server.write(claim)  # level 1 drops the run id
     assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
-    raise_level(server)
     assert code(server.request(AgentBeat("n1", "id-1", "r1"))) == "not-found"
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
     server.write(claim)
@@ -965,7 +964,6 @@ def test_agent_claims_its_node_once_the_level_supports_run_ids(server: RequestHa
 
 
 def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(server: RequestHarness) -> None:
-    raise_level(server)
     assert code(server.request(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
     server.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
     assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)

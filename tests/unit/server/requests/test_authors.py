@@ -5,7 +5,6 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages import key_versions as m
 from coordd.messages import keyspace as k
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Read
 from coordd.messages.entry import command_view, decode_command, pack_author
 from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
@@ -86,17 +85,6 @@ def test_author_is_anonymous_without_a_token(make_server: MakeServer) -> None:
     upgrade(server := make_server())
     server.write_all(ENABLE, c.KvPut("mine/a", b"2"))
     assert [version.accessor for version in versions(server)] == ["anonymous"]
-
-
-def test_entries_have_no_author_below_the_feature_level(make_server: MakeServer) -> None:
-    """A server of the previous release could not read them."""
-    server = make_server()
-    server.commit(entry(c.RaiseFeatureLevel(server.node.raft.replica.term, 14)))
-    assert code(server.request(write(ENABLE))) != "Written"
-    first = server.last_index + 1
-    server.write_all(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("r", 0), c.KvPut("a", b""))
-    entries = server.store.read(first, 1 << 20)[1].entries
-    assert [decode_command(data)[0].author for data in entries] == [""] * 3
 
 
 @pytest.mark.parametrize("command", [ENABLE, m.DisableVersions("mine/"), m.PurgeVersions("mine/a")])

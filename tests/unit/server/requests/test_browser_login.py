@@ -17,7 +17,7 @@ from coordd.access.logins import check_config, identity_of
 from coordd.access.sso import accessor_of
 from coordd.errors import DeniedError
 from coordd.messages import command as c
-from coordd.messages import key_versions, levels
+from coordd.messages import key_versions
 from coordd.messages.acl import AclEnrol, AclSetBindingRule, AclSetMethod
 from coordd.messages.acl_query import Login, OwnToken, Sso
 from coordd.messages.client import Read, Reply, ReplyBody, Written
@@ -27,7 +27,7 @@ from coordd.server.requests.audit import Audit
 from tests.support.identity_provider import Signer
 from tests.support.oidc_provider import CLIENT_ID, NAME, OMIT, SUBJECT, id_claims, merged
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, RequestHarness, request_and_wait, text, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness, request_and_wait, text
 from tests.unit.server.acl_setup import ROOT, hashed, secured
 
 pytestmark = pytest.mark.slow
@@ -318,12 +318,3 @@ def test_hosts_and_datacenters_cannot_take_the_accessor_of_a_person(sso: Request
     persons = accessor_of(hashed(SECRET))
     for command in (AclEnrol(persons, hashed("new"), "h1"), InviteDatacenter(bytes(32), 1 << 62, Offer(persons))):
         assert "reserved for browser logins" in text(sso.request(write(command), token=ROOT))
-
-
-def test_settings_are_refused_while_an_older_server_may_lead(server: RequestHarness) -> None:
-    upgrade(server, levels.BROWSER_LOGIN - 1)
-    assert "needs feature level 17" in text(server.request(write(method())))
-    assert options(server) == Sso()
-    upgrade(server)
-    assert is_done(server.request(write(method(OIDCScopes="email"))))
-    assert options(server) == Sso(ISSUER, CLIENT_ID, ("email",))

@@ -196,13 +196,8 @@ def test_blocking_read_keeps_the_higher_index_of_another_server(web: RequestHarn
     assert [expect(ReadResult, body).index for body in web.replies.to(blocked)] == [index]
 
 
-def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(server: RequestHarness) -> None:
-    """If the versions disagreed, an agent whose subscription had the higher index would poll the leader without
-    pause."""
-    upgrade(server, 12)
-    registered = register(server, 1)
+def test_unfiltered_index_rises_with_gained_permissions(server: RequestHarness) -> None:
+    register(server, 1)
     grant(server, "reader", SOME)
     gained = run(server, c.AclPutPolicy("reader", ALL))
-    assert read(server).index == registered
-    upgrade(server, 13)
     assert read(server).index == gained

@@ -10,14 +10,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from coordd.access.jwks import parse_keys
 from coordd.access.key_sources import FetchError
 from coordd.messages import command as c
-from coordd.messages import levels
 from coordd.messages.acl import AclRemoveMethod, AclSetBindingRule, AclSetMethod
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import key_cache
 from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S
 from tests.support.identity_provider import Signer, jwks
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, RequestHarness, code, run_until, text, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness, code, run_until, text
 from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
 
 pytestmark = pytest.mark.slow
@@ -250,13 +249,6 @@ def test_method_needs_permission_before_and_after_its_fetch(sso: RequestHarness)
     assert sso.codes(request) == ["denied"]
 
 
-@pytest.mark.parametrize("config", [{}, {"JWKSURL": "", "JWTValidationPubKeys": ["key"]}], ids=["set", "empty"])
-def test_key_source_is_refused_while_an_older_server_may_lead(server: RequestHarness, config: dict[str, Any]) -> None:
-    upgrade(server, levels.FETCHED_JWT_KEYS - 1)
-    assert "needs feature level 14" in text(server.request(write(method(**config))))
-    assert not server.key_fetches
-
-
 @pytest.mark.parametrize(
     ("selector", "matches_absent", "matches_present"),
     [
@@ -281,8 +273,7 @@ def test_absent_claim_matches_only_if_it_does_in_consul_and_as_an_empty_value(
     assert (sso.codes(login(sso, OLD.token(team="web", groups=["dev"]))) == ["Written"]) == matches_present
 
 
-def test_absent_claim_stays_in_the_map_while_an_older_server_may_lead(server: RequestHarness) -> None:
-    upgrade(server, levels.ABSENT_CLAIMS - 1)
+def test_absent_claim_is_not_in_the_map(server: RequestHarness) -> None:
     pem = OLD.key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     config = json.dumps({"JWTValidationPubKeys": [pem], "ClaimMappings": {"team": "team"}})
     server.write_all(
@@ -291,6 +282,4 @@ def test_absent_claim_stays_in_the_map_while_an_older_server_may_lead(server: Re
         AclSetBindingRule("rule", "sso", "service", "web", '"team" in value'),
         token=ROOT,
     )
-    assert server.codes(login(server, OLD.token())) == ["Written"]
-    upgrade(server)
     assert server.codes(login(server, OLD.token())) == ["denied"]

@@ -3,10 +3,9 @@
 import msgspec
 import pytest
 
-from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetPolicy, AclSetToken, AclStart
+from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetToken, AclStart
 from coordd.messages.client import Error, Read, ReadResult, Written
 from coordd.messages.command import (
-    AclPutPolicy,
     CreateSession,
     Done,
     ExpireClients,
@@ -16,14 +15,11 @@ from coordd.messages.command import (
     RegisterClient,
 )
 from coordd.messages.command import command_decoder as commands
-from coordd.messages.datacenter import InviteDatacenter, Offer
 from coordd.messages.entry import COMMAND, decode_command
-from coordd.messages.levels import LARGE_POLICIES, SUPPORTED
 from coordd.messages.query import Keys, KvList
 from coordd.raft.output import Refusal
-from tests.support.policies import native_policy
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness
 
 CHUNK = 5
 
@@ -31,7 +27,6 @@ CHUNK = 5
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:
     server = make_server(servers=1)
-    run_until(server, lambda: server.node.machine.feature_level == SUPPORTED)
     rows = server.node.machine._rows
     rows.limits = msgspec.structs.replace(rows.limits, portion=CHUNK)
     return server
@@ -127,15 +122,3 @@ def test_leader_continues_until_all_sessions_have_expired(server: RequestHarness
     server.advance(1.5)
     assert (count(server, "sessions"), count(server, "kv")) == (0, 0)
     assert logged(server, ExpireClients, before) >= 3
-
-
-def test_large_policy_waits_for_the_upgrade(make_server: MakeServer) -> None:
-    server = make_server()
-    upgrade(server, LARGE_POLICIES - 1)
-    rules = native_policy(1_000)
-    offer = InviteDatacenter(bytes(32), 1 << 62, Offer("remote", rules))
-    for command in (AclPutPolicy("p", rules), AclSetPolicy("p", "p", "{}", rules * 2), offer):
-        assert "not until every server has been upgraded" in expect(Error, server.request(write(command))).text
-    assert isinstance(expect(Written, server.request(write(AclPutPolicy("p", native_policy(100))))).result, Done)
-    upgrade(server)
-    assert isinstance(expect(Written, server.request(write(AclPutPolicy("p", rules)))).result, Done)

@@ -133,13 +133,9 @@ def test_server_is_added_after_its_hello_and_the_commit(server: RequestHarness) 
     assert not server.roster.is_expected(key("s4"))
 
 
-def test_standby_needs_level_2_and_replaces_a_dead_voter(server: RequestHarness) -> None:
+def test_standby_replaces_a_dead_voter(server: RequestHarness) -> None:
     two, three = server.peers
-    assert "a standby needs feature level 2" in text(server.request(add_request(standby=True, learner=True)))
-    for peer in (two, three, FOUR):
-        greeting = msgspec.structs.replace(hello(peer), level=2)
-        server.levels.heard(key(greeting.name), greeting)
-    run_until(server, lambda: server.node.machine.feature_level >= 2)
+    upgrade(server)
     assert "s3 votes" in text(server.request(add_request(standby=True, learner=True, replaces="s3")))
     number = server.send(add_request(standby=True, learner=True))
     greet(server)
@@ -373,13 +369,10 @@ def resolve(server: RequestHarness, known: dict[str, str]) -> None:
     server.resolver._look_up = look_up
 
 
-def test_host_name_needs_level_7_and_must_resolve(server: RequestHarness) -> None:
+def test_host_name_must_resolve(server: RequestHarness) -> None:
     resolve(server, {"s2": "10.9.9.2", "s4": "10.9.9.4"})
     move = MoveServerRequest("s2", "s2:1", "s2:2")
-    for request in (move, add_request(raft_address="s4:1")):
-        assert f"the name in {request.raft_address} needs feature level 7" in text(server.request(request))
     upgrade(server)
-
     assert "the name nowhere can't be resolved; nothing" in text(server.request(MoveServerRequest("s2", "nowhere:1")))
     request_and_wait(server, move)
     assert addresses(server, "s2") == ("s2:1", "s2:2")

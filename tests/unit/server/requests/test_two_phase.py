@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import partial
 from typing import NamedTuple
 from unittest.mock import Mock
 
@@ -295,28 +294,6 @@ def test_oversized_results_abort_the_transaction(clusters: Clusters, monkeypatch
     assert (clusters.root.codes(request), clusters.values()) == (["invalid"], [b"old", None])
 
 
-@pytest.mark.parametrize("is_root_upgraded", [False, True])
-def test_refusals_stay_below_level_12(
-    make_server: MakeServer, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch, is_root_upgraded: bool
-) -> None:
-    root = make_server(3)
-    upgrade(root, 12 if is_root_upgraded else 11)
-    monkeypatch.setattr("tests.unit.server.rpc.group_harness.raise_level", partial(upgrade, level=11))
-    clusters = add_group(root)
-    for body, code in (
-        (write(BOTH), "conflict"),
-        (write(c.KvDelete("m/a", fence=c.Fence("lock", 1))), "invalid"),
-        (READ_BOTH, "conflict"),
-    ):
-        request = root.send(body)
-        clusters.deliver_all()
-        (reply,) = root.replies.to(request)
-        refusal = reply.result if isinstance(reply, Written) else reply
-        assert isinstance(refusal, Error | c.Failure)
-        assert (refusal.code, "live in metrics" in refusal.text) == (code, True)
-        assert "coordctl operator upgrade finalize" in refusal.text
-
-
 def test_recursive_delete_across_groups_is_refused_with_advice(clusters: Clusters) -> None:
     reply = clusters.root.request(write(c.KvDeleteTree("")))
     assert isinstance(reply, Error)
@@ -574,23 +551,6 @@ def test_ttl_reaches_both_clusters_with_the_roots_date(clusters: Clusters) -> No
     assert clusters.values() == [b"new", b"new"]
     clusters.host.advance(0.4)
     assert clusters.values() == [None, None]
-
-
-def test_group_below_level_17_refuses_only_a_ttl(
-    make_server: MakeServer, add_group: AddsGroup, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    upgrade(root := make_server(3))
-    monkeypatch.setattr("tests.unit.server.rpc.group_harness.raise_level", partial(upgrade, level=16))
-    clusters = add_group(root)
-    request = root.write(c.Transaction((put_with_ttl("m/a", 2_000), put("root", "new"))))
-    clusters.deliver_all()
-    (reply,) = root.replies.to(request)
-    assert isinstance(reply, Error)
-    assert "feature level 17" in reply.text
-    assert clusters.values() == [b"old", None]
-    root.write(c.Transaction((put("m/a", "new"), put_with_ttl("root", 2_000))))
-    clusters.deliver_all()
-    assert clusters.values() == [b"new", b"new"]
 
 
 @pytest.mark.parametrize("commits", [True, False])

@@ -27,7 +27,7 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_S
 from tests.support.seeds import seeds
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RecordingSocket, RequestHarness, code, upgrade, value
+from tests.support.server.harness import MakeServer, RecordingSocket, RequestHarness, code, value
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 
 CLIENT = 700
@@ -335,13 +335,13 @@ def test_header_sizes_are_upper_bounds() -> None:
     assert len(encode_batch(batch)) - len(text) - MAX_WRITES <= write_batch.HEADER_BYTES
 
 
-@pytest.mark.parametrize("level", [1, levels.SUPPORTED - 1])
-def test_held_upgrade_admits_each_command_by_its_own_level(make_server: MakeServer, level: int) -> None:
-    server = make_server()
-    upgrade(server, level)
-    assert server.node.machine.feature_level == level
+def test_held_upgrade_admits_each_command_by_its_own_level(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(levels.INTRODUCED, keyspace.KvChange, levels.SUPPORTED + 1)
+    monkeypatch.setattr(levels, "fully_known", levels.fully_known.__wrapped__)
     batch = batch_of([c.KvPut("a", b"1"), c.KvDelete("a"), keyspace.KvChange(keyspace.Put("a", b"1"))], token="")
-    assert server.clients.writes.count_ordinary(batch, server.now + 1) == (2 if level == 1 else 3)
+    assert server.clients.writes.count_ordinary(batch, server.now + 1) == 2
 
 
 ACQUIRE = ["lm", "s", [WantedLock("a")], 0, LockUser(), False]
@@ -349,20 +349,14 @@ RELEASE = ["ln", "s", ["a"]]
 """The longest arrays that 0.6.0 can read."""
 
 
-@pytest.mark.parametrize("level", [4, 15, 16])
-def test_lock_commands_are_ordinary_only_if_every_server_can_read_their_bytes(
-    make_server: MakeServer, level: int
-) -> None:
-    server = make_server()
-    upgrade(server, level)
-
+def test_lock_commands_are_ordinary_in_every_encoding(server: RequestHarness) -> None:
     def is_ordinary(command: bytes) -> bool:
         batch = WriteBatch(1, "", CLIENT, 1, (BatchedWrite(FIRST_ID, 10_000, 1, command),))
         return server.clients.writes.count_ordinary(batch, server.now + 1) == 1
 
     encode = msgspec.msgpack.encode
     old = [c.encode(AcquireLocks("s", (WantedLock("a"),))), c.encode(ReleaseLocks("s", ("a",))), encode(ACQUIRE[:3])]
-    assert set(map(is_ordinary, old)) == {level >= 5}
+    assert set(map(is_ordinary, old)) == {True}
     new = [[*ACQUIRE, None], [*ACQUIRE, 7], [*RELEASE, []], [*RELEASE, [], 0], [*RELEASE, [7], 9]]
     with_long_header = [b"\xdc\x00" + bytes([len(fields)]) + encode(fields)[1:] for fields in new]
-    assert set(map(is_ordinary, [*map(encode, new), *with_long_header])) == {level >= 16}
+    assert set(map(is_ordinary, [*map(encode, new), *with_long_header])) == {True}

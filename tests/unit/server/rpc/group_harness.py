@@ -9,7 +9,7 @@ from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.transport.pipe import Pipe
 from tests.support.server.builders import write
-from tests.support.server.harness import RequestHarness, raise_level
+from tests.support.server.harness import RequestHarness
 
 
 class GroupAndRoot:
@@ -17,7 +17,6 @@ class GroupAndRoot:
 
     def __init__(self, root: RequestHarness, group: RequestHarness) -> None:
         self.root, self.group = root, group
-        raise_level(group)
         join = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
         assert isinstance(group.request(write(join)), Written)
         self.pipe, theirs = map(Pipe, socket.socketpair())

@@ -33,10 +33,9 @@ def passes_check(lock: AsyncLock | Lock) -> bool:
 
 
 class Beliefs:
-    def __init__(self, cluster: SimulatedCluster, fail: Callable[[str, str], None], level: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, fail: Callable[[str, str], None]) -> None:
         self.current: list[Belief] = []
         self.fail = fail
-        self.level = level
         self.destroyed_sessions: set[str] = set()
         self.is_restored = False
         """Whether a restore has begun."""

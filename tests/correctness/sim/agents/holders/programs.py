@@ -27,7 +27,6 @@ from tests.correctness.sim.agents.holders.apps import THREADS, App
 from tests.correctness.sim.agents.holders.beliefs import Belief, Beliefs, passes_check
 
 TTL_S = 5.0
-_NAMED_GRANTS_LEVEL = 16
 
 
 class Program:
@@ -57,10 +56,6 @@ class Program:
     async def probe(self, client: AsyncClient) -> None:
         async with client.lock(self.name):
             pass
-
-    def is_hit_by_late_request(self, belief: Belief) -> bool:
-        """Return whether the exception under "Below level 16" in docs/reference/feature-levels.md applies."""
-        return self.beliefs.level < _NAMED_GRANTS_LEVEL and belief.app.proxy.late_request_at >= belief.since
 
 
 class Locks(Program):
@@ -106,7 +101,7 @@ class SharedSession(Program):
     async def _take_inner(self, app: App, outer: AsyncLock) -> None:
         app.maybe_cancel()
         async with app.client.lock(self.name, ttl=self._TTL_S, wait=app.draw_wait(), same_session_as=outer) as lock:
-            with self.beliefs.holding(app, lock, is_excused=self.is_hit_by_late_request):
+            with self.beliefs.holding(app, lock):
                 await app.work()
 
 
@@ -120,7 +115,7 @@ class ReadWriteLock(Program):
         shared = app.rng.happens(0.8)
         async with app.client.lock(self.name, ttl=3 * TTL_S, wait=app.draw_wait(), shared=shared) as lock:
             for conversions in reversed(range(20 if app.number == 0 else app.rng.choice([1, 1, 1, 3]))):
-                with self.beliefs.holding(app, lock, shared=shared, is_excused=self.is_hit_by_late_request):
+                with self.beliefs.holding(app, lock, shared=shared):
                     await asyncio.sleep(app.draw_work_s() / (10 if shared else 2))
                 if conversions:
                     shared = await self._convert(app, lock, shared)
@@ -129,7 +124,7 @@ class ReadWriteLock(Program):
     async def _convert(self, app: App, lock: AsyncLock, shared: bool) -> bool:
         """Upgrade or downgrade, and return whether the lock is shared. After a failure, it is at least shared."""
         with (
-            self.beliefs.holding(app, lock, shared=True, is_excused=self.is_hit_by_late_request),
+            self.beliefs.holding(app, lock, shared=True),
             contextlib.suppress(CoorddError, TimeoutError),
         ):
             async with asyncio.timeout(app.rng.choice([None, None, 0.005, 0.5])):

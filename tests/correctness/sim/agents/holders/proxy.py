@@ -1,7 +1,6 @@
 """A faulty proxy between one application and its agent's HTTP API."""
 
 import asyncio
-import math
 import time
 from collections.abc import Callable
 
@@ -20,8 +19,6 @@ _FAULTS = (_DROPPED, _LATE, _NO_RESPONSE, _LATE_RESPONSE, _RESET)
 class Proxy:
     def __init__(self, rng: SeededRandom, on_fault: Callable[[str], None]) -> None:
         self.fault_rate = 0.0
-        self.late_request_at = -math.inf
-        """When a request last reached the agent after its client had given up."""
         self.delayed: list[ProxiedConnection] = []
         self._cut_off_until = 0.0
         self._faults = rng.choice([_FAULTS, (_LATE,)])
@@ -78,8 +75,6 @@ class ProxiedConnection(asyncio.Protocol):
         """Pass the late request on."""
         self._timer.cancel()
         self._proxy.delayed.remove(self)
-        if self._is_closed:
-            self._proxy.late_request_at = time.monotonic()
         self._fault = ""
         self._agent.write(self._request)
 

@@ -6,7 +6,7 @@
     probe    their clients are still open, and a new client must get what they held
 
 The holders are counted in all phases. Consecutive seeds take the programs in turn. Every third
-seed holds the cluster at feature level 15. Every seventh has three servers; the others have one,
+seed starts the cluster at feature level 15. Every seventh has three servers; the others have one,
 which is cheaper.
 """
 
@@ -45,7 +45,7 @@ _TUNING = dataclasses.replace(
 
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
-    options = ServerOptions(level=levels.SUPPORTED if seed % 3 else _OLD_LEVEL, tick_s=0.25)
+    options = ServerOptions(initial_level=levels.SUPPORTED if seed % 3 else _OLD_LEVEL, tick_s=0.25)
     servers = 1 if seed % 7 else 3
 
     async def simulate(outcome: Outcome) -> None:
@@ -53,20 +53,20 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
             servers, seed=seed, options=options, tuning=_TUNING, trace_file=trace_file
         ) as cluster:
             with tracing(cluster, frames=trace_file is not None), virtual_processes():
-                await _Simulation(cluster, seed, options.level, outcome).run()
+                await _Simulation(cluster, seed, outcome).run()
 
     return run_virtually(simulate)
 
 
 class _Simulation:
-    def __init__(self, cluster: SimulatedCluster, seed: int, level: int, outcome: Outcome) -> None:
+    def __init__(self, cluster: SimulatedCluster, seed: int, outcome: Outcome) -> None:
         self._cluster = cluster
         self._rng = SeededRandom(f"holders/{seed}")
         self._outcome = outcome
-        self._beliefs = Beliefs(cluster, self._fail, level)
+        self._beliefs = Beliefs(cluster, self._fail)
         self._program = PROGRAMS[seed % len(PROGRAMS)](self._beliefs)
         self._apps: list[App] = []
-        outcome.scenario = f"holders, level {level}"
+        outcome.scenario = "holders"
 
     async def run(self) -> None:
         await self._provision()

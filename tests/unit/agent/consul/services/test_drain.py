@@ -1,12 +1,7 @@
 """/v1/coordd/drain: draining any host over HTTP."""
 
-import pytest
-
-from coordd.errors import InvalidError
-from coordd.messages import levels, reasons
 from coordd.messages.command import Register, ServiceDefinition, SetDrain
 from tests.unit.agent.consul.served import AclApi, ConsulApi
-from tests.unit.agent.support.cluster import UnitCluster
 
 PATH = "/v1/coordd/drain"
 H2 = Register("h2", "10.0.0.2", services=(ServiceDefinition("web1", "web"), ServiceDefinition("web2", "web")))
@@ -47,21 +42,6 @@ async def test_drain_requires_node_write_on_its_target(acl_api: AclApi) -> None:
     for method in ("PUT", "DELETE"):
         for node, status in (("h2", 200), ("here", 403), ("unknown", 403)):
             assert (await acl_api.ask(method, f"{PATH}/{node}", headers=headers)).status == status
-
-
-@pytest.mark.usefixtures("virtual_time")
-async def test_held_cluster_and_older_servers_get_advice(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def unreadable(*_: object) -> None:
-        raise InvalidError("unreadable", reason=reasons.UNREADABLE_COMMAND)
-
-    async with UnitCluster(levels.DRAINS - 1) as cluster:
-        consul = ConsulApi(cluster)
-        held = await consul.put(f"{PATH}/here")
-        monkeypatch.setattr(type(consul.requests), "write", unreadable)
-        old = await consul.put(f"{PATH}/here")
-    assert (held.status, old.status) == (409, 501)
-    assert "once the upgrade to version 0.9 is complete" in held.text
-    assert "upgrade all servers first" in old.text
 
 
 async def test_drain_with_another_reason_is_neither_replaced_nor_ended(consul: ConsulApi) -> None:
