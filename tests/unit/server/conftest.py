@@ -47,9 +47,7 @@ def upgraded(make_server: MakeServer) -> RequestHarness:
 def make_node(tmp_path: Path) -> Iterator[MakeNode]:
     harnesses: list[NodeHarness] = []
 
-    def make(
-        servers: int = 1, *, lead: bool = False, bootstrapped: bool = True, level: int = SUPPORTED
-    ) -> NodeHarness:
+    def make(servers: int = 1, *, lead: bool = False, bootstrapped: bool = True, level: int = SUPPORTED) -> NodeHarness:
         harnesses.append(
             NodeHarness(tmp_path / f"node{len(harnesses)}", servers, bootstrapped=bootstrapped, level=level)
         )

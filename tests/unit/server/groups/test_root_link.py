@@ -16,15 +16,12 @@ ROOT_CLUSTER = FirstCluster(
 SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowhere"), first_cluster=ROOT_CLUSTER)
 
 
-def test_leader_registers_the_root_cluster_once_the_level_allows(make_server: MakeServer) -> None:
+def test_leader_registers_the_root_cluster_once(make_server: MakeServer) -> None:
     server = make_server(3)
     machine = server.node.machine
     registration = RootRegistration(
         server.node, SETTINGS, server.clients.writes.propose_for, DelegatedAcl(cast(Any, None), lambda: 0.0)
     )
-    registration.tick(server.now)
-    server.advance(1)
-    assert machine.datacenters() == []
     for _ in range(3):
         registration.tick(server.now)
         server.advance(1)

@@ -33,6 +33,7 @@ def new_version(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this process the next version, which knows one more command than its peers."""
     monkeypatch.setattr(levels, "SUPPORTED", NEW)
     monkeypatch.setitem(levels.INTRODUCED, KvDeleteTree, NEW)
+    monkeypatch.setattr(levels, "fully_known", levels.fully_known.__wrapped__)  # without its cache
 
 
 def announce(server: RequestHarness, number: int, level: int, boot: int = 1) -> None:

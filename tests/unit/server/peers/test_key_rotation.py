@@ -133,7 +133,6 @@ def listed(server: RequestHarness, name: str) -> ServerInfo:
 
 def test_leader_drops_the_old_key_after_a_hello_with_the_new_one(server: RequestHarness) -> None:
     two = server.peers[0]
-    assert "needs feature level 2" in text(server.request(ChangeKeyRequest("s2", NEW)))
     upgrade(server)
     assert isinstance(request_and_wait(server, ChangeKeyRequest("s2", NEW)), Ok)
     server.advance(1)

@@ -47,7 +47,7 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, Wante
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
 from coordd.messages.renewals import Renewal
 from coordd.messages.server_health import GetServerStatuses, SetServerStatus
-from coordd.messages.timeline import NoteLeader, NoteLeaderMove
+from coordd.messages.timeline import NoteLeader, NoteLeaderMove, Timeline
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.audit import Audit
 from coordd.server.requests.writes import RESET_FILE
@@ -161,6 +161,8 @@ def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: t
         assert isinstance(body, ReadResult | View)
         if isinstance(body.value, q.Transacted):
             assert body.value.keys == ()
+        elif isinstance(body.value, Timeline):
+            assert {row.kind for row in body.value.rows} == {"server"}  # changes of leaders are public
         else:
             rows, *more = msgspec.structs.astuple(body.value)
             assert rows == ()
@@ -951,12 +953,11 @@ def test_stale_server_does_not_report_an_agent_as_unknown(
     assert code(server.request(AgentBeat("n1"))) == "no-leader"
 
 
-def test_agent_claims_its_node_once_the_level_supports_run_ids(server: RequestHarness) -> None:
-    """The node was registered at level 1, without a run id. Unless the agent claims it again, a clone of the agent
+def test_agent_claims_a_node_without_a_run_id(server: RequestHarness) -> None:
+    """A node from feature level 1 has no run id. Unless the agent claims it again, a clone of the agent
     could take it over."""
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
-    server.write(claim)  # level 1 drops the run id
-    assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
+    server.write(c.Register("n1", "10.1.1.1", "id-1"))
     assert code(server.request(AgentBeat("n1", "id-1", "r1"))) == "not-found"
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
     server.write(claim)

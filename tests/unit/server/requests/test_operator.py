@@ -527,7 +527,7 @@ def test_log_tail_shows_the_newest_entries(server: RequestHarness) -> None:
     assert [(r.index, r.kind) for r in body.records] == [(last - 1, "KvPut"), (last, "KvPut")]
     assert "key='k4'" in body.records[-1].text
     body = expect(LogTail, server.request(LogRequest(first=1, count=1000)))
-    assert [r.kind for r in body.records][:2] == ["configuration", "noop"]
+    assert [r.kind for r in body.records][:3] == ["configuration", "RaiseFeatureLevel", "noop"]
 
 
 @pytest.mark.parametrize("first", [1 << 40, (1 << 64) - 1])
@@ -562,8 +562,7 @@ def oldest(server: RequestHarness) -> tuple[Any, Any]:
 
 
 def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> None:
-    assert oldest(server) == (1, -1.0)  # only Raft's own entries so far
-    server.write(KvPut("a", b"1"))
+    assert oldest(server) == (1, 0.0)
     stamped = server.node.machine.state_time / 1e9
     server.advance(60.0)
     server.write(KvPut("a", b"2"))
@@ -571,11 +570,12 @@ def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> 
     assert oldest(server) == (1, 100.0)
     server.write(KvPut("a", b"3"))
     later = server.node.machine.state_time / 1e9
-    server.node.compact(server.node.machine.applied - 1, server.now)
+    kept = server.node.machine.applied
+    server.node.compact(kept - 1, server.now)
     server.run()
     server.advance(1.1)
     index, age = oldest(server)
-    assert index == server.node.machine.applied
+    assert index == kept
     assert age == round(server.wall - later, 1)
     server.wall = 0.0  # a clock that was set back
     assert oldest(server)[1] == 0.0

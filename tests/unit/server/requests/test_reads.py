@@ -423,7 +423,7 @@ def test_stale_read_waits_for_the_first_entry_of_a_leader(make_server: MakeServe
     server = make_server(lead=False)
     server.receive_heartbeats(server.last_index + 1, server.last_index)
     server.run()
-    assert server.node.machine.applied == 1
+    assert server.node.machine.applied == server.last_index
     assert code(get(server, consistency="stale")) == "no-leader"
 
 

@@ -19,6 +19,7 @@ from coordd.messages.groups import AddGroup, MoveKeys
 from coordd.messages.local import decode_local_request
 from coordd.messages.lock import AcquireLocks, LockUser, ReleaseLocks, WantedLock
 from coordd.messages.write_batch import MAX_FRAME_BYTES, MAX_WRITES, BatchedWrite, WriteBatch, encode_batch
+from coordd.server.requests import writes
 from coordd.server.requests.audit import Audit
 from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.requests.timing import SAMPLE_EVERY
@@ -338,8 +339,9 @@ def test_header_sizes_are_upper_bounds() -> None:
 def test_held_upgrade_admits_each_command_by_its_own_level(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    levels.fully_known(levels.SUPPORTED)  # fill its cache before the patch
     monkeypatch.setitem(levels.INTRODUCED, keyspace.KvChange, levels.SUPPORTED + 1)
-    monkeypatch.setattr(levels, "fully_known", levels.fully_known.__wrapped__)
+    monkeypatch.setattr(writes, "_max_headers", writes._max_headers.__wrapped__)  # without its cache
     batch = batch_of([c.KvPut("a", b"1"), c.KvDelete("a"), keyspace.KvChange(keyspace.Put("a", b"1"))], token="")
     assert server.clients.writes.count_ordinary(batch, server.now + 1) == 2
 
