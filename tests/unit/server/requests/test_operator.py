@@ -133,13 +133,9 @@ def test_server_is_added_after_its_hello_and_the_commit(server: RequestHarness) 
     assert not server.roster.is_expected(key("s4"))
 
 
-def test_standby_needs_level_2_and_replaces_a_dead_voter(server: RequestHarness) -> None:
+def test_standby_replaces_a_dead_voter(server: RequestHarness) -> None:
     two, three = server.peers
-    assert "a standby needs feature level 2" in text(server.request(add_request(standby=True, learner=True)))
-    for peer in (two, three, FOUR):
-        greeting = msgspec.structs.replace(hello(peer), level=2)
-        server.levels.heard(key(greeting.name), greeting)
-    run_until(server, lambda: server.node.machine.feature_level >= 2)
+    upgrade(server)
     assert "s3 votes" in text(server.request(add_request(standby=True, learner=True, replaces="s3")))
     number = server.send(add_request(standby=True, learner=True))
     greet(server)
@@ -373,13 +369,10 @@ def resolve(server: RequestHarness, known: dict[str, str]) -> None:
     server.resolver._look_up = look_up
 
 
-def test_host_name_needs_level_7_and_must_resolve(server: RequestHarness) -> None:
+def test_host_name_must_resolve(server: RequestHarness) -> None:
     resolve(server, {"s2": "10.9.9.2", "s4": "10.9.9.4"})
     move = MoveServerRequest("s2", "s2:1", "s2:2")
-    for request in (move, add_request(raft_address="s4:1")):
-        assert f"the name in {request.raft_address} needs feature level 7" in text(server.request(request))
     upgrade(server)
-
     assert "the name nowhere can't be resolved; nothing" in text(server.request(MoveServerRequest("s2", "nowhere:1")))
     request_and_wait(server, move)
     assert addresses(server, "s2") == ("s2:1", "s2:2")
@@ -534,7 +527,7 @@ def test_log_tail_shows_the_newest_entries(server: RequestHarness) -> None:
     assert [(r.index, r.kind) for r in body.records] == [(last - 1, "KvPut"), (last, "KvPut")]
     assert "key='k4'" in body.records[-1].text
     body = expect(LogTail, server.request(LogRequest(first=1, count=1000)))
-    assert [r.kind for r in body.records][:2] == ["configuration", "noop"]
+    assert [r.kind for r in body.records][:3] == ["configuration", "RaiseFeatureLevel", "noop"]
 
 
 @pytest.mark.parametrize("first", [1 << 40, (1 << 64) - 1])
@@ -569,8 +562,7 @@ def oldest(server: RequestHarness) -> tuple[Any, Any]:
 
 
 def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> None:
-    assert oldest(server) == (1, -1.0)  # only Raft's own entries so far
-    server.write(KvPut("a", b"1"))
+    assert oldest(server) == (1, 0.0)
     stamped = server.node.machine.state_time / 1e9
     server.advance(60.0)
     server.write(KvPut("a", b"2"))
@@ -578,11 +570,12 @@ def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> 
     assert oldest(server) == (1, 100.0)
     server.write(KvPut("a", b"3"))
     later = server.node.machine.state_time / 1e9
-    server.node.compact(server.node.machine.applied - 1, server.now)
+    kept = server.node.machine.applied
+    server.node.compact(kept - 1, server.now)
     server.run()
     server.advance(1.1)
     index, age = oldest(server)
-    assert index == server.node.machine.applied
+    assert index == kept
     assert age == round(server.wall - later, 1)
     server.wall = 0.0  # a clock that was set back
     assert oldest(server)[1] == 0.0
