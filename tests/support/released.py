@@ -6,13 +6,10 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from unittest.mock import patch
 
-from coordd.messages import levels
-from package_version import HISTORY, RELEASES
+from package_version import RELEASES
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = list(RELEASES.values())[-1]
-LAST_RELEASE_OF_A_LOWER_LEVEL = [row.commit for row in HISTORY if row.release and row.level < levels.SUPPORTED][-1]
-"""Only an upgrade from a lower feature level can be held, and raises the level."""
 
 
 def is_in_history(revision: str = LAST_RELEASE) -> bool:

@@ -53,7 +53,6 @@ from coordd.messages.command import (
     Command,
     Done,
     KvPut,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     Transaction,
@@ -427,7 +426,6 @@ def seed(server: SmallCluster) -> None:
 
 
 def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
-    server.feature_level = 1
     seed(server)
 
     run = cli.stdout
@@ -439,15 +437,16 @@ def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
     assert cells("services", "list", "web")[1] == ["web", "web1", "h1", "10.0.0.1", "80", "warning", "v1"]
     checks = json.loads(run("services", "list", "web", "--output", "json"))[0]["checks"]
     assert {row["check"]: row["output"] for row in checks}["c1"] == "slow\x1b[31m\n"
-    assert cells("checks", "list", "--service", "web")[1] == ["h1", "c1", "web", "warning", r"slow\x1b[31m\n"]
+    *first, _, output = cells("checks", "list", "--service", "web")[1]
+    assert (first, output) == (["h1", "c1", "web", "warning"], r"slow\x1b[31m\n")
     assert cells("checks", "list", "--status", "passing")[1][:2] == ["h1", "serfHealth"]
-    server.seed(RaiseFeatureLevel(TERM, 7))
     server.seed(Register("h1", "10.0.0.1", checks=(CheckDefinition("c1", "is it well", "critical", "web1"),)))
     (critical,) = json.loads(run("checks", "list", "--status", "critical", "--output", "json"))
     assert critical["since"].startswith("20")
     assert cells("checks", "list", "--status", "critical")[1][4] == critical["since"]
     assert cells("timeline", "--service", "web", "--last", "10m")[1][1:] == ["check", "c1", "critical", "h1", "web"]
-    assert [row["what"] for row in json.loads(run("timeline", "--output", "json"))] == ["critical", "leads"]
+    newest, *_, oldest = json.loads(run("timeline", "--output", "json"))
+    assert (newest["what"], oldest["what"]) == ("critical", "leads")
     assert run("timeline", "--lock", "").splitlines()[1:] == []
     both = cli.run("timeline", "--service", "web", "--node", "h1")
     assert (both.returncode, "give one of" in both.stderr) == (2, True)

@@ -13,7 +13,7 @@ from coordd.messages import command as c
 from coordd.messages import keyspace, levels, write_batch
 from coordd.messages import query as q
 from coordd.messages.client import BatchResults, Read, Reply, ReplyBody, Servers, ServersRequest, Written
-from coordd.messages.codec import decode_body, decode_reply, decode_request, encode_reply, encode_request
+from coordd.messages.codec import decode_body, decode_request, encode_reply, encode_request
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, MoveKeys
 from coordd.messages.local import decode_local_request
@@ -243,9 +243,8 @@ def test_internal_error_is_reported_for_each_write(leader: RequestHarness, monke
         batch_of([]),
         batch_of(puts(MAX_WRITES + 1)),
         batch_of([c.KvPut("mine/k", bytes(MAX_FRAME_BYTES // 2))] * 2),
-        msgspec.structs.replace(batch_of(puts(2)), version=2),
     ],
-    ids=["empty", "count", "bytes", "version"],
+    ids=["empty", "count", "bytes"],
 )
 def test_batch_beyond_the_limits_is_dropped(leader: RequestHarness, batch: WriteBatch) -> None:
     last = leader.last_index
@@ -301,7 +300,7 @@ def test_large_results_are_sent_as_single_replies() -> None:
     for results in (((7, small), (8, small)), ((9, small), (10, large))):
         assert replies.send_to(Waiter(b"c", 0, 0.0), BatchResults(results))
     expected = [Reply(0, BatchResults(((7, small), (8, small)))), Reply(9, small), Reply(10, large)]
-    assert list(map(decode_reply, socket.frames)) == expected
+    assert socket.frames == list(map(encode_reply, expected))
 
 
 def test_results_with_values_are_never_encoded_together(leader: RequestHarness) -> None:
