@@ -712,12 +712,11 @@ def test_acl_default_policy(cli: Cli, tmp_path: Path) -> None:
     run = cli.stdout
 
     def default_policy() -> dict[str, object]:
-        return dict(json.loads(run("--token-file", str(root), "acl", "default", "--output", "json")))
+        token = ["--token-file", str(root)] if root.exists() else []
+        return dict(json.loads(run(*token, "acl", "default", "--output", "json")))
 
-    root.touch(0o600)
     assert default_policy() == {"access_control": False, "default": "allow"}
     run("acl", "default", "allow")  # so that the bootstrap locks no client out
-    root.unlink()
     run("acl", "bootstrap", "--out", str(root))
     run("kv", "put", "a", "b")
     run("acl", "token", "create", "--management", status=4)
