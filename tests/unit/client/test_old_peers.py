@@ -1,13 +1,16 @@
 """The core refuses peers before 0.9, and asks the leader if a follower can't read a request."""
 
+from typing import cast
+
 import msgspec
 import pytest
 
 from coordd.client.protocol.old_peers import PROBE, PROBE_INTERVAL_S, PROBE_TIMEOUT_S
 from coordd.errors import InvalidError, OutcomeUnknownError
 from coordd.messages.acl_query import Sso
-from coordd.messages.client import BatchResults, Error, Read, ReadResult, ReplyBody, Request, Written
+from coordd.messages.client import BatchResults, Body, Error, Ok, Read, ReadResult, ReplyBody, Request, Written
 from coordd.messages.command import Done
+from coordd.messages.local import UpdateTtlCheck
 from coordd.messages.query import KvGet, Tokens
 from coordd.messages.reasons import PEER_TOO_OLD, UNREADABLE_REQUEST
 from tests.unit.client.core_harness import EMPTY_RESULT, CoreHarness, indexes, put, subscribe, view
@@ -104,6 +107,13 @@ def test_cached_reads_do_not_wait_for_the_probe(harness: CoreHarness) -> None:
     assert (harness.done[call], indexes(harness)) == (EMPTY_RESULT, [5])
     reply_without_level(harness, probe, OF_0_8)
     assert [error.reason for _, error in harness.core.take_views()] == [PEER_TOO_OLD]
+
+
+def test_ttl_check_update_does_not_wait_for_the_probe(harness: CoreHarness) -> None:
+    call = harness.submit(cast(Body, UpdateTtlCheck("web", "passing")))
+    [send] = harness.core.take_sends(harness.now)
+    harness.core.received(AGENT, msgspec.msgpack.encode((send.request, Ok())), harness.now)
+    assert harness.core.take_completed() == [(call, Ok())]
 
 
 def test_leader_is_asked_if_a_follower_cannot_read_the_request() -> None:

@@ -25,6 +25,7 @@ from coordd.messages.client import (
     ReplyBody,
     ServersRequest,
 )
+from coordd.messages.local import UpdateTtlCheck
 from coordd.messages.query import Tokens
 from coordd.messages.reasons import reply_of
 
@@ -42,7 +43,7 @@ def waits_for_probe(body: Body) -> bool:
     """Return False for a read that an agent may answer from its cache, and for a sign of life."""
     if type(body) is Read:
         return not (body.consistency == "stale" or body.seen is not None or body.waits)
-    return type(body) not in (ServersRequest, Keepalive, AgentBeat, RenewSession)
+    return type(body) not in (ServersRequest, Keepalive, AgentBeat, RenewSession, UpdateTtlCheck)
 
 
 @dataclass(slots=True)
