@@ -41,7 +41,7 @@ class Parts:
         self.node = node = Node(deps, machine, snapshots or self.snapshots)
         is_new = machine.configuration is None and not deps.links.cluster_id  # the core has not started yet
         hold = UpgradeHold(deps.settings.data_dir, by_default=deps.settings.upgrade_hold, is_new=is_new)
-        self.levels = Levels(node, deps.hello, hold)
+        self.levels = Levels(node, deps.hello, hold, deps.roster.with_new_key)
         if deps.is_group:
             self.levels.root_level = 0
         self.duties = LeaderDuties(

@@ -11,11 +11,13 @@ from coordd.backups import offline_restore
 from coordd.client import Client
 from coordd.errors import DeniedError
 from coordd.messages.keyspace import GetHistory
+from coordd.messages.levels import OLDEST_SERVED
 from coordd_cli.backups.files import opened
 from package_version import HISTORY
 from tests.support.agents import coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster, get_value, put, retry
 from tests.support.group_cluster import GroupCluster
+from tests.support.moments import time_between_writes
 from tests.support.released import LAST_RELEASE, accepting_old_peers, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -31,6 +33,19 @@ def token_and_revision(client: Client) -> tuple[int, int]:
     put(client, "later", b"1")
     with client.lock("job", wait=TIMEOUT_S) as lock:
         return lock.token, client.read(GetHistory()).value.revision
+
+
+def archive_put(cluster: ServerCluster, backups: Path, key: str, release: dict[str, str]) -> None:
+    """Run a release's `backup follow` until the archived log has a put of this key."""
+    backups.mkdir(exist_ok=True)
+    follow = [sys.executable, "-P", "-c", "from coordd_cli.main import main; main()", "backup", "follow", str(backups)]
+    with subprocess.Popen(follow, env=cluster.environment | release) as follower, cluster.client() as client:
+        try:
+            wait_for(lambda: list(backups.glob("*.log")), "the archived log")
+            put(client, key, b"1")
+            wait_for(lambda: any(key.encode() in log.read_bytes() for log in backups.glob("*.log")), "the put")
+        finally:
+            follower.kill()
 
 
 @pytest.mark.gate
@@ -66,8 +81,8 @@ def test_tokens_and_revisions_grow_when_one_backup_is_restored_twice(tmp_path: P
 
 @pytest.mark.needs("history")
 @pytest.mark.parametrize("commit", [pytest.param(row.commit, id=row.release) for row in HISTORY if row.release])
-def test_backup_of_each_release_is_restored(tmp_path: Path, commit: str) -> None:
-    file, release = tmp_path / "a.snap", {"PYTHONPATH": unpack(tmp_path, commit)}
+def test_backup_and_archived_log_of_each_release_are_restored(tmp_path: Path, commit: str) -> None:
+    backups, release = tmp_path / "backups", {"PYTHONPATH": unpack(tmp_path, commit)}
     with ServerCluster(tmp_path / "lost", count=1) as lost, accepting_old_peers():
         lost.servers[0].environment = release
         lost.bootstrap(wait_for_level=False)
@@ -75,20 +90,39 @@ def test_backup_of_each_release_is_restored(tmp_path: Path, commit: str) -> None
         wait_for(lambda: lost.metrics(lost.servers[0])["feature_level"] == level, "the release's level")
         with lost.client() as client:
             put(client, "a", b"1")
-        save = [sys.executable, "-P", "-c", "from coordd_cli.main import main; main()", "backup", "save", str(file)]
-        subprocess.run(save, env=lost.environment | release, check=True, timeout=TIMEOUT_S)
+        archive_put(lost, backups, "logged", release)
     with ServerCluster(tmp_path / "new", count=1) as new:
-        recover(new, file, "--write")
+        recover(new, backups, "--write")
         if commit == LAST_RELEASE:  # only that release can run beside this version
             new.servers[0].environment = release
         new.start()
         with new.client() as client:
             put(client, "b", b"2")
-            second = new.join("s2")
-            retry(lambda: client.request(second.add_request()))
-            new.converged()
-            assert get_value(client, "a") == b"1"
-        assert new.metrics(second)["feature_level"] >= level
+            for server in (new.join("s2"), new.join("s3")):
+                new.operate(server.add_request())
+            new.assert_equal_states()
+            assert (get_value(client, "a"), get_value(client, "logged")) == (b"1", b"1")
+        assert new.metrics(server)["feature_level"] >= OLDEST_SERVED
+
+
+@pytest.mark.needs("history")
+def test_archived_log_spans_the_rise_of_the_feature_level(tmp_path: Path) -> None:
+    backups, release = tmp_path / "backups", {"PYTHONPATH": unpack(tmp_path, "0.8.0")}
+    with ServerCluster(tmp_path / "upgraded", count=1) as cluster, accepting_old_peers():
+        (server,) = cluster.servers
+        server.environment = release
+        cluster.bootstrap(wait_for_level=False)
+        archive_put(cluster, backups, "before", release)
+        server.kill()
+        stopped_at = time_between_writes()
+        server.environment = {}
+        server.start()
+        archive_put(cluster, backups, "after", {})
+        with ServerCluster(tmp_path / "new", count=1) as new:
+            assert "Would restore the writes up to 20" in recover(new, backups, "--at", stopped_at)
+        run_coordctl(cluster, "backup", "restore", backups, "--at", stopped_at)
+        assert [pair.key for pair in cluster.read_all()] == ["before"]
+        assert cluster.metrics(server)["feature_level"] == OLDEST_SERVED
 
 
 def test_keys_of_groups_return_to_the_root_cluster(tmp_path: Path) -> None:
