@@ -618,11 +618,18 @@ def test_largest_registration_of_an_agent_is_accepted(guarded: RequestHarness) -
     assert isinstance(answer.result, c.Done), answer
 
 
-@pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100, encode_request(Request(99, 1, "", 1, Credit(1)))])
-def test_malformed_request_is_dropped(server: RequestHarness, frame: bytes) -> None:
+@pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100])
+def test_request_without_a_readable_id_is_dropped(server: RequestHarness, frame: bytes) -> None:
     server.inbox.frames.append((b"c", frame))
     server.run()
     assert server.replies.bodies == []
+
+
+def test_request_of_another_protocol_version_gets_an_error(server: RequestHarness) -> None:
+    server.inbox.frames.append((b"c", encode_request(Request(99, 1, "", 1, Credit(1)))))
+    server.run()
+    ((_, reply),) = server.replies.bodies
+    assert expect(Error, reply).reason == "UNREADABLE_REQUEST"
 
 
 def test_pending_writes_apply_backpressure(make_server: MakeServer) -> None:
