@@ -90,7 +90,7 @@ class _CacheEntry:
 class _Answer(NamedTuple):
     rules: TokenRules
     applied: int
-    """The server's applied index, or 0 from an older server."""
+    """The server's applied index."""
     is_credible: bool
     """Whether an agent that knows nothing yet may believe the rules. It may if the server knows how old
     its state is, or has a state and no leader that could confirm it."""

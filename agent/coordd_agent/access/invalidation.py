@@ -1,7 +1,6 @@
 """Invalidates cached permissions when the servers report a change. Neither subscription needs a token.
 
 - `ResolveToken` sends a view when a token is deleted or its permissions change, and names the token.
-  An older server names none, which invalidates all.
 - Creating a token only concerns an agent that has cached its secret as unknown. So the agent
   subscribes to every ACL change (`OwnToken`) only while it has such entries.
 

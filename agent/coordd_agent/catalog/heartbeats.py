@@ -91,7 +91,7 @@ class Position:
         try:
             await self._cluster.write(UpdateCoordinates(((self._node, coordinate),)), numbered=False)
         except CoorddError:
-            return  # nothing depends on the coordinate, and older servers don't know this command
+            return  # nothing depends on the coordinate
         self._reported = coordinate
 
     def forget_report(self) -> None:

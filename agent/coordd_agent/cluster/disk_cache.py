@@ -24,7 +24,6 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from coordd import limits
 from coordd.access.host_proofs import BOOT_ID, mark_of, proofs_of_host
 from coordd.access.sealing import hash_of
 from coordd.client import settings as client_settings
@@ -87,8 +86,7 @@ class _Facts(NamedTuple):
 
     def head(self) -> Content:
         rules = {_name(token): rules for token, rules in self.rules.items()}
-        large = {name: rules.pop(name) for name in list(rules) if _has_large_policy(rules[name])}
-        head = Content(0.0, self.enabled, _name(self.dns_token), rules, self.cluster_id, self.is_claimed, large)
+        head = Content(0.0, self.enabled, _name(self.dns_token), rules, self.cluster_id, self.is_claimed)
         return msgspec.structs.replace(head, has_datacenters=self.has_datacenters)
 
 
@@ -293,10 +291,6 @@ def _read(path: Path, kind: type[_T]) -> _T | None:
     except (StorageError, msgspec.MsgspecError, UnicodeDecodeError) as error:
         log.warning("%s is not used: %s", path, error)
         return None
-
-
-def _has_large_policy(rules: TokenRules) -> bool:
-    return any(len(text) > limits.POLICY_BELOW_15.size for text in rules.rules)
 
 
 def _name(token: str) -> str:

@@ -2,9 +2,6 @@
 
 `Content` is large, and is written after changes. `Stamp` is small, and is written periodically. It
 has newer ages for the views of one `Content`, and is ignored beside any other.
-
-An agent of 0.3 reads and writes `Content` too. It ignores unknown fields, but rejects the whole
-file for an unknown kind of view, so those are in `more_views`.
 """
 
 import math
@@ -77,7 +74,7 @@ class Stamp(msgspec.Struct, frozen=True):
 
 class Content(msgspec.Struct, frozen=True):
     at: float
-    """Wall-clock time at which the oldest of `views` was current. It counts only without `ages`."""
+    """Only in an old file without `ages`: the wall-clock time at which the oldest view was current."""
     enabled: bool | None
     token: str
     """Hash of the token that the views were made for."""
@@ -87,12 +84,13 @@ class Content(msgspec.Struct, frozen=True):
     held: bool = False
     """Whether the catalog has accepted the node as this agent's."""
     large_rules: dict[str, TokenRules] = {}
-    """Like `rules`, for tokens with a policy that would keep an agent of 0.3.0 from starting."""
+    """Only in files up to 0.9: more `rules`."""
     ages: Ages | None = None
     views: tuple[msgspec.Raw, ...] = ()
     more_views: tuple[msgspec.Raw, ...] = ()
+    """Only in files up to 0.9: more `views`."""
     has_datacenters: bool | None = None
-    """As in `Federation`. Agents up to 0.6 ignore and drop it."""
+    """As in `Federation`."""
 
 
 class _Datacenters(Wire, frozen=True, tag="datacenters"):
@@ -108,13 +106,13 @@ class _Servers(Wire, frozen=True, tag="servers"):
 
 
 class _Selection(Wire, frozen=True, tag="selection"):
-    """Stands for `RemoteSelection`. Agents up to 0.6 skip this kind, and so can't take it for a failover."""
+    """Stands for `RemoteSelection`."""
 
     query: ServiceHealth
 
 
-_LegacyQuery: TypeAlias = ServiceHealth | NodeCatalog | ListServices | ListNodes
-_Query: TypeAlias = _LegacyQuery | FindPreparedQuery | ListCoordinates
+_CatalogQuery: TypeAlias = ServiceHealth | NodeCatalog | ListServices | ListNodes
+_Query: TypeAlias = _CatalogQuery | FindPreparedQuery | ListCoordinates
 _Result: TypeAlias = Health | Catalog | ServiceNames | Nodes | PreparedQueries | Coordinates
 
 
@@ -125,7 +123,7 @@ class _View(msgspec.Struct, frozen=True, omit_defaults=True):
     datacenter: str = ""
     denied: bool = False
     index: int = 0
-    """The view's index in `Content.cluster`, or 0 if it is unknown. Agents up to 0.6 ignore and drop it."""
+    """The view's index in `Content.cluster`, or 0 if it is unknown."""
 
 
 _view_decoder = msgspec.json.Decoder(_View)
@@ -145,27 +143,21 @@ def encode(head: Content, views: Sequence[CachedView], now: Moment, max_bytes: i
     others. Any DNS client can make up names, which must not displace services and nodes: these come
     first, and empty results have a limit of their own, because many answers need one.
     """
-    legacy: list[tuple[CachedView, msgspec.Raw]] = []
-    more: list[tuple[CachedView, msgspec.Raw]] = []
+    included: list[CachedView] = []
+    raw_views: list[msgspec.Raw] = []
     free_if_empty, skipped_bytes = {False: max_bytes, True: max_bytes // _EMPTY_DIVISOR}, 0
-    for view in sorted(views, key=lambda view: not _is_legacy(view)):
+    for view in sorted(views, key=lambda view: not _has_priority(view)):
         if (saved := _to_saved(view)) is None:
             continue
         index = view.view_index if view.cluster_id in ("", head.cluster) else 0
         encoded = msgspec.json.encode(replace(saved, index=index))
         if len(encoded) <= free_if_empty[empty := is_empty(view.value)]:
             free_if_empty[empty] -= len(encoded)
-            (legacy if _is_legacy(view) else more).append((view, msgspec.Raw(encoded)))
+            included.append(view)
+            raw_views.append(msgspec.Raw(encoded))
         else:
             skipped_bytes += len(encoded)
-    included = [view for view, _ in legacy + more]
-    content = replace(
-        head,
-        at=now.wall - max((now.clock - view.current_at for view, _ in legacy), default=0.0),
-        ages=Ages.of((view.current_at for view in included), now),
-        views=tuple(raw for _, raw in legacy),
-        more_views=tuple(raw for _, raw in more),
-    )
+    content = replace(head, ages=Ages.of((view.current_at for view in included), now), views=tuple(raw_views))
     return Encoded(msgspec.json.encode(content), included, skipped_bytes)
 
 
@@ -186,9 +178,9 @@ def decode_views(content: Content, stamp: Stamp | None, now: Moment) -> Iterator
         yield CachedView(query, value, current_at, saved.denied, 0, saved.index, content.cluster)  # type: ignore[arg-type]  # the cache takes any value
 
 
-def _is_legacy(view: CachedView) -> bool:
+def _has_priority(view: CachedView) -> bool:
     is_prepared = isinstance(view.query, ServiceHealth) and view.query.prepared
-    return isinstance(view.query, _LegacyQuery) and not is_prepared and not is_empty(view.value)
+    return isinstance(view.query, _CatalogQuery) and not is_prepared and not is_empty(view.value)
 
 
 def _to_saved(view: CachedView) -> _View | None:

@@ -2,8 +2,8 @@
 datacenters stays known in an outage. The disk cache saves the result.
 
 A standalone cluster says so in its heartbeat replies, and gets no further request. The agent polls
-only without such replies: if the cluster has datacenters, Raft groups or servers up to 0.6, or if
-the agent's node is not registered.
+only without such replies: if the cluster has datacenters or Raft groups, or if the agent's node is
+not registered.
 """
 
 import asyncio

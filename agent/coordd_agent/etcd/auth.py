@@ -25,7 +25,7 @@ from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.access.rules import RANGES, KeyRange, parse_stored_rules
 from coordd.access.sealing import hash_of
-from coordd.errors import ConflictError, DeniedError
+from coordd.errors import DeniedError
 from coordd.messages.acl import (
     AclConfigure,
     AclRemovePolicy,
@@ -52,7 +52,7 @@ from coordd.messages.query import (
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import INVALID, NO_USER, PRECONDITION, UNAVAILABLE, WRONG_PASSWORD, EtcdError
+from coordd_agent.etcd.errors import INVALID, NO_USER, PRECONDITION, WRONG_PASSWORD, EtcdError
 from coordd_agent.etcd.keys import ALL, range_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.passwords import Passwords, policy_of, role_names
@@ -267,10 +267,7 @@ async def _add_user(caller: Caller, request: Message) -> Message:
         raise already_exists
     secret = await _secret(caller, request.name, "" if request.options.no_password else _new_password(request))
     accessor = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd user {request.name}"))
-    try:
-        added = await caller.write(AclSetToken(accessor, hash_of(secret), request.name, method=USER, cas=0))
-    except ConflictError as error:  # older servers do not support `cas`
-        raise already_exists from error
+    added = await caller.write(AclSetToken(accessor, hash_of(secret), request.name, method=USER, cas=0))
     if not added.ok:
         raise already_exists
     return await _auth_response(caller)
@@ -309,13 +306,7 @@ async def _change_password(caller: Caller, request: Message) -> Message:
     user = await _user(caller, request.name)
     secret = await _secret(caller, request.name, _new_password(request))
     await _delete_tokens(caller, request.name, keep=user.accessor)
-    try:
-        await _change_user(
-            caller, request.name, lambda user: replace(_rewrite_command(user), secret_hash=hash_of(secret))
-        )
-    except ConflictError as error:
-        text = "coordd: passwords can be changed again once all servers have been upgraded"
-        raise EtcdError(UNAVAILABLE, text) from error
+    await _change_user(caller, request.name, lambda user: replace(_rewrite_command(user), secret_hash=hash_of(secret)))
     return await _auth_response(caller)
 
 

@@ -41,10 +41,7 @@ def rest_of(key: str, end: str, last: str, *, descending: bool = False) -> tuple
     bounds, last_bytes = byte_range(key, end), bytes_of(last)
     if descending:
         return range_of(bounds.first or ALL, last_bytes + b"\0")
-    first, stop = range_of(last_bytes, bounds.end or ALL)
-    return last if first == bound_of(
-        last_bytes
-    ) else first, stop  # below feature level 7, only the key's own string sorts correctly
+    return range_of(last_bytes, bounds.end or ALL)
 
 
 def session_of(lease: int) -> str:

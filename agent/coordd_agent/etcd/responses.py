@@ -78,7 +78,7 @@ def _key_lists(response: Message, result: OperationResult) -> Iterator[tuple[Any
 def _revision_before(outcome: KvOutcome) -> Index:
     if outcome.revision != outcome.index:
         return outcome.revision
-    # Below feature level 11, fall back to any revision with the earlier state.
+    # If the outcome does not name that revision, any revision with the earlier state will do.
     return outcome.previous_revision or outcome.index - 1
 
 

@@ -216,7 +216,7 @@ class Feed:
                     self._finish(True)
                 return
         elif not (isinstance(reply, CoorddError) and reply.retryable):
-            self.close(REFUSED_S)  # denied, in several Raft groups, or the reply of an older server
+            self.close(REFUSED_S)  # denied, or in several Raft groups
         else:
             if self.state is None and self._early_push is not None and not self._cluster.has_used_groups:
                 self.state = self._early_push  # a push does not name its Raft group

@@ -3,8 +3,7 @@
 A blocking read sees no difference between a quiet range and a partition. So while any waits, the agent sends
 one small read to the leader every `INTERVAL_S`. If that fails, it interrupts them all.
 
-The probe also succeeds through a follower that forwards. So it fails only without a quorum, or with the
-servers of 0.3, which don't forward.
+The probe also succeeds through a follower that forwards. So it fails only without a quorum.
 """
 
 import asyncio

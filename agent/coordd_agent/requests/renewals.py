@@ -12,16 +12,14 @@ A renewal that reaches the agent in time keeps its session, whatever other clien
 An idle lane sends a renewal at once. Renewals accumulate while `_MAX_IN_FLIGHT` requests are
 unanswered, so batches grow with the leader's response time.
 
-Two cases take another round trip. An older server ignores the batch, and then gets each caller's
-request as it is. A denied renewal leaves the lane: the caller repeats it as an ordinary request,
-which waits until the leader's state is sure to include the token.
+A denied renewal takes another round trip. It leaves the lane: the caller repeats it as an ordinary
+request, which waits until the leader's state is sure to include the token.
 """
 
 import asyncio
 import math
 import time
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple
 
 from coordd.backoff import time_to_work
@@ -60,7 +58,7 @@ class Outcome(NamedTuple):
     """The reply that the request would get from the leader. None if the caller must send it as an
     ordinary request, because it was denied or does not fit in a batch."""
     described: tuple[SessionInfo, ...] | None = None
-    """With `describe`: the session, if the token may read it. None from an older server."""
+    """With `describe`: the session, if the token may read it. None if the leader has not reported on it."""
 
 
 class _Request(NamedTuple):
@@ -175,12 +173,13 @@ class RenewalLane:
         parts = _parts([pending.request for pending in batch])
         timeout_s = _timeout_s(max(pending.deadline for pending in batch))
         try:
-            reply = await self._cluster.ask(self._request(parts, timeout_s))
-        except (NotFoundError, DeniedError):
+            reply = request_types.expect(await self._cluster.ask(self._request(parts, timeout_s)), Renewed)
+        except (NotFoundError, DeniedError):  # an error of the whole batch says nothing about a caller's session
             reply = None
         self.answered_at = time.monotonic()
-        if not isinstance(reply, Renewed) or len(reply.results) != len(parts):
-            await self._send_to_legacy_server(batch)
+        if reply is None:
+            for pending in batch:
+                self._finish(pending, Outcome(None))
             return
         results = {part.token: _Results(part, result) for part, result in zip(parts, reply.results, strict=True)}
         for part, result in zip(parts, reply.results, strict=True):
@@ -197,22 +196,6 @@ class RenewalLane:
             return request_types.request(body, timeout_s)
         token = next((part.token for part in parts if part.token in self._authorizers.accepted), "")
         return request_types.relay(body, token, timeout_s)
-
-    async def _send_to_legacy_server(self, batch: list[_Pending]) -> None:
-        """Send each caller's request to an older server, all at once."""
-        for pending in batch:
-            token, (first, *others), _ = pending.request
-            timeout_s = _timeout_s(pending.deadline)
-            answered = partial(self._finish_with_reply, pending)
-            try:
-                self._cluster.post(RenewSession(first, tuple(others)), answered, token=token, timeout=timeout_s)
-            except CoorddError as error:
-                answered(error)
-        for pending in batch:
-            await pending.outcome
-
-    def _finish_with_reply(self, pending: _Pending, reply: ReplyBody | CoorddError) -> None:
-        self._finish(pending, Outcome(reply))
 
     def _finish(self, pending: _Pending, outcome: Outcome) -> None:
         if not pending.outcome.here:

@@ -75,7 +75,7 @@ class HolderLeases:
             return holders.leave(known, service_id, request.holder, lapsed, is_shared=anonymous.passes_until > now)
         if request.force or anonymous.lapses_at <= now or service is None or service.holders.keys() <= lapsed:
             return deregister(known, service_id)
-        # `lapses_at` stays, because the other workers of an older library are about to leave too.
+        # `lapses_at` stays, because the other workers that name no holder are about to leave too.
         self._leases[service_id][_ANONYMOUS] = anonymous._replace(passes_until=now)
         self._registry.save_holder(service_id, _ANONYMOUS, 0.0)
         self._set_deadline(service_id)

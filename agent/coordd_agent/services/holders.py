@@ -7,7 +7,7 @@ TTL check, so the catalog does not change when a holder joins, renews or leaves.
 - The instance is removed when its last living holder leaves. Its maintenance is kept.
 - The instance has the definition of its newest holder. If that one goes, the agent asks the newest
   remaining holder to register again, so only one definition is stored.
-- Clients that name no holder, such as older libraries, count as one anonymous holder.
+- Clients that name no holder count as one anonymous holder.
 
 These functions are pure. `lapsed` names the holders whose TTL has expired.
 """

@@ -77,7 +77,7 @@ class KnownCluster(msgspec.Struct, frozen=True):
 
 
 class _Secrets(msgspec.Struct, frozen=True):
-    """The secrets besides the one in the token's file. Releases up to 0.6 ignore them."""
+    """The secrets besides the one in the token's file."""
 
     pending: str = ""
     kept: tuple[str, ...] = ()

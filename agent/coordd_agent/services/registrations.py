@@ -79,8 +79,7 @@ class Restart(msgspec.Struct, frozen=True):
     siblings: tuple[str, ...] = ()
     """The ids of the service's other instances on this host, which are no successors."""
     has_returned: bool = False
-    """Whether the instance has returned to DNS for observation since the last command. Version 0.8
-    ignores this field, and so keeps the instance drained."""
+    """Whether the instance has returned to DNS for observation since the last command."""
 
     @property
     def is_drained(self) -> bool:
@@ -604,8 +603,7 @@ def describe_owner(check: LocalCheck) -> str:
 
 VERSION = 1
 _ROLLBACK_MARKER = "\0restarts"
-"""Saved with restarts, as the maintenance of a service that can't exist. Version 0.7 drops it when it
-starts, and so rewrites the file without the restarts, which a later upgrade must not revive."""
+"""Versions 0.8 and 0.9 saved this with restarts, as the maintenance of a service that can't exist."""
 
 
 class _Saved(msgspec.Struct, frozen=True):
@@ -645,29 +643,13 @@ def to_bytes(known: Registrations) -> bytes:
     rest += [check for key, check in known.orphaned_checks.items() if key not in known.checks]
     services = tuple(_with_checks(known.services[key], specs) for key, specs in by_service.items())
     maintenance = {**known.orphaned_maintenance, **known.maintenance}
-    saved = _Saved(VERSION, services, tuple(rest), maintenance, dict(known.kept_maintenance), marks_renames=True)
-    return msgspec.json.encode(_with_restarts(saved, known))
-
-
-def _with_restarts(saved: _Saved, known: Registrations) -> _Saved:
-    """Add the restarts. Each drain is also saved as maintenance, which version 0.7 keeps after a rollback."""
-    if not known.restarts:
-        return saved
-    absent = {
-        row.instance_id: KeptMaintenance(row.service_name, DRAINED_BY_RESTART)
-        for row in known.restarts.values()
-        if row.is_drained and row.instance_id not in known.services
-    }
-    return msgspec.structs.replace(
-        saved,
-        maintenance={**saved.maintenance, **known.effective_maintenance(), _ROLLBACK_MARKER: ""},
-        kept_maintenance=absent | saved.kept_maintenance,
-        restarts=dict(known.restarts),
-    )
+    kept, restarts = dict(known.kept_maintenance), dict(known.restarts)
+    saved = _Saved(VERSION, services, tuple(rest), maintenance, kept, marks_renames=True, restarts=restarts)
+    return msgspec.json.encode(saved)
 
 
 def _without_drains(saved: _Saved) -> _Saved:
-    """Remove the maintenance that `_with_restarts` has added."""
+    """Remove the maintenance that versions 0.8 and 0.9 saved as a copy of each restart's drain."""
     drains = {(row.instance_id, DRAINED_BY_RESTART) for row in saved.restarts.values() if row.is_drained}
     drains.add((_ROLLBACK_MARKER, ""))
     return msgspec.structs.replace(

@@ -14,9 +14,8 @@ restart keeps blocking the others.
 A resumed restart keeps its `failure`. So it stays drained, its ticket says failed while it waits,
 and it fails again if it is stopped.
 
-Observation is no phase, because version 0.8 must be able to read the record and the ticket. A running
-restart that `has_returned` is not drained. It stays so if it is stopped, and when it is resumed, it
-is drained only from the phase draining on.
+Observation is no phase: a running restart that `has_returned` is not drained. It stays so if it is
+stopped, and when it is resumed, it is drained only from the phase draining on.
 """
 
 from collections.abc import Callable, Sequence

@@ -13,7 +13,7 @@ const ownDetails = () => (own.secret === token() ? own.details : null);
 
 /** Return whether the cluster has a browser login. The request has no token, which may have expired. */
 export async function checkForLogin() {
-  const response = await request("/v1/coordd/login?stale", { secret: "", signal: timeout() }, [404, 501]).catch(() => null);
+  const response = await request("/v1/coordd/login?stale", { secret: "", signal: timeout() }, [404]).catch(() => null);
   if (response) hasLogin = response.ok;
   return hasLogin;
 }

@@ -9,7 +9,7 @@ export const BECOMES_PERMANENT = "This key has a TTL. It will become permanent."
 
 const expiringPath = (key) => `/v1/coordd/expiring/?key=${encodeURIComponent(key)}`;
 
-/** Return the key's date of expiry and the milliseconds until then, or null. Older servers (501) have no TTLs. */
+/** Return the key's date of expiry and the milliseconds until then, or null. */
 export async function expiryOf(key, parameters = "") {
   const response = await request(expiringPath(key) + parameters, {}, [404, 501]);
   const date = response.ok && (await response.json()).ExpiresAt;

@@ -20,8 +20,7 @@ const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1
 const author = ({ Author, AccessorID }) => (AccessorID ? h("span", { title: AccessorID }, Author || AccessorID) : "");
 const howToEnable = (prefix) => ["Versions are not recorded here. To enable them: ", command(`coordctl kv versions on ${prefix ? quoted(prefix) : "PREFIX"}`)];
 
-/** Older servers don't answer the query at all, which the agent reports as a timeout. */
-const unavailable = (error) => `Versions are not available: ${error.message}${error.status === 500 ? ". They need running servers with feature level 15." : ""}`;
+const unavailable = (error) => `Versions are not available: ${error.message}`;
 
 /** Return a live list of a key's versions. Its errors stay within it, because the editor works without versions. */
 export function versions(key, report, signal) {

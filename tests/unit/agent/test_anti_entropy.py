@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from coordd.errors import DeniedError
-from coordd.messages import levels
 from coordd.messages.client import HeartbeatAck, Progress, Read, ReplyBody, Request
 from coordd.messages.command import (
     AgentRun,
@@ -46,8 +45,7 @@ from coordd_agent.settings import SyncSettings
 from tests.correctness.sim.agents.cluster import accessor_of
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.fixtures import StartCluster
-from tests.unit.agent.support.proxy import Forward, query_of, reject_commands_above
+from tests.unit.agent.support.proxy import Forward, query_of
 from tests.unit.agent.support.registry import NODE, WEB, new_anti_entropy, put_service, registered, syncing
 from tests.unit.agent.support.tasks import running
 
@@ -400,19 +398,6 @@ async def test_service_that_no_token_may_update_is_withdrawn_if_misleading(
         await eventually(lambda: "web" in services_in(cluster) and REFUSED_CHECK not in checks_in(cluster))
 
 
-@pytest.mark.parametrize("supported", [1, 2, 3])
-async def test_older_servers_get_only_the_fields_that_they_know(start_cluster: StartCluster, supported: int) -> None:
-    """Agents may be upgraded before the servers."""
-    cluster, registry = await start_cluster(supported), Registry()
-    cluster.proxy.on_request = reject_commands_above(supported)
-    registry.adopt(register(registry.registered, WEB, later={"region": "r"}))
-    async with syncing(cluster, registry) as anti_entropy:
-        assert (await anti_entropy.push(60)).problem == ""
-        assert services_in(cluster) == {"web": WEB}
-    accepted = [command for command in cluster.proxy.commands if levels.level_of(command) <= supported]
-    assert {(type(command), command.run is not None) for command in accepted} == {(Register, supported > 1)}
-
-
 async def test_failed_reads_are_retried(cluster: UnitCluster) -> None:
     registry = registered(WEB)
     failures = iter([DeniedError("no"), None])
@@ -488,7 +473,7 @@ async def test_restore_that_is_reported_during_a_read_causes_another_read(cluste
 
 
 async def test_each_restore_and_each_new_cluster_cause_one_full_sync(cluster: UnitCluster) -> None:
-    """Older servers report 0, and a recovery changes only the cluster's id."""
+    """A server that lags reports 0, and a recovery changes only the cluster's id."""
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
         for restored_at, reads in [(0, 1), (7, 2), (7, 2), (0, 2), (7, 2), (9, 3)]:

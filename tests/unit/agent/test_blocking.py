@@ -31,7 +31,6 @@ def result(index: int, *, filtered: bool = False) -> ReadResult:
         pytest.param(BODY, START, view(12, 11), 10, Wait(10, 10, 1, LAG_S), id="lagging read"),
         pytest.param(BODY, START, view(9, 8), 10, Wait(10, 0), id="lagging view"),
         pytest.param(BODY, START, view(9, 8), 8, Wait(10, 0, verifies_index=True), id="unknown index"),
-        pytest.param(BODY, START, view(12, 0), 10, Wait(12, 10), id="older server"),
         pytest.param(BODY, START, view(12, 11, filtered=True), 10, Wait(11, 10), id="filtered"),
         pytest.param(STALE, START, view(12, 11, filtered=True), 10, Wait(10, 10, 1, LAG_S), id="filtered and stale"),
         pytest.param(

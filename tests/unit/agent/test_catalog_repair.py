@@ -4,12 +4,10 @@ import asyncio
 import dataclasses
 import io
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client.aio import AsyncClient
 from coordd.client.procedures import archives
 from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Coordinates, ListCoordinates, NodeCatalog
@@ -115,17 +113,9 @@ async def test_catalog_follows_random_changes_whatever_the_agent_may_read(cluste
 
 
 @pytest.mark.parametrize("reads", ["all services", "one service"])
-@pytest.mark.parametrize("paginates", [True, False])
 async def test_entry_that_exceeds_one_response_is_synced(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, reads: str, paginates: bool
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, reads: str
 ) -> None:
-    read = AsyncClient.read
-
-    async def read_without_cursor(self: AsyncClient, query: Any, **options: Any) -> Any:
-        return await read(self, NodeCatalog(query.node) if isinstance(query, NodeCatalog) else query, **options)
-
-    if not paginates:  # as servers up to 0.7
-        monkeypatch.setattr(AsyncClient, "read", read_without_cursor)
     monkeypatch.setattr(pages, "MAX_BYTES", 20_000)
     host = await start_agent(cluster, reads)
     expected: dict[str, object] = {"db": ("replica",), "db-alive": "passing"}

@@ -60,7 +60,8 @@ async def run_once(cluster: UnitCluster, directory: Path, *queries: ServiceHealt
     await cluster.disconnect()
 
 
-async def test_large_policy_is_saved_where_an_older_agent_ignores_it(cluster: UnitCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("field", ["rules", "large_rules"], ids=["this version", "file of 0.9"])
+async def test_large_policy_is_restored(cluster: UnitCluster, tmp_path: Path, field: str) -> None:
     await cluster.enable_acls()
     await cluster.put_token("own", json.loads(native_policy(1_000)))
     async with running() as group:
@@ -70,7 +71,8 @@ async def test_large_policy_is_saved_where_an_older_agent_ignores_it(cluster: Un
         agent.known.changed()
         await eventually(lambda: (tmp_path / FILE).exists())
     await cluster.disconnect()
-    assert json.loads((tmp_path / FILE).read_text())["rules"] == {}
+    saved = json.loads((tmp_path / FILE).read_text())
+    (tmp_path / FILE).write_text(json.dumps(saved | {"rules": {}} | {field: saved["rules"]}))
     async with running() as group:
         agent = DiskCacheComponents(cluster, tmp_path, group)
         agent.known.restore()

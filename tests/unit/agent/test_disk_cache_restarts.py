@@ -240,6 +240,17 @@ async def test_change_is_saved_once_the_disk_has_space(cluster: UnitCluster, dis
     assert await host.resolve(WEB) == [NEW]
 
 
+async def test_both_lists_of_views_in_an_old_file_are_restored(cluster: UnitCluster) -> None:
+    host = await start(cluster)
+    await cluster.disconnect()
+    await host.stop()
+    file = host.settings.data_dir / FILE
+    saved = json.loads(file.read_text())
+    file.write_text(json.dumps(saved | {"views": [], "more_views": saved["views"]}))
+    await host.start()
+    assert await host.resolve(WEB) == [OLD]
+
+
 @pytest.mark.parametrize("other", ["older content", "content of 0.3", "damaged ages"])
 async def test_ages_apply_only_to_their_own_content(cluster: UnitCluster, other: str) -> None:
     host = await start(cluster, cache=CacheSettings(max_stale_ms=30_000))
@@ -253,6 +264,8 @@ async def test_ages_apply_only_to_their_own_content(cluster: UnitCluster, other:
     if other == "damaged ages":
         file.with_name("last-known-ages.json").write_text("{")
     else:
+        if other == "content of 0.3":
+            saved["at"] = saved["ages"]["at"]["wall"] - max(saved["ages"]["ages_ms"]) / 1000
         fields = saved if other == "older content" else ("at", "enabled", "token", "rules", "cluster", "held", "views")
         file.write_text(json.dumps({field: saved[field] for field in fields}))
     await host.start()

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from coordd.errors import BusyError, DeniedError, InvalidError, NoLeaderError, TimedOutError
 from coordd.messages.client import Body, Read, Renewed, RenewSession, ReplyBody, Request
@@ -42,11 +41,6 @@ class Gate:
         self.requests.append(body)
         await self.opened.wait()
         return await forward(body)
-
-
-def ignore_batch(request: Request) -> Request | None:
-    """Ignore `RenewSession.batch`, as an older server does."""
-    return replace(request, body=replace(request.body, batch=())) if isinstance(request.body, RenewSession) else None
 
 
 async def settle() -> None:
@@ -182,16 +176,20 @@ async def test_renewals_bypass_the_request_quota(cluster: UnitCluster, monkeypat
     await asyncio.gather(*reads)
 
 
-@pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
+def deny_batch(request: Request) -> DeniedError | None:
+    return DeniedError("Permission denied") if isinstance(request.body, RenewSession) and request.body.batch else None
+
+
+@pytest.mark.parametrize("is_batch_denied", [False, True])
 @pytest.mark.parametrize("is_remote", [False, True], ids=["local", "remote"])
 async def test_consul_renewal_returns_the_session(
-    cluster: UnitCluster, start_cluster: StartCluster, reads_batches: bool, is_remote: bool
+    cluster: UnitCluster, start_cluster: StartCluster, is_batch_denied: bool, is_remote: bool
 ) -> None:
     consul = ConsulApi(cluster)
     cluster.agent_client.token = "the agent's secret"
     there = Gateway(cluster).remotes["dc2"] = ConsulApi(await start_cluster()).cluster
     target, query = (there, "?dc=dc2") if is_remote else (cluster, "")
-    target.proxy.on_request = None if reads_batches else ignore_batch
+    target.proxy.on_request = deny_batch if is_batch_denied else None
     for ttl in ("15s", ""):
         session = (await consul.put(f"/v1/session/create{query}", {"Node": "here", "TTL": ttl})).json["ID"]
         renewed = await consul.put(f"/v1/session/renew/{session}{query}")
@@ -211,15 +209,15 @@ async def test_remote_batch_does_not_carry_the_agents_token(cluster: UnitCluster
     assert [request.token for request in there.proxy.requests] == [""]
 
 
-@pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
-async def test_stream_deduplicates_and_keeps_order(cluster: UnitCluster, etcd: EtcdApi, reads_batches: bool) -> None:
-    cluster.proxy.on_request = None if reads_batches else ignore_batch
+@pytest.mark.parametrize("is_batch_denied", [False, True])
+async def test_stream_deduplicates_and_keeps_order(cluster: UnitCluster, etcd: EtcdApi, is_batch_denied: bool) -> None:
+    cluster.proxy.on_request = deny_batch if is_batch_denied else None
     create(cluster, session_of(1), 10)
     create(cluster, session_of(2), 20)
     assert await responses(etcd, keepalives([2, 1, 3, 0] * 50)) == [(2, 20), (1, 10), (3, 0), (0, 0)] * 50
     sent = [body for body in cluster.proxy.bodies if isinstance(body, RenewSession)]
     assert sent[0].batch == (Renewal("", tuple(map(session_of, (2, 1, 3, 0)))),)
-    assert len(sent) == (1 if reads_batches else 5)
+    assert is_batch_denied or len(sent) == 1
     assert not etcd.backend.keepalive_memory
 
 

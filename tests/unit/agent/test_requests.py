@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError, RequestError, TransportError
-from coordd.messages.client import Consistency, Ok, Read, ReadResult, Request, View, Written
+from coordd.messages.client import Consistency, Ok, Read, ReadResult, Request, Written
 from coordd.messages.command import AclBootstrap, KvPut, ServiceDefinition
 from coordd.messages.local import DeregisterService, ListLocalServices, RegisterService, SetMaintenance
 from coordd.messages.lock import AcquireLocks, ListSessionLocks, ReleaseLocks, WantedLock
@@ -117,19 +117,6 @@ async def test_waiters_share_one_subscription_that_closes_after_them(
     assert {answer.index for answer in answers if isinstance(answer, ReadResult)} == {cluster.state.index}
     assert reads(cluster) == 1
     await eventually(lambda: not len(subscriptions) and not cluster.proxy.subscriptions)
-
-
-async def test_older_server_is_not_polled(cluster: UnitCluster, requests: Requests) -> None:
-    cluster.proxy.on_reply = lambda request, reply: replace(reply, changed=0) if isinstance(reply, View) else reply
-    cluster.state.done(KvPut("k", b"1"))
-    index = cluster.state.index
-    cluster.state.done(KvPut("neighbour", b"1"))
-    wait = asyncio.ensure_future(requests.ask(blocking_read(index), "", 99))
-    await eventually(lambda: reads(cluster) == 1)
-    await asyncio.sleep(3 * LAG_S)
-    assert reads(cluster) == 1
-    await cluster.apply(KvPut("k", b"2"))
-    assert (await asyncio.wait_for(wait, 30)).index == cluster.state.index
 
 
 async def test_blocking_query_times_out_with_the_current_state(cluster: UnitCluster, requests: Requests) -> None:

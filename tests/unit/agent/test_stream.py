@@ -69,7 +69,7 @@ async def test_blocking_query_sees_an_unpushed_write(cluster: UnitCluster, monke
     assert port_of(await requests.ask(Read(WEB, index=1, wait_ms=60_000), "", 90)) == 2
 
 
-@pytest.mark.parametrize("reason", ["memory", "old server"])
+@pytest.mark.parametrize("reason", ["memory", "large entry"])
 async def test_blocking_query_falls_back_to_the_index(
     cluster: UnitCluster, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

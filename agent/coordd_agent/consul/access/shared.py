@@ -152,7 +152,7 @@ def _fits(name: str) -> bool:
 
 async def stored_policies(request: Request, *matching: str) -> tuple[PolicyInfo, ...]:
     """Return the policies with these ids or names, in any case, without the built-in ones. Large
-    ones lack their rules (`with_rules`). An older server returns all policies."""
+    ones lack their rules (`with_rules`)."""
     query = ListPolicies(matching=_lowered(matching), brief=True)
     return (await request.cluster.find(query, Policies)).policies if matching else ()
 
@@ -167,7 +167,7 @@ async def with_rules(request: Request, policy: PolicyInfo) -> PolicyInfo:
 
 
 async def stored_roles(request: Request, *matching: str) -> tuple[RoleInfo, ...]:
-    """Return the roles with these ids or names, in any case. An older server returns all roles."""
+    """Return the roles with these ids or names, in any case."""
     return (await request.cluster.find(ListRoles(matching=_lowered(matching)), Roles)).roles if matching else ()
 
 

@@ -206,8 +206,7 @@ async def _show_health(request: Request) -> Answer[schemas.ServersHealth]:
 
 
 def _status(server: ServerHealth) -> str:
-    """Return "failed" for a silent server. Older leaders don't report why a server is not healthy."""
-    return "failed" if not server.healthy and server.problem in ("", Problem.SILENT) else "alive"
+    return "failed" if server.problem == Problem.SILENT else "alive"
 
 
 async def _show_state(request: Request) -> Answer[schemas.ServersState]:

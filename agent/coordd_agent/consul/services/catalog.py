@@ -50,7 +50,6 @@ from coordd_agent.consul.services.selection import (
     has_tags,
     in_order,
     instances_of,
-    mesh_instances,
     node_meta,
     unless_peer,
 )
@@ -180,7 +179,7 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[Catal
     servers = await entries(request, service) if not mesh else ()
 
     def show(health: Health) -> Json:
-        known = mesh_instances(health.entries, service) if mesh else health.entries or servers
+        known = health.entries or servers
         shown = [
             entry
             for entry in by_id(unless_peer(request, known))

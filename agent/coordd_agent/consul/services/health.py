@@ -21,7 +21,6 @@ from coordd_agent.consul.services.selection import (
     has_meta,
     has_tags,
     in_order,
-    mesh_instances,
     node_meta,
     unless_peer,
 )
@@ -67,7 +66,7 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schem
         )
 
     def show(health: Health, only_passing: bool) -> Json:
-        known = mesh_instances(health.entries, service) if mesh else health.entries or servers
+        known = health.entries or servers
         fitting = ordered(
             by_id(entry for entry in unless_peer(request, known) if fits(entry, only_passing)),
             lambda entry: entry.node.node,

@@ -20,7 +20,7 @@ from coordd.messages.command import (
     ServiceDetails,
 )
 from coordd.messages.validation import MAX_OUTPUT, is_unspecified
-from coordd.services.service import CHECK, Described
+from coordd.services.service import CHECK
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul import schemas
 from coordd_agent.httpserver.errors import HttpError
@@ -30,7 +30,6 @@ from coordd_agent.services.consul_fields import (
     CatalogServiceInput,
     CheckInput,
     RegistrationNodeInput,
-    document,
     read,
     read_node,
 )
@@ -143,7 +142,7 @@ def described_service(given: Service) -> dict[str, Any]:
         raise HttpError(400, "Invalid service address")
     if weights_error(service):  # Consul accepts any weights here, and ignores invalid ones
         service = msgspec.structs.replace(service, weight_passing=1, weight_warning=1)
-    details = ServiceDetails(service.id, given.kind, _mesh_for(given, service), _mesh(given, described))
+    details = ServiceDetails(service.id, given.kind, _mesh_for(given, service), _mesh(given))
     return {
         "services": (service,),
         "service_details": (details,) if details != ServiceDetails(service.id) else (),
@@ -174,7 +173,7 @@ def _proxy_errors(given: Service, port: int) -> Iterator[str]:
         yield f"Port must be non-zero for a {given.kind}"
 
 
-def _mesh(given: Service, described: Described) -> str:
+def _mesh(given: Service) -> str:
     shown: schemas.StoredMesh = {}
     if given.proxy:
         shown["Proxy"] = {"Mode": "", "MeshGateway": {}, "Expose": {}, **given.proxy}
@@ -182,8 +181,6 @@ def _mesh(given: Service, described: Described) -> str:
         shown["Connect"] = given.connect
     if given.socket_path:
         shown["SocketPath"] = given.socket_path
-    if locality := document(described.definition, "entry", described.later).get("Locality"):
-        shown["Locality"] = locality  # for agents and clusters of earlier versions
     return msgspec.json.encode(shown).decode() if shown else ""
 
 

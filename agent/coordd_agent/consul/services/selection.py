@@ -120,9 +120,3 @@ async def instances_of(
             return name, (await cluster.find(ServiceHealth(name), Health)).entries
 
     return dict(await asyncio.gather(*map(read, names)))
-
-
-def mesh_instances(entries: Iterable[HealthEntry], service: str) -> list[HealthEntry]:
-    """Return the instances that serve this service in a mesh. Servers of feature level 1 send
-    others, too."""
-    return [entry for entry in entries if entry.service.mesh_for.lower() == service.lower()]

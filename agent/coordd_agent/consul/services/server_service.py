@@ -36,8 +36,8 @@ async def read_checks(
 ) -> Read[list[Check]]:
     """Return the read of a check list that includes the checks of unhealthy servers.
 
-    While all servers pass, a plain request takes one read. A request that waits follows the statuses
-    separately, because its subscription may move to a server that ignores `ListChecks.servers`.
+    While all servers pass, a plain request takes one read. Any other request reads the statuses
+    separately.
     """
     query = msgspec.structs.replace(query, servers=_may_list_servers(query))
     statuses = {server.status for server in request.agent.servers}
@@ -85,7 +85,7 @@ async def entries_if_unhealthy(request: Request) -> tuple[HealthEntry, ...]:
 
 
 def status_queries(request: Request) -> tuple[Query, ...]:
-    """Return the query for the servers' statuses, or none if some server may not know it."""
+    """Return the query for the servers' statuses, or none while the agent's server list has no status."""
     return (GetServerStatuses(),) if any(server.status for server in request.agent.servers) else ()
 
 

@@ -32,7 +32,7 @@ def token(name: str, *policies: str) -> AclPutToken:
 
 
 def ignore_query_fields(request: Request) -> Request | None:
-    """Subscribe to `ResolveToken` as an older server does."""
+    """Make the views of `ResolveToken` name no tokens."""
     if isinstance(request.body, Subscribe) and isinstance(request.body.query, ResolveToken):
         return replace(request, body=replace(request.body, query=ResolveToken()))
     return None
@@ -61,12 +61,12 @@ class TokenComponents:
 
 
 @contextlib.asynccontextmanager
-async def running(cluster: UnitCluster, *, is_old: bool = False) -> AsyncIterator[TokenComponents]:
+async def running(cluster: UnitCluster, *, is_unnamed: bool = False) -> AsyncIterator[TokenComponents]:
     async def on_change() -> None:
         pass
 
     agent = TokenComponents(cluster)
-    cluster.proxy.on_request = ignore_query_fields if is_old else None
+    cluster.proxy.on_request = ignore_query_fields if is_unnamed else None
     tasks = asyncio.gather(
         Invalidator(cluster.agent_client, agent.authorizers, agent.own, on_change, lambda: agent.fleet_size).run(),
         agent.own.run(),
@@ -99,9 +99,9 @@ async def test_only_changed_tokens_are_resolved_again(cluster: UnitCluster) -> N
         assert (await agent.authorizers.of("a")).allows("key", "k", "read")
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_revocation_does_not_wait_for_the_cache_to_expire(cluster: UnitCluster, is_old: bool) -> None:
-    async with running(cluster, is_old=is_old) as agent:
+@pytest.mark.parametrize("is_unnamed", [False, True])
+async def test_revocation_does_not_wait_for_the_cache_to_expire(cluster: UnitCluster, is_unnamed: bool) -> None:
+    async with running(cluster, is_unnamed=is_unnamed) as agent:
         await cluster.apply(AclDeleteToken("a"))
         with pytest.raises(DeniedError):
             await agent.authorizers.of("a")
@@ -264,10 +264,10 @@ async def test_expired_token_is_refused_without_a_notification(cluster: UnitClus
         await agent.authorizers.of("brief")
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["named", "unnamed"])
-async def test_failed_background_lookup_removes_nothing_and_is_retried(cluster: UnitCluster, is_old: bool) -> None:
+@pytest.mark.parametrize("is_unnamed", [False, True], ids=["named", "unnamed"])
+async def test_failed_background_lookup_removes_nothing_and_is_retried(cluster: UnitCluster, is_unnamed: bool) -> None:
     secret = "long" * 50
-    async with running(cluster, is_old=is_old) as agent:
+    async with running(cluster, is_unnamed=is_unnamed) as agent:
         await cluster.apply(AclPutToken("long", secret_hash(secret)))
         await agent.authorizers.of(secret)
         cluster.proxy.on_reply = lambda request, reply: NoLeaderError("") if isinstance(request.body, Read) else reply
@@ -282,10 +282,10 @@ async def test_failed_background_lookup_removes_nothing_and_is_retried(cluster: 
         assert not {"a", "b", secret} & {request.token for request in cluster.proxy.requests}
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["named", "unnamed"])
-async def test_large_fleet_delays_only_lookups_of_unnamed_tokens(cluster: UnitCluster, is_old: bool) -> None:
-    async with running(cluster, is_old=is_old) as agent:
+@pytest.mark.parametrize("is_unnamed", [False, True], ids=["named", "unnamed"])
+async def test_large_fleet_delays_only_lookups_of_unnamed_tokens(cluster: UnitCluster, is_unnamed: bool) -> None:
+    async with running(cluster, is_unnamed=is_unnamed) as agent:
         agent.fleet_size = 10**9
         await cluster.apply(AclDeleteToken("a"))
         await asyncio.sleep(5)
-        assert agent.authorizers.is_denied("a") != is_old
+        assert agent.authorizers.is_denied("a") != is_unnamed

@@ -3,10 +3,8 @@
 import asyncio
 import json
 import re
-from collections.abc import Iterable
 from importlib import resources
 
-import msgspec
 import pytest
 
 from coordd.errors import BusyError, DeniedError, NoLeaderError
@@ -33,8 +31,7 @@ from coordd.messages.command import (
     SetNodeStatus,
 )
 from coordd.messages.metrics_history import Sample
-from coordd.messages.pages import folded_keys
-from coordd.messages.query import Keys, KvList, ListLocks
+from coordd.messages.query import ListLocks
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
 from coordd_agent.consul.endpoint import Endpoint
@@ -159,16 +156,6 @@ async def test_prefix_deletion_spares_writes_after_the_count(
         await consul.cluster.apply(KvPut(f"b/{number}", b""))
     await consul.cluster.apply(KvPut("b/more", b""))
     assert (await consul.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
-
-
-async def test_key_search_on_an_older_server_returns_501(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
-        return folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
-
-    await consul.cluster.apply(KvPut("a/b", b""))
-    monkeypatch.setattr("coordd.state.queries.folded_keys", of_earlier_version)
-    answer = await consul.get("/v1/coordd/keys?containing=limit")
-    assert answer.status == 501
 
 
 async def test_web_ui_gets_the_dashboard_url(consul: ConsulApi) -> None:

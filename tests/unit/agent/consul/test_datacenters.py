@@ -6,13 +6,12 @@ import itertools
 import time
 
 import pytest
-from msgspec.structs import replace
 
 from coordd.client import request_types
 from coordd.client.freshness import Freshness
 from coordd.errors import InvalidError, NoPathError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
-from coordd.messages.client import PROTOCOL_VERSION, Error, ReplyBody, Request, Servers, ServersRequest
+from coordd.messages.client import PROTOCOL_VERSION, Error, ReplyBody, Request, ServersRequest
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.command import (
     AclBootstrap,
@@ -69,19 +68,14 @@ async def test_catalog_is_read_in_the_remote_datacenter(consul: ConsulApi) -> No
     assert (entry["Node"], entry["Datacenter"]) == ("far", "dc2")
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
-async def test_unanswered_request_for_datacenters_means_none_only_for_a_legacy_server(
-    cluster: UnitCluster, consul: ConsulApi, is_legacy: bool
-) -> None:
+async def test_unanswered_request_for_datacenters_is_an_error(cluster: UnitCluster, consul: ConsulApi) -> None:
     def on_reply(request: Request, reply: ReplyBody) -> ReplyBody | None:
-        if isinstance(reply, Servers):
-            return replace(reply, write_batches=not is_legacy)
         return None if isinstance(reply, Datacenters) else reply
 
     cluster.state.done(PutPreparedQuery("q1", PreparedQuery("web", "q", datacenters=("dc2",))))
     cluster.proxy.on_reply = on_reply
     for path in ("catalog/datacenters", "catalog/datacenters?cached", "query/q/execute"):
-        assert (await consul.get(f"/v1/{path}")).status == (200 if is_legacy else 500)
+        assert (await consul.get(f"/v1/{path}")).status == 500
 
 
 @pytest.mark.parametrize("has_left", [False, True])

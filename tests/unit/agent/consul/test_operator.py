@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, Servers, TransferRequest
 from coordd.messages.command import KvPut, Register, ServiceDefinition
+from coordd.messages.server_health import Problem
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
@@ -44,7 +45,8 @@ async def test_health_sets_the_status_code(consul: ConsulApi) -> None:
     def fail_server(request: Request, reply: ReplyBody) -> ReplyBody:
         if not isinstance(reply, ClusterHealth):
             return reply
-        return replace(reply, healthy=False, servers=(replace(reply.servers[0], healthy=False, contact_ms=5),))
+        silent = replace(reply.servers[0], healthy=False, contact_ms=5, problem=Problem.SILENT.value)
+        return replace(reply, healthy=False, servers=(silent,))
 
     response = await consul.get("/v1/operator/autopilot/health")
     (server,) = response.json["Servers"]

@@ -7,7 +7,6 @@ from coordd.messages.command import KvPut
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.consul.txn_operations import kv, node, service, txn
 from tests.unit.agent.support.cases import for_each
-from tests.unit.agent.support.proxy import reject_commands_above
 
 
 def check(verb: str, **given: object) -> dict[str, Any]:
@@ -185,13 +184,3 @@ async def test_invalid_body_is_refused(consul: ConsulApi, body: bytes, status: i
 async def test_empty_transaction_succeeds(consul: ConsulApi, body: bytes) -> None:
     response = await consul.put("/v1/txn", body)
     assert (response.status, response.json["Results"], response.json["Errors"]) == (200, [], None)
-
-
-async def test_level_3_servers_get_a_service_without_newer_fields(consul: ConsulApi) -> None:
-    """Agents may be upgraded before the servers."""
-    consul.cluster.proxy.on_request = reject_commands_above(3)
-    service = {"ID": "w", "Service": "web", "Port": 7, "Locality": {"Region": "r"}}
-    operations = [{"Service": {"Verb": "set", "Node": "here", "Service": service}}]
-    response = await consul.put("/v1/txn", operations)
-    assert (response.status, response.json["Errors"]) == (200, None)
-    assert [row["ServiceID"] for row in (await consul.get("/v1/catalog/service/web")).json] == ["w"]

@@ -3,13 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from coordd.errors import InvalidError
-from coordd.messages.client import Read, ReadResult, ReplyBody, Request
-from coordd.messages.codec import unwrap_forwarded
+from coordd.messages.client import ReadResult, ReplyBody, Request
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
-from coordd.messages.datacenter import Elsewhere
 from coordd.messages.prepared_query import PreparedQueries, PreparedQuery, PutPreparedQuery
-from coordd.messages.query import ServiceHealth
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
@@ -80,20 +76,3 @@ async def test_http_applies_hidden_filters(cluster: UnitCluster) -> None:
         for options in ("", "&cached"):
             result = (await host.http("GET", f"/v1/query/{name}/execute?dc=dc2{options}", token="reader")).json
             assert sorted(entry["Node"]["Address"] for entry in result["Nodes"]) == addresses, name
-
-
-@pytest.mark.usefixtures("dc2")
-async def test_dns_still_answers_through_local_servers_of_0_6(cluster: UnitCluster) -> None:
-    gateway = cluster.server.parts.clients.gateway
-    forward = gateway.ask
-
-    def refuse_prepared(token: str, request: Elsewhere, *others: object) -> None:
-        match unwrap_forwarded(request):
-            case Read(query=ServiceHealth(prepared=prepared)) if prepared and request.service:
-                raise InvalidError("a request with `service` may only query the health of that service")
-        forward(token, request, *others)
-
-    gateway.ask = refuse_prepared
-    answers = await resolve_all(await cluster.start_agent())
-    assert answers["all"] == EXPECTED["all"]
-    assert PRIMARY in answers["passing"]

@@ -17,7 +17,7 @@ from coordd_agent.etcd.pages import Page
 from coordd_agent.keys import feeds
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.watch_client import WatchStream
-from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, ignore_after_index
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, refuse_feeds
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 
 
@@ -282,14 +282,6 @@ async def test_restore_cancels_the_watch_as_compacted(etcd: EtcdWithFeeds) -> No
         assert (await stream.next()).compact_revision == restored + 1
 
 
-async def test_old_server_gets_blocking_reads(etcd: EtcdWithFeeds) -> None:
-    etcd.proxy.on_request = ignore_after_index
-    async with WatchStream(etcd) as stream:
-        await stream.create(key=b"a")
-        await etcd.apply(KvPut("a", b"1"))
-        assert (await stream.values(1), etcd.subscriptions) == ([b"1"], [])
-
-
 async def test_event_precedes_the_response_to_its_write(etcd: EtcdWithFeeds) -> None:
     order = list[str]()
     async with WatchStream(etcd) as stream:
@@ -305,3 +297,11 @@ async def test_event_precedes_the_response_to_its_write(etcd: EtcdWithFeeds) -> 
         order.append("response")
         await reader
     assert order == ["event", "response"]
+
+
+async def test_watch_uses_blocking_reads_if_the_feed_is_refused(etcd: EtcdWithFeeds) -> None:
+    etcd.proxy.on_request = refuse_feeds
+    async with WatchStream(etcd) as stream:
+        await stream.create(key=b"a")
+        await etcd.apply(KvPut("a", b"1"))
+        assert (await stream.values(1), etcd.subscriptions) == ([b"1"], [])

@@ -20,7 +20,7 @@ from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.keys import replicas
 from tests.support.seeds import seeds
 from tests.unit.agent.etcd.served import EtcdApi
-from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, ignore_after_index
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, refuse_feeds
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.proxy import Forward
 
@@ -247,8 +247,8 @@ async def test_rarely_read_replica_is_dropped(etcd: EtcdWithFeeds, reads: int, w
     assert len(etcd.replicas.feeds) == len(etcd.subscriptions) == is_kept
 
 
-async def test_old_server_is_asked_for_a_feed_only_once(etcd: EtcdWithFeeds) -> None:
-    etcd.proxy.on_request = ignore_after_index
+async def test_refused_feed_is_requested_only_once(etcd: EtcdWithFeeds) -> None:
+    etcd.proxy.on_request = refuse_feeds
     await value(etcd)
     etcd.proxy.requests.clear()
     for _ in range(200):

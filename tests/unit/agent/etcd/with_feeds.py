@@ -1,7 +1,6 @@
 """etcd's API with feeds and replicas, whose pushed deltas a test can drop."""
 
-from msgspec.structs import replace
-
+from coordd.errors import DeniedError
 from coordd.messages.client import Read, ReplyBody, Request, Subscribe
 from coordd.messages.keyspace import ListKvEvents
 from coordd.messages.stream import Delta
@@ -33,8 +32,7 @@ class EtcdWithFeeds(EtcdApi):
         )
 
 
-def ignore_after_index(request: Request) -> Request | None:
-    """Ignore `after_index`, as a server without feeds does."""
+def refuse_feeds(request: Request) -> DeniedError | None:
     if isinstance(body := request.body, Read | Subscribe) and isinstance(body.query, ListKvEvents):
-        return replace(request, body=replace(body, query=replace(body.query, after_index=None)))
+        return None if body.query.after_index is None else DeniedError("Permission denied")
     return None

@@ -3,7 +3,7 @@ healthy server of this version does not produce:
 
     proxy.error = NoLeaderError("no quorum")                  # fail every request
     proxy.on_request = lambda request: DeniedError("no")      # answer in place of the server
-    proxy.on_request = lambda request: replace(request, …)    # hide a field, as an older server does
+    proxy.on_request = lambda request: replace(request, …)    # change a request
     proxy.on_reply = lambda request, reply: replace(reply, …)
     proxy.intercept(Read, handler)                            # delay or reorder, in a coroutine
 
@@ -19,8 +19,8 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from coordd.errors import DeniedError, InvalidError, RequestError
-from coordd.messages import levels, write_batch
+from coordd.errors import DeniedError, RequestError
+from coordd.messages import write_batch
 from coordd.messages.client import (
     Body,
     Credit,
@@ -63,18 +63,6 @@ def command_of(request: Request) -> Command | None:
 
 def query_of(request: Request) -> Query | None:
     return request.body.query if isinstance(request.body, Read | Subscribe) else None
-
-
-def reject_commands_above(level: int) -> RequestHook:
-    """Return a hook that fails commands as a version that supports only this feature level does."""
-
-    def reject(request: Request) -> InvalidError | None:
-        command = command_of(request)
-        if command is None or levels.level_of(command) <= level:
-            return None
-        return InvalidError("unreadable command: Expected `array` of at most length 9, got 10")
-
-    return reject
 
 
 def accept_membership_changes(request: Request, reply: ReplyBody) -> ReplyBody:

@@ -32,7 +32,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 WARNING, RECOVERY = "subscriptions may be outdated", "subscriptions are current again"
-both_agents = pytest.mark.parametrize("is_old", [False, True], ids=["agent", "older agent"])
+both_agents = pytest.mark.parametrize("is_old", [False, True], ids=["poll", "plain blocking query"])
 
 
 class Application(AsyncHttpClient):

@@ -7,10 +7,9 @@ from msgspec.structs import replace
 from coordd.access.builtin import ANONYMOUS_ID
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.client import Request
-from coordd.messages.levels import level_of
 from tests.unit.agent.consul.served import AclApi
 from tests.unit.agent.support.cases import for_each
-from tests.unit.agent.support.proxy import command_of, reject_commands_above
+from tests.unit.agent.support.proxy import command_of
 
 ID = "deadbeef-0000-0000-0000-00000000dead"
 KINDS = ["policy", "role", "token", "anonymous"]
@@ -52,15 +51,6 @@ async def test_write_after_the_agents_read_is_a_conflict(acl_api: AclApi, kind: 
     assert response.status == 409
     assert "modified concurrently" in response.text
     assert (await acl_api.as_root("GET", path)).json["Description"] == "theirs"
-
-
-async def test_older_servers_refuse_only_role_updates_with_cas(acl_api: AclApi) -> None:
-    assert (level_of(AclSetRole("r", "r")), level_of(AclSetRole("r", "r", cas=0))) == (2, 14)
-    acl_api.cluster.proxy.on_request = reject_commands_above(13)
-    path, item = await existing(acl_api, "role")
-    response = await acl_api.as_root("PUT", f"{path}?cas={item['ModifyIndex']}", item)
-    assert (response.status, response.text) == (409, "cas for a role needs feature level 14: upgrade the servers")
-    await acl_api.create(path, **item)
 
 
 @for_each("kind", ["policy", "role", "token"])

@@ -15,7 +15,7 @@ from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
 from coordd.access.sealing import hash_of
 from coordd.access.sso import nonce_of
 from coordd.errors import ConflictError, InvalidError
-from coordd.messages.acl_query import Login, OwnToken
+from coordd.messages.acl_query import Login
 from coordd.messages.command import CreateSession, KvPut
 from coordd_agent.consul.caller import Caller
 from tests.support.identity_provider import sign
@@ -83,9 +83,7 @@ async def test_login_grants_the_bound_policies_until_logout(sso: AclApi) -> None
     assert (await sso.get("/v1/kv/app/a", **own)).text == "ACL not found"
 
 
-async def test_browser_login_creates_the_secret_that_its_nonce_names(
-    sso: AclApi, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_browser_login_creates_the_secret_that_its_nonce_names(sso: AclApi) -> None:
     path, issuer, secret = "/v1/coordd/login", "https://id.invalid", "3f1c9a52-7b0e-4d61-9c58-0a2b6e4d8f17"
     assert (await sso.get(path)).status == 404
     assert (await sso.ask("POST", path, {"IDToken": bearer(), "SecretID": secret})).status == 404
@@ -103,11 +101,6 @@ async def test_browser_login_creates_the_secret_that_its_nonce_names(
     assert (token["SecretID"], token["Description"], token["AuthMethod"]) == (secret, claims["email"], "sso")
     assert (await sso.get("/v1/kv/app/a", **{"X-Consul-Token": secret})).status == 200
     assert (await sso.ask("POST", path, body)).status == 403
-
-    read = Caller.read
-    monkeypatch.setattr(Caller, "read", lambda caller, query: read(caller, OwnToken()))  # as 0.8.0 reads the query
-    response = await sso.get(path)
-    assert (response.status, "upgrade" in response.text) == (501, True)
 
 
 @for_each(

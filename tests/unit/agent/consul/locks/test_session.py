@@ -2,12 +2,13 @@
 
 import pytest
 
+from coordd.errors import InvalidError
 from coordd.messages.command import CheckDefinition, DestroySession, Register
 from coordd.messages.query import ListSessions
 from coordd_agent.consul.locks.session import MIN_TTL_NS
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
-from tests.unit.agent.support.proxy import reject_commands_above
+from tests.unit.agent.support.proxy import command_of
 
 SECOND = 10**9
 
@@ -55,16 +56,10 @@ async def test_ttl_is_returned_verbatim(consul: ConsulApi, given: str, kept: str
     assert (await consul.get(f"/v1/session/info/{session}")).json[0]["TTL"] == given
 
 
-async def test_level_2_servers_return_the_ttl_in_seconds(consul: ConsulApi) -> None:
-    """Agents may be upgraded before the servers."""
-    consul.cluster.proxy.on_request = reject_commands_above(2)
-    session = await consul.session(TTL="24h", Name="long")
-    (shown,) = (await consul.get(f"/v1/session/info/{session}")).json
-    assert (shown["TTL"], shown["Name"]) == ("86400s", "long")
-
-
 async def test_unreadable_command_is_not_retried(consul: ConsulApi) -> None:
-    consul.cluster.proxy.on_request = reject_commands_above(0)
+    consul.cluster.proxy.on_request = lambda request: (
+        InvalidError("unreadable command") if command_of(request) else None
+    )
     response = await consul.put("/v1/session/create", {"TTL": "10s"})
     assert (response.status, "unreadable command" in response.text) == (400, True)
     assert len(consul.cluster.proxy.bodies) == 1

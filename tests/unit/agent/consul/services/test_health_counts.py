@@ -1,4 +1,4 @@
-"""/metrics/services reports the health of services and nodes, also from older servers."""
+"""/metrics/services reports the health of services and nodes."""
 
 import pytest
 from msgspec.structs import replace
@@ -6,10 +6,8 @@ from msgspec.structs import replace
 from coordd.errors import NoLeaderError
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
-from coordd.messages.query import ListServices
 from coordd.messages.results import HealthCounts, StatusCounts
 from coordd.state.services import health_counts as counting
-from coordd_agent.consul.services import health_counts
 from coordd_agent.metrics.labelled import service_health
 from tests.unit.agent.consul.prometheus import samples
 from tests.unit.agent.consul.served import ConsulApi
@@ -18,15 +16,8 @@ from tests.unit.agent.support.cluster import UnitCluster
 STATUSES = ("passing", "warning", "critical", "maintenance")
 
 
-def ignore_counts(request: Request) -> Request | None:
-    if isinstance(body := request.body, Read) and isinstance(body.query, ListServices):
-        return replace(request, body=replace(body, query=replace(body.query, counts=False)))
-    return None
-
-
-@pytest.fixture(params=["current", "legacy"])
-async def api(cluster: UnitCluster, request: pytest.FixtureRequest) -> ConsulApi:
-    cluster.proxy.on_request = ignore_counts if request.param == "legacy" else None
+@pytest.fixture
+async def api(cluster: UnitCluster) -> ConsulApi:
     api = ConsulApi(cluster)
     for node, names, checks in (
         ("n1", ("web", "api"), ()),
@@ -78,7 +69,6 @@ async def test_counts_cover_only_what_the_token_may_read(api: ConsulApi) -> None
 
 async def test_limit_keeps_the_service_that_is_down(api: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counting, "MAX_SERVICES", 1)
-    monkeypatch.setattr(health_counts, "MAX_LEGACY_SERVICES", 1)
     values = await scrape(api)
     assert (values.keys() & {"api", "db", "web"}, values["services_omitted"]) == ({"db"}, [2])
 

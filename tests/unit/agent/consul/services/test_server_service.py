@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from coordd.messages.client import ClusterHealth, Error, Info, Read, RemoveServersRequest, ReplyBody, Request
+from coordd.messages.client import ClusterHealth, Error, Info, RemoveServersRequest, ReplyBody, Request
 from coordd.messages.command import Deregister, NodeStatus, Register, SetNodeStatus
 from coordd.messages.query import ListChecks
 from coordd.messages.server_health import GetServerStatuses, Problem, SetServerStatus, Status
@@ -127,18 +127,12 @@ async def test_server_is_not_up_if_another_answers_at_its_address(consul: Consul
     assert b'coordd_up{name="here"} 0' in (await consul.get("/metrics/servers")).body
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
 @pytest.mark.parametrize("path", ["node/here", "state/any", "node/here?filter=Node+matches+%22h.*%22"])
-async def test_check_list_is_one_read_until_a_server_fails(consul: ConsulApi, path: str, is_legacy: bool) -> None:
-    def ignore_flag(request: Request) -> Request | None:
-        if isinstance(body := request.body, Read) and isinstance(body.query, ListChecks):
-            return replace(request, body=replace(body, query=replace(body.query, servers=False)))
-        return None
+async def test_check_list_is_one_read_until_a_server_fails(consul: ConsulApi, path: str) -> None:
 
     proxy = consul.cluster.proxy
-    proxy.on_request = ignore_flag if is_legacy else None
     before = await consul.get(f"/v1/health/{path}")
-    assert is_legacy or sum(isinstance(query, ListChecks | GetServerStatuses) for query in proxy.queries) == 1
+    assert sum(isinstance(query, ListChecks | GetServerStatuses) for query in proxy.queries) == 1
     consul.cluster.state.done(SetServerStatus(consul.cluster.server.id, "critical"))  # the agent's list lags
     for after in await asyncio.gather(*(consul.get(f"/v1/health/{path}") for _ in range(3))):
         assert after.index > before.index

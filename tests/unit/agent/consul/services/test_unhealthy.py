@@ -4,9 +4,8 @@ import asyncio
 import time
 
 import pytest
-from msgspec.structs import replace
 
-from coordd.messages.client import Read, Request
+from coordd.messages.client import Read
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import ListServices
 from tests.unit.agent.consul.served import ConsulApi
@@ -27,19 +26,6 @@ async def services(consul: ConsulApi) -> dict[str, tuple[str, int, int]]:
     return {row["Name"]: (row["Status"], row["Serving"], row["Instances"]) for row in rows}
 
 
-def ignore_troubles(request: Request) -> Request | None:
-    """Ignore the field `troubles` of a query, as an older server does."""
-    if isinstance(body := request.body, Read) and isinstance(body.query, ListServices):
-        return replace(request, body=replace(body, query=replace(body.query, troubles=False)))
-    return None
-
-
-@pytest.fixture(params=[True, False], ids=["servers of this version", "of an earlier one"])
-async def consul(cluster: UnitCluster, request: pytest.FixtureRequest) -> ConsulApi:
-    cluster.proxy.on_request = None if request.param else ignore_troubles
-    return ConsulApi(cluster)
-
-
 async def test_service_is_down_only_if_none_of_its_instances_serves(consul: ConsulApi) -> None:
     await consul.cluster.apply(on("n1", "web", check("critical", "web")))
     await consul.cluster.apply(on("n1", "well", check("passing", "well")))
@@ -54,9 +40,7 @@ async def test_only_a_critical_node_fails_its_instances(consul: ConsulApi) -> No
     await consul.cluster.apply(on("n1", "web", check("passing", "web")))
     await consul.cluster.apply(on("n1", "", check("warning")))
     unhealthy = (await consul.get("/v1/coordd/troubles")).json
-    since = (
-        time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time())) if consul.cluster.proxy.on_request is None else ""
-    )
+    since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
     assert unhealthy == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": since}], "Services": []}
     await consul.cluster.apply(on("n1", "", check("critical")))
     assert await services(consul) == {"web": ("critical", 0, 1)}
@@ -78,17 +62,6 @@ async def test_all_services_of_a_failed_node_are_reported(cluster: UnitCluster) 
     many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
     await consul.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
     assert await services(consul) == {service.name: ("critical", 0, 1) for service in many}
-
-
-async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_LEGACY_READS", 1)
-    consul = ConsulApi(cluster)
-    cluster.proxy.on_request = ignore_troubles
-    for name in ("a", "b"):
-        await consul.cluster.apply(on("n1", name, check("critical", name)))
-    assert await services(consul) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
 
 
 async def test_waiters_share_one_read_after_a_long_wait(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
