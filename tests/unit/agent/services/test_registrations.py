@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from coordd.errors import ConflictError, InvalidError, NotFoundError, StorageError
 from coordd.messages.command import ServiceDefinition
@@ -15,6 +16,7 @@ from coordd_agent.services.holders import join
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
     FileContent,
+    KeptMaintenance,
     LocalCheck,
     Registrations,
     ServiceWithChecks,
@@ -291,7 +293,9 @@ def test_services_follow_their_containers() -> None:
     assert moved.services["container:web"].definition.port == 81
     assert set(moved.checks) == {"service:web"}
     kept = set_maintenance(set_maintenance(known, "container:web", "new disk"), "web", "new disk")
-    assert apply_containers(kept, [])[0] == set_maintenance(own, "web", "new disk")
+    stopped, _ = apply_containers(kept, [])
+    assert replace(stopped, kept_maintenance={}) == set_maintenance(own, "web", "new disk")
+    assert stopped.kept_maintenance == {"container:web": KeptMaintenance("web", "new disk")}
 
 
 def test_container_is_refused_on_an_id_conflict_or_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
