@@ -8,9 +8,8 @@ is more than a small message costs to handle. So the messages of one loop iterat
 No message begins with 0xC1, because msgpack does not use that byte. Each message is still decoded,
 checked, counted and answered on its own.
 
-**Negotiation.** A client that has several messages to send first sends the empty batch, `OFFER`. A
-server or agent that reads batches sends `OFFER` back. An older one drops the frame as unreadable, and
-keeps getting single messages. A server sends batches only to connections that have sent one.
+A server or agent sends batches only to connections that have sent one. It echoes the empty batch,
+`OFFER`, because a client of 0.9 waits for that echo before it sends batches.
 """
 
 from collections.abc import Iterable, Iterator

@@ -376,8 +376,6 @@ class Connection:
             dealer.close()
             raise TransportError(f"no socket can be opened: {error.strerror}") from error
         self._was_up = False
-        self._offered = self._accepted = False
-        """Whether batches were offered to the other side, and whether it has accepted them."""
         self.lost = self.rejected = False
         try:
             dealer.connect(target)
@@ -446,12 +444,9 @@ class Connection:
         return True
 
     def send_all(self, messages: list[bytes]) -> list[int]:
-        """Send messages in order, in batches if the other side reads them. Return the positions of
-        the messages that were not sent."""
-        if len(messages) > 1 and not self._offered:
-            self._offered = self.send(batches.OFFER)
-        if len(messages) == 1 or not self._accepted:
-            return [position for position, message in enumerate(messages) if not self.send(message)]
+        """Send messages in order, in batches. Return the positions of the messages that were not sent."""
+        if len(messages) == 1:
+            return [] if self.send(messages[0]) else [0]
         refused: list[int] = []
         first = 0
         for batch in batches.split(messages):
@@ -472,7 +467,6 @@ class Connection:
                     received.append(data)
                     max_bytes -= len(data)
                 elif (messages := batches.unpack(data)) is not None:
-                    self._accepted = True
                     received += messages
                     max_bytes -= sum(map(len, messages))
             while frame.more:

@@ -10,9 +10,6 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordd.errors import TransportError
-from coordd.messages.codec import decode_request
-from coordd.messages.local import decode_local_request
 from coordd.transport import batches
 from coordd.transport.clients import ClientSocket, Connection, Poller
 from coordd.transport.sockets import Context, Socket, open_socket, readable, writable
@@ -77,21 +74,13 @@ def test_split_keeps_the_order_and_yields_frames_that_unpack(sizes: list[int]) -
     assert all(len(frame) < 16 * 1024 for frame in packed)
 
 
-def test_decoders_without_batches_reject_the_offer() -> None:
-    for decode in (decode_request, decode_local_request):
-        with pytest.raises(TransportError):
-            decode(batches.OFFER)
-
-
-def test_client_sends_batches_only_after_its_offer_was_accepted(connection: Connection, raw_server: Socket) -> None:
-    assert connection.send_all([b"alone"]) == connection.send_all(MESSAGES) == connection.send_all(MESSAGES) == []
-    received = frames(raw_server, 8)
-    assert [frame for _, frame in received] == [b"alone", batches.OFFER, *MESSAGES, *MESSAGES]
-    for frame in (batches.OFFER, batches.MARK + b"malformed", batches.pack(MESSAGES)):
+def test_client_sends_and_receives_batches(connection: Connection, raw_server: Socket) -> None:
+    assert connection.send_all([b"alone"]) == connection.send_all(MESSAGES) == []
+    received = frames(raw_server, 2)
+    assert [frame for _, frame in received] == [b"alone", batches.pack(MESSAGES)]
+    for frame in (batches.MARK + b"malformed", batches.pack(MESSAGES)):
         raw_server.send_multipart([received[0][0], frame])
     assert collect(lambda: connection.receive(10), 3) == MESSAGES
-    assert connection.send_all(MESSAGES) == []
-    assert frames(raw_server, 1)[0][1] == batches.pack(MESSAGES)
 
 
 def test_every_message_of_a_refused_batch_is_reported(connection: Connection, raw_server: Socket) -> None:
@@ -103,7 +92,7 @@ def test_every_message_of_a_refused_batch_is_reported(connection: Connection, ra
     assert connection.send_all([b"x"] * 100) == list(range(100))
 
 
-def test_server_accepts_an_offer(raw_client: Socket, server: ClientSocket) -> None:
+def test_server_echoes_the_offer_of_a_client_of_0_9(raw_client: Socket, server: ClientSocket) -> None:
     raw_client.send(batches.OFFER)
     wait_for(lambda: not server.receive(10, 1000) and readable(raw_client))
     assert raw_client.recv() == batches.OFFER
