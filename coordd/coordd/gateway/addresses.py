@@ -41,7 +41,7 @@ class AddressAnnouncer:
                 await asyncio.gather(*(self._announce_if_lost(link) for link in list(self._links.values()) if link.up))
 
     async def _announce_if_lost(self, link: WanLink) -> None:
-        with suppress(CoorddError):  # the next check retries; older datacenters refuse
+        with suppress(CoorddError):  # the next check retries
             token, now = link.joined.token, time.monotonic()
             reply = await link.forward(DatacentersRequest(), token, _BUDGET_S)
             joined = request_types.expect(reply, Datacenters).joined

@@ -200,8 +200,7 @@ AGENT_RESPONSE = Limit("an agent's response", 16 * MIB, note="For `HttpClient` a
 
 # --- Requests to a server ---------------------------------------------------------------------------------------------
 
-# This leaves room for the key and the encoding, even when a restore writes the row. Servers below
-# feature level 11 disconnect a client whose request exceeds 1600 KiB.
+# This leaves room for the key and the encoding, even when a restore writes the row.
 NATIVE_COMMAND = Limit("a write of the native protocol", ETCD_VALUE.size + 32 * KIB)
 NATIVE_REQUEST = Limit(
     "a request of the native protocol", NATIVE_COMMAND.size + 64 * KIB, note="The server closes the connection."

@@ -4,7 +4,7 @@
     s2, s3 -> s1:   Promise(ballot 1)    promised; here is my membership data
     s1 -> s2, s3:   Commit(ballot 1)     the cluster has this configuration
 
-Any message may be lost. Older servers ignore the fields that have defaults, and don't send them.
+Any message may be lost.
 """
 
 from typing import Literal, TypeAlias

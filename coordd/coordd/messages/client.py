@@ -68,8 +68,7 @@ class Read(Wire, frozen=True, tag="r"):
     index: Index = 0
     wait_ms: int = 0
     seen: SeenView | None = None
-    """Lets an agent answer from its own subscription, with `ReadResult.view`. Servers and older
-    agents ignore this."""
+    """Lets an agent answer from its own subscription, with `ReadResult.view`. Servers ignore this."""
 
     @property
     def waits(self) -> bool:
@@ -86,7 +85,7 @@ class Subscribe(Wire, frozen=True, tag="s"):
     query: Query
     credit: int = 8
     deltas: bool = False
-    """Send `Delta`s instead of views, if the query has them (`stream.py`). Older servers ignore this."""
+    """Send `Delta`s instead of views, if the query has them (`stream.py`)."""
     resume: Checkpoint | None = None
     """With `deltas`: skip the snapshot if the changes after this state are known, and the token
     may see the whole result."""
@@ -102,8 +101,7 @@ class Credit(Wire, frozen=True, tag="c"):
 class Unsubscribe(Wire, frozen=True, tag="u"):
     subscription: int
     request: int = 0
-    """The id of a blocking query to cancel; `subscription` is then 0. Older servers ignore this and
-    keep waiting."""
+    """The id of a blocking query to cancel; `subscription` is then 0."""
 
 
 class Keepalive(Wire, frozen=True, tag="k"):
@@ -118,7 +116,7 @@ class Keepalive(Wire, frozen=True, tag="k"):
     leaving: bool = False
     """The client is closing, so its registration may be deleted soon."""
     progress: bool = False
-    """With `client` 0: reply with `Ok.progress` in place of these errors. Older servers ignore this."""
+    """With `client` 0: reply with `Ok.progress` in place of these errors."""
 
 
 class RenewSession(Wire, frozen=True, tag="sr"):
@@ -127,14 +125,12 @@ class RenewSession(Wire, frozen=True, tag="sr"):
 
     session: str
     others: tuple[str, ...] = ()
-    """More sessions to renew. With these the reply is always Renewed, even if some are gone.
-    Servers from before feature level 2 ignore them."""
+    """More sessions to renew. With these the reply is always Renewed, even if some are gone."""
     only_look: bool = False
-    """Return what is left of the first session's TTL without renewing it. Servers from before
-    feature level 5 renew it. A live etcd lease that the token may not read is denied."""
+    """Return what is left of the first session's TTL without renewing it. A live etcd lease that the token
+    may not read is denied."""
     batch: tuple[Renewal, ...] = ()
-    """Renew these sessions instead, each part with its own token. Reply: Renewed with `results`.
-    An older server ignores them, and replies `not-found` if `session` is ""."""
+    """Renew these sessions instead, each part with its own token. Reply: Renewed with `results`."""
 
 
 class AgentBeat(Wire, frozen=True, tag="ab"):
@@ -160,7 +156,7 @@ class ServersRequest(Wire, frozen=True, tag="sv"):
     """Fill in `Servers.state` too."""
     watch: bool = False
     """Send the list again whenever the members or the leader change, as a reply with the id
-    `PUSHED`. Older servers ignore this."""
+    `PUSHED`."""
 
 
 class InfoRequest(Wire, frozen=True, tag="if"):
@@ -190,7 +186,7 @@ class AddServerRequest(Wire, frozen=True, tag="oa"):
     replaces: str = ""
     force: bool = False
     standby: bool = False
-    """The server may become a voter when one is needed. Set `learner` too, for older servers."""
+    """The server may become a voter when one is needed. Set `learner` too."""
 
 
 class RemoveServersRequest(Wire, frozen=True, tag="or"):
@@ -201,13 +197,12 @@ class RemoveServersRequest(Wire, frozen=True, tag="or"):
     servers: tuple[str, ...]
     force: bool = False
     shrink: bool = False
-    """Promote no standby. Older servers never do."""
+    """Promote no standby."""
 
 
 class PromoteServerRequest(Wire, frozen=True, tag="op"):
     """Make a learner or a standby a voter. Permission: operator:write. The reply is Ok once it is a
-    voter in a committed configuration. Older agents and servers drop this request, so first send
-    `HealthRequest.probes_promotion`."""
+    voter in a committed configuration."""
 
     server: str
     replaces: str = ""
@@ -262,8 +257,7 @@ class HealthRequest(Wire, frozen=True, tag="oh"):
     operator:read."""
 
     probes_promotion: bool = False
-    """Reply Ok instead. An older leader ignores this field, and an older agent or forwarding server
-    removes it. So Ok shows that the whole path knows `PromoteServerRequest`."""
+    """Reply Ok instead. `coordctl` 0.9 requires that reply before it sends `PromoteServerRequest`."""
 
 
 Body: TypeAlias = (
@@ -313,7 +307,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     body: Body
     forward_to: str = ""
     """The client address of a leader that the client can't reach. A follower of that leader sends
-    `Forwarding`, and later the answer. Any other server ignores this, as older ones do."""
+    `Forwarding`, and later the answer. Any other server ignores this."""
 
 
 # --- replies ----------------------------------------------------------------------------------------------------------
@@ -328,7 +322,7 @@ class Error(Wire, frozen=True, tag="er"):
     hint: str = ""
     term: Term = 0
     reason: str = ""
-    """See `reasons.py`. Older servers and agents leave it empty."""
+    """See `reasons.py`."""
 
 
 class Progress(Row, frozen=True):
@@ -415,7 +409,7 @@ class View(Wire, frozen=True, tag="vw"):
     value: QueryResult
     filtered: bool = False
     changed: Index = 0
-    """Index of the last change that affects the query, or 0 from an older server."""
+    """Index of the last change that affects the query."""
     reset: bool = False
     """Whether the history was replaced since the last view, as by a new bootstrap. Earlier indexes
     can't be compared with this one."""
@@ -440,18 +434,17 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     """Identity of the server that answers."""
     coordinate: Coordinate | None = None
     agents: int = 0
-    """The number of agents in the cluster, or 0 from an older server."""
+    """The number of agents in the cluster."""
     local_agents: int = 0
     """How many of them send their heartbeats to this server."""
     progress: Progress | None = None
-    """None from an older server."""
     restored_at: Index = 0
-    """Index of the last restore that this server has applied. 0 if there is none, or from an older server."""
+    """Index of the last restore that this server has applied. 0 if there is none."""
     is_standalone: bool = False
-    """Whether the cluster has neither joined datacenters nor Raft groups. False from an older server."""
+    """Whether the cluster has neither joined datacenters nor Raft groups."""
     is_short_of_watches: bool = False
     """Whether more than half of this server's watches, or of the blocking reads that it forwards to one
-    datacenter, are in use. The agent then ends its idle subscriptions. False from an older server."""
+    datacenter, are in use. The agent then ends its idle subscriptions. False from a server of 0.9."""
 
 
 class ServerInfo(Row, frozen=True):
@@ -470,7 +463,7 @@ class ServerInfo(Row, frozen=True):
     join_port: int = 0
     """The number of its join port as the answering server last heard it, or 0."""
     standby: bool = False
-    """Whether it is a standby, and is not being promoted. An older server may not report this."""
+    """Whether it is a standby, and is not being promoted."""
 
 
 class ServerState(Row, frozen=True):
@@ -482,7 +475,7 @@ class ServerState(Row, frozen=True):
     """Size of the state's file."""
     disk_full: bool
     bytes_in_use: int = 0
-    """The part of `bytes` that is not free pages; 0 from older servers."""
+    """The part of `bytes` that is not free pages."""
     gaps: Gaps = ()
     """The indexes that quorum recoveries have skipped."""
 
@@ -499,7 +492,7 @@ class Servers(Wire, frozen=True, tag="sl"):
     write_batches: bool = False
     """Whether the server that answers reads write batches (`write_batch.py`)."""
     term: Term = 0
-    """The term of the server that is marked as leader; 0 if none is, and from older servers."""
+    """The term of the server that is marked as leader; 0 if none is."""
     status_index: Index = 0
     """The index of the last change of a server's status."""
     datacenter: str = ""
@@ -563,7 +556,7 @@ class ServerHealth(Row, frozen=True):
     standby: bool = False
     zone: str = ""
     problem: str = ""
-    """Why the server is not healthy (`server_health.Problem`). Older servers leave it empty."""
+    """Why the server is not healthy (`server_health.Problem`)."""
 
 
 class GroupHealth(Row, frozen=True):

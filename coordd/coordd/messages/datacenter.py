@@ -40,7 +40,7 @@ class Elsewhere(Wire, frozen=True, tag="dc"):
     prepared: str = ""
     """With `service`: id or name of the *local* prepared query that fails over. If the query has a
     token, it is authorized instead of the caller's, and only instances that the query selects are
-    returned. Older servers ignore this."""
+    returned."""
 
 
 class ServerElsewhere(RecordShape, frozen=True):
@@ -82,8 +82,8 @@ class JoinDatacenter(CommandOfLevel7, frozen=True, tag="dj"):
     secret: bytes = b""
     """The secret of an invitation. The sender then needs no token."""
     shown_hash: Annotated[bytes, since(9)] = b""
-    """SHA-256 of the token that the remote cluster's servers present. An invited cluster of an
-    earlier version presents the invitation's secret instead."""
+    """SHA-256 of the token that the remote cluster's servers present. If it is empty, they present
+    the invitation's secret instead."""
     offer: Annotated[Offer | None, since(9)] = None
     """The remote cluster's permissions here. An invitation's offer takes precedence."""
 

@@ -24,7 +24,7 @@ class AddGroup(CommandOfLevel8, frozen=True, tag="ga"):
     """The name of this cluster."""
     secret: str
     """The secret with which the group's servers join, and the two clusters mirror each other's
-    keys. The leader generates it; only a leader of an earlier version uses the client's value."""
+    keys. The leader generates it, and ignores the client's value."""
     leader: str = ""
     """The name of the server that should lead the group; "" for any."""
 

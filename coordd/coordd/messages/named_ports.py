@@ -1,7 +1,7 @@
 """Named ports of a service, such as `http` and `metrics`.
 
 They are stored in the extension field `ports` as strings, `("http=8080=default", "metrics=9090")`,
-because earlier releases can't decode a map of numbers. Service files and `--named-port` use the
+because an extension field can't hold a map of numbers. Service files and `--named-port` use the
 same syntax. Every output shows objects instead.
 """
 
@@ -45,8 +45,8 @@ def syntax_error(text: str) -> str | None:
 
 
 def ports_of(later: Mapping[str, Any]) -> list[ServicePort]:
-    """Return the ports in a service's extension fields. Invalid entries are skipped, because an
-    earlier release stores any value."""
+    """Return the ports in a service's extension fields. Invalid entries are skipped, because
+    earlier releases have stored any value."""
     texts = later.get(FIELD)
     if not isinstance(texts, list | tuple):
         return []

@@ -5,9 +5,8 @@
     while (following := next_page(query, value)) is not None:
         query, value = following, ask(following)
 
-A server of feature level 1 returns everything at once, which looks like a first page without
-another one. Changes that happen meanwhile may show up in later pages. So use the index of the first
-page to look for changes afterwards.
+Changes that happen meanwhile may show up in later pages. So use the index of the first page to
+look for changes afterwards.
 """
 
 from collections.abc import Iterable, Sequence

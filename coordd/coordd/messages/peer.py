@@ -159,7 +159,7 @@ class TimeoutNow(Message, frozen=True, tag="tn"):
 
 class LeaderPoll(Message, frozen=True, tag="lp"):
     """Follower to the other followers: is the leader late for you too (rule 113)? Only those that
-    agree respond. An older server drops this message and the next two."""
+    agree respond."""
 
     sent_at: float
     """The sender's monotonic clock."""
@@ -239,11 +239,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     bootstraps_alone: bool = False
     """Whether the sender would bootstrap a cluster by itself if its data directory were empty."""
     accepts_forwarded: bool = False
-    """Whether the sender reads `ForwardedRequest`. An older server would drop it silently."""
+    """Always true. A follower of 0.9 forwards requests only to a leader that sets this."""
     join_port: int = 0
-    """The number of the sender's join port; 0 if it has none, and from older servers."""
+    """The number of the sender's join port; 0 if it has none."""
     forwards_promotions: bool = False
-    """Whether the sender knows `PromoteServerRequest`. An older server would drop it silently."""
+    """Always true. A leader of 0.9 confirms a forwarded `probes_promotion` only if all servers set this."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):

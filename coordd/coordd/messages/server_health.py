@@ -90,7 +90,7 @@ class SetServerStatus(CommandOfLevel15, frozen=True, tag="nss"):
 
 class GetServerStatuses(Wire, frozen=True, tag="qss"):
     """Return the status of each member. Result: ServerStatuses. Like the server list, it needs no
-    permission. Servers before feature level 15 don't know it."""
+    permission."""
 
 
 class ServerStatuses(Wire, frozen=True, tag="rss"):

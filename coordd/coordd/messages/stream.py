@@ -5,7 +5,7 @@ pages, and then only the entries that change:
     sequence=2                 entry c             the view at `index` is a, b, c
     sequence=3                 entry b, removed c  the view at `index` is a, b
 
-A server that has no deltas for the query, or predates them, sends `View`s instead.
+A server that has no deltas for the query sends `View`s instead.
 """
 
 from coordd.messages.query import ListNodes, Query, QueryResult, ServiceHealth

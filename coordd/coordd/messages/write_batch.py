@@ -14,9 +14,9 @@ batch or as a single request.
 **Replies.** Each write gets one reply, in any order: a `Reply` with its id, or an item of a
 `BatchResults`. No write waits for another. A server sends `BatchResults` only for batched writes.
 
-**Negotiation.** An older server drops a batch as unreadable, without a reply. So a client sends
-batches only on a connection on which the server has replied with `Servers.write_batches`. A batch is
-not a `Body`, so it can't be relayed by an agent or forwarded to a remote datacenter.
+**Negotiation.** A batch is not a `Body`, so it can't be relayed by an agent or forwarded to a remote
+datacenter. So a client sends batches only on a connection on which a server has replied with
+`Servers.write_batches`.
 
 **Limits.** A server drops a batch that exceeds `MAX_WRITES` or `MAX_FRAME_BYTES`. If it can't decode a
 batch within these limits, it refuses each write.

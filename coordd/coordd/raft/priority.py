@@ -10,7 +10,7 @@ With s1 at priority 200, and s2 and s3 at 100, s1 should lead. Two mechanisms ac
 
 A server reports the lowest priority, whatever its setting, during the backoff after its link has
 cost it the leadership, and while its link is visibly worse than a quorum's (rule 114). So no
-placement rule picks it, even under a leader of an older version.
+placement rule picks it.
 
 Voting rules are unchanged: priorities only affect timers and the choice of successor.
 """

@@ -1,8 +1,8 @@
 """Persists a server's promises in the bootstrap protocol, in `founding.json`.
 
-The file is replaced before each response that depends on it. It is separate from `identity.json` so
-that older versions can still read that file. A record belongs to one incarnation and is ignored
-under any other, for example after the cluster was bootstrapped again (`backups/recovery.py`).
+The file is replaced before each response that depends on it. A record belongs to one incarnation
+and is ignored under any other, for example after the cluster was bootstrapped again
+(`backups/recovery.py`).
 """
 
 from pathlib import Path
@@ -78,6 +78,5 @@ def write_bootstrap(directory: Path, server: ServerId, record: BootstrapRecord) 
 
 
 def _checksum(server: ServerId, ballots: _Ballots, entries: tuple[bytes, ...]) -> str:
-    """Return a checksum that older versions accept unless there are entries, without which they must
-    not initialize a log."""
+    """Return the checksum. It leaves out `heard_of`, so that the files of earlier versions stay valid."""
     return f"{crc32c(msgspec.json.encode((server, ballots, *entries))):08x}"

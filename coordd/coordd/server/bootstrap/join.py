@@ -332,7 +332,7 @@ class JoinPort:
                 listed = (name for name, seed in self._seeds if name and seed == call.seed)
                 self._handle_servers(answer, now, call.name or next(listed, address))
             elif isinstance(answer, JoinRejected):
-                # Another cluster's advice is not passed on: older versions tell this server to drop its data.
+                # Another cluster's advice is not passed on: it could make an operator delete this data.
                 if self._links.cluster_id in ("", call.cluster_id):
                     self._state.refused(answer.reason)
             else:

@@ -2,7 +2,7 @@
 depend on wall clocks agreeing, so skew would otherwise go unnoticed.
 
 Each heartbeat response carries the follower's wall-clock time. The leader compares these with its
-own clock, and reports each server's skew in its heartbeats. Older versions ignore these fields.
+own clock, and reports each server's skew in its heartbeats.
 """
 
 import sys

@@ -120,7 +120,7 @@ class RoomReports:
 
     def of_quorum(self) -> int:
         """Return the room of the followers that this leader needs for a quorum. A follower without a
-        report, such as an older server, sets no limit. An unhealthy follower can't raise the result."""
+        report sets no limit. An unhealthy follower can't raise the result."""
         replica, leading = self._replica, self._replica.leading
         rooms = {replica.me: sys.maxsize}
         for progress in replica.healthy_voters(leading, self._clock()) if leading else ():

@@ -1,7 +1,7 @@
 """Detects members that have the same address, and removes the one that is gone. Pure functions.
 
 The leader adds no server at a member's address, but earlier releases did, and DNS can point two
-names at one host. Older clients keep one key per address, so they may not reach the live member.
+names at one host.
 
 A silent member is removed if a healthy one has its Raft address. Names that only resolve to the same
 address get advice instead: a DNS record may be stale while its server restarts elsewhere.

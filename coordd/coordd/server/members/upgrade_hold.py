@@ -31,8 +31,8 @@ class UpgradeHold:
         self._content = _read(self._path)
 
     def applies(self, active_level: int) -> bool:
-        """Return whether this server holds the cluster at this level. A new cluster is not held:
-        it starts at the first level if a server of an older version takes part in its bootstrap."""
+        """Return whether this server holds the cluster at this level. The setting holds nothing
+        while a new server's state is still at the first level."""
         word, _, level = self._content.partition(" ")
         if word == _HELD or (word == _ADOPTED and active_level < int(level)):
             return True

@@ -97,8 +97,8 @@ class Overview:
         return self._addresses(member)[1] if member else ""
 
     def numeric(self, address: str) -> str:
-        """Return the numeric form of an address, if it is known. Old clients can't use names, and
-        others may have other name servers than this host."""
+        """Return the numeric form of an address, if it is known. Clients may have other name servers
+        than this host."""
         return self._resolver.choose(address) or address
 
     def _addresses(self, member: Member) -> tuple[str, str]:
