@@ -52,9 +52,7 @@ def look_up(server: ServerInfo) -> Lookup:
         return entry
     listed = yield ListNodes(address=host_of(server))
     nodes = listed.nodes if isinstance(listed, Nodes) else ()
-    # Older servers ignore the filter.
-    candidates = [node for node in nodes if node.address == host_of(server)]
-    candidates.sort(key=lambda node: not is_host_of(server, node.node, node.address))
+    candidates = sorted(nodes, key=lambda node: not is_host_of(server, node.node, node.address))
     for node in candidates[:_MAX_CANDIDATES]:
         if entry := _on_node(server, (yield NodeCatalog(node.node.lower()))):
             return entry

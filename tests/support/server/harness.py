@@ -661,10 +661,15 @@ def request_and_wait(server: RequestHarness, body: Body) -> ReplyBody:
     return reply
 
 
-def upgrade(server: RequestHarness) -> None:
-    """Make the peers announce the supported feature level, and run until the cluster has it."""
+def receive_hellos(server: RequestHarness) -> None:
+    """Deliver a hello from each peer."""
     for peer in server.peers:
         server.levels.heard(builders.key(server_name(peer)), builders.hello(peer))
+
+
+def upgrade(server: RequestHarness) -> None:
+    """Make the peers announce the supported feature level, and run until the cluster has it."""
+    receive_hellos(server)
     run_until(server, lambda: server.node.machine.feature_level >= levels.SUPPORTED)
 
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 import io
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -120,14 +121,13 @@ def test_save_starts_over_if_the_pause_lapses_or_a_leader_changes(step: str, out
     assert len(clusters.only("PauseCommits")) == 2
 
 
-def test_refused_pause_is_accepted_only_from_older_servers_or_for_a_stale_save() -> None:
-    def refusing(error: CoorddError, level: int) -> ScriptedClusters:
-        return ScriptedClusters({"root PauseCommits": 3 * [error]}, level)
+def test_refused_pause_is_accepted_only_for_a_stale_save() -> None:
+    def refusing(error: CoorddError) -> ScriptedClusters:
+        return ScriptedClusters({"root PauseCommits": [error]})
 
-    assert keys_in(saved(refusing(InvalidError("unreadable command"), 11))) == [*KEYS.values()]
-    assert keys_in(saved(refusing(NoLeaderError("no leader"), 12), stale=True)) == [*KEYS.values()]
-    with pytest.raises(BusyError, match="could not be paused"):
-        saved(refusing(InvalidError("invalid"), 12))
+    assert keys_in(saved(refusing(NoLeaderError("no leader")), stale=True)) == [*KEYS.values()]
+    with pytest.raises(ConflictError, match="needs feature level"):
+        saved(refusing(ConflictError("PauseCommits needs feature level 12")))
 
 
 @pytest.mark.parametrize(("level", "file_format"), [(11, "coordd-1"), (12, "coordd-2")])
@@ -199,19 +199,12 @@ def test_restore_changes_nothing_if_a_group_is_down() -> None:
     assert clusters.only("FinishRestore") == []
 
 
-@pytest.mark.parametrize(("level", "timeouts"), [(7, 1), (12, 1), (12, 9)])
-def test_restore_changes_nothing_if_the_shard_map_times_out(level: int, timeouts: int) -> None:
-    clusters = ScriptedClusters({"root ListGroups": timeouts * [TimedOutError("no response")]})
-    with ExitStack() as stack, pytest.raises(TimedOutError, match="did not report their groups"):
-        with_groups.restore(clusters, with_groups.read_backup(saved(ScriptedClusters(level=level)), stack))
-    assert clusters.only("FinishRestore") == []
-
-
-def test_restore_works_on_servers_that_are_too_old_for_groups() -> None:
-    clusters = ScriptedClusters({"root ListGroups": 9 * [TimedOutError("no response")]}, level=7)
-    with ExitStack() as stack:
-        with_groups.restore(clusters, with_groups.read_backup(saved(clusters), stack))
-    assert clusters.only("FinishRestore") == ["root FinishRestore"]
+@pytest.mark.parametrize("operation", [saved, restore])
+def test_nothing_begins_if_the_shard_map_times_out(operation: Callable[[ScriptedClusters], object]) -> None:
+    clusters = ScriptedClusters({"root ListGroups": [TimedOutError("no response")]})
+    with pytest.raises(TimedOutError, match="no response"):
+        operation(clusters)
+    assert clusters.steps == ["root ListGroups"]
 
 
 def test_pause_outlasts_the_switch_of_the_root_cluster() -> None:

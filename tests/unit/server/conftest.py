@@ -7,7 +7,7 @@ import pytest
 
 from coordd.messages.levels import SUPPORTED
 from coordd.server.settings import LimitSettings
-from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, RequestHarness, upgrade
+from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, RequestHarness
 
 
 @pytest.fixture
@@ -36,11 +36,9 @@ def server(make_server: MakeServer) -> RequestHarness:
 
 
 @pytest.fixture
-def upgraded(make_server: MakeServer) -> RequestHarness:
-    """Return a single server at the highest feature level."""
-    server = make_server(1)
-    upgrade(server)
-    return server
+def single(make_server: MakeServer) -> RequestHarness:
+    """Return the leader of a cluster of one server."""
+    return make_server(1)
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from tests.unit.server.work import WorkPerTurn
 
 
 def test_instance_with_very_many_checks_is_streamed_in_slices(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    single: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server = upgraded
+    server = single
     register(server, 1)
     run(server, c.Register("n1", "10.0.0.1", checks=tuple(c.CheckDefinition(f"c{n}", "c") for n in range(400))))
     server.budget.query, server.budget.slice = 400, 300
@@ -28,8 +28,8 @@ def test_instance_with_very_many_checks_is_streamed_in_slices(
 
 
 @pytest.mark.slow
-def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: RequestHarness) -> None:
-    server = upgraded
+def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(single: RequestHarness) -> None:
+    server = single
     server.budget.query = 0
     details = (c.CheckDetails("c", '{"DeregisterCriticalServiceAfter":"65s"}'),)
     checks, services = (c.CheckDefinition("c", "c", "critical", "web"),), (c.ServiceDefinition("web", "web"),)
@@ -45,9 +45,9 @@ def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: 
 
 
 def test_recursive_deletion_does_not_count_a_large_prefix(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    single: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server, machine = upgraded, upgraded.node.machine
+    server, machine = single, single.node.machine
     monkeypatch.setattr(leader_queries, "_MAX_COUNTED", 16)
     for first in range(0, 640, 64):
         server.write(c.Transaction(tuple(c.Step(change=c.KvPut(f"k{first + n}", b"")) for n in range(64))))

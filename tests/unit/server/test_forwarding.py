@@ -3,7 +3,6 @@
 import json
 from typing import get_args
 
-import msgspec
 import pytest
 
 from coordd.client.protocol.calls import follower_can_serve
@@ -18,7 +17,7 @@ from coordd.server.peers.links import lane_of
 from coordd.server.requests import inbox
 from coordd.server.requests.audit import Audit
 from coordd.transport.peers import Lane
-from tests.support.server.builders import hello, key, write
+from tests.support.server.builders import key, write
 from tests.support.server.harness import MakeServer, RequestHarness
 from tests.support.state.harness import result_of
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
@@ -28,17 +27,12 @@ LEADER = "10.0.0.2:8311"
 PUT = write(c.KvPut("mine/a", b"2"))
 
 
-def greet(follower: RequestHarness, *, accepts: bool = True) -> None:
-    follower.levels.heard(key("s2"), msgspec.structs.replace(hello(follower.peers[0]), accepts_forwarded=accepts))
-
-
 @pytest.fixture
 def follower(make_server: MakeServer) -> RequestHarness:
     """Return a follower of s2."""
     server = make_server(lead=False)
     server.peers_respond = False
     server.receive_heartbeats(1)
-    greet(server)
     return server
 
 
@@ -62,11 +56,9 @@ def test_read_is_answered_after_a_read_index(follower: RequestHarness) -> None:
     assert (len(follower.sent(ReadIndexRequest)), follower.links.forwarded) == (1, [])
 
 
-@pytest.mark.parametrize("obstacle", ["another leader", "older leader", "no hello in this term", "no echo"])
+@pytest.mark.parametrize("obstacle", ["another leader", "new term", "no echo"])
 def test_follower_only_redirects_if_the_request_might_vanish(follower: RequestHarness, obstacle: str) -> None:
-    if obstacle == "older leader":
-        greet(follower, accepts=False)
-    elif obstacle == "no hello in this term":
+    if obstacle == "new term":
         follower.depose()
         assert follower.levels.to_ask() == [key("s2")]
     elif obstacle == "no echo":

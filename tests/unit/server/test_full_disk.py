@@ -19,7 +19,7 @@ from coordd.state.access.permissions import INTERNAL
 from coordd.state.commands import _KINDS, frees_space
 from coordd.storage.reserve import Reserve
 from tests.support.server.builders import expect, put, write
-from tests.support.server.harness import MakeServer, NodeHarness, RequestHarness, get, upgrade, value
+from tests.support.server.harness import MakeServer, NodeHarness, RequestHarness, get, value
 from tests.support.small_disk import small_disk
 from tests.unit.server.acl_setup import ROOT, secured
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
@@ -63,7 +63,6 @@ def run_maintenance(fixture: CompactionFixture, seconds: int) -> None:
 def test_full_disk_accepts_commands_that_free_space(make_server: MakeServer) -> None:
     """A client's registration is accepted too, because it precedes the client's first write."""
     server = make_server(1)
-    upgrade(server)
     server.write_all(c.KvPut("a", b"1"), c.Register("n1", "10.0.0.1"), c.SetDrain("n1", reason=""))
     server.node.reserve.whole = False
     assert expect(Error, server.request(write(c.SetDrain("n1", reason="")))).code == "busy"

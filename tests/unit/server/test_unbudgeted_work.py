@@ -39,7 +39,7 @@ from coordd.state.machine import StateView
 from coordd.state.services.catalog import MAX_PARTS
 from tests.support.runner.installed_copy import ROOT
 from tests.support.server.builders import write
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness
 from tests.support.state.harness import entry, hashed
 from tests.unit.state.growth.cases import COMMANDS, Case
 from tests.unit.state.growth.population import LARGE_LEASE, populating_commands, uuid
@@ -93,7 +93,6 @@ class Leader(RequestHarness):
         super().__init__(directory)
         self.wall = 1e9 - 100 * DAY_S  # the population's tokens expire at 1e9
         self.become_leader()
-        upgrade(self)
         self.add(*populating_commands(size)[1:], *large_objects(size))
 
     def open(self) -> None:

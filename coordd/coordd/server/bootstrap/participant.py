@@ -68,7 +68,7 @@ def _acl_difference(first: str, its_acl: AclDigests, second: str, other_acl: Acl
         return ""
     if not its_acl or not other_acl:
         has, lacks = (first, second) if its_acl else (second, first)
-        return f"server {has} has [initial_acl], but {lacks} lacks it or runs an older version: give both the same"
+        return f"server {has} has [initial_acl], but {lacks} lacks it: give both the same"
     keys = sorted({key for key, _ in set(its_acl) ^ set(other_acl)})
     return f"servers {first} and {second} differ in initial_acl.{' and '.join(keys)}: give both the same"
 
@@ -300,7 +300,7 @@ class BootstrapParticipant:
             return
         ballot, acl = self._record.promised, self._read_acl()
         terms = self._terms(acl)
-        for name, answer in self._answers.items():  # an older server promises without comparing
+        for name, answer in self._answers.items():  # the token files may have changed since the prepare
             if isinstance(answer, Promise) and answer.terms.acl != terms.acl:
                 self.obstacles[name] = _acl_difference(self._me.name, terms.acl, name, answer.terms.acl)
 

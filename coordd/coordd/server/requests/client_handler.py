@@ -162,7 +162,7 @@ class ClientHandler:
             operator,
             heartbeats,
             self.gateway,
-            Forwarder(node, deps, self.barrier.authority.admit, levels),
+            Forwarder(node, deps, self.barrier.authority.admit),
             overview,
             bootstrap,
         )

@@ -263,15 +263,6 @@ def test_servers_must_have_the_same_access_control(odd: int, read_acl: Any, reas
     assert all(reason in "".join(server.protocol.obstacles.values()) for server in servers)
 
 
-@pytest.mark.parametrize("acl", [None, ACL])
-def test_promise_of_an_older_version_allows_only_an_open_cluster_at_the_first_level(acl: InitialAcl | None) -> None:
-    s1 = Participant(ONE, names=["s1", "s2"], read_acl=lambda: acl, level=15)
-    s1.protocol.run_once()
-    s1.receive_replies(s2=Promise(FIRST, TWO))
-    assert (s1.disk.configuration is None, s1.disk.entries) == (acl is not None, ())
-    assert ("older version" in s1.protocol.obstacles.get("s2", "")) is (acl is not None)
-
-
 def test_committed_server_needs_no_token_files() -> None:
     servers = three(read_acl=lambda: ACL, level=15)
     assert exchange(*servers, rounds=1)

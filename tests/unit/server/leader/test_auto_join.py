@@ -14,7 +14,7 @@ from coordd.server.leader.auto_join import Decision, Membership, decide_admissio
 from coordd.server.leader.autopilot import Server, advise
 from coordd.types import Configuration, ServerId
 from tests.support.server.builders import expect, key, sid
-from tests.support.server.harness import RequestHarness, member, run_until, upgrade
+from tests.support.server.harness import RequestHarness, member, receive_hellos, run_until
 
 NEW = sid("s3", 2)
 A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)
@@ -131,7 +131,7 @@ def admits(server: RequestHarness) -> bool:
 
 
 def allow(server: RequestHarness, *, admit: bool | None = True) -> None:
-    upgrade(server)
+    receive_hellos(server)
     if admit is not None:
         server.write(SetAutopilot(Autopilot(), admit=admit))
 

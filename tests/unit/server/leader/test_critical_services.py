@@ -4,13 +4,12 @@ import pytest
 
 from coordd.messages.client import AgentBeat
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Register, ServiceDefinition
-from tests.support.server.harness import RequestHarness, run_until, upgrade
+from tests.support.server.harness import RequestHarness, run_until
 
 pytestmark = pytest.mark.slow
 
 
 def test_service_is_deregistered_after_its_agent_has_been_gone_long_enough(server: RequestHarness) -> None:
-    upgrade(server)
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
     checks = tuple(CheckDefinition(f"c-{service.id}", "c", "passing", service.id) for service in services)
     details = (CheckDetails("c-web", '{"DeregisterCriticalServiceAfter":"65s"}'),)
@@ -34,7 +33,6 @@ def test_service_is_deregistered_after_its_agent_has_been_gone_long_enough(serve
 
 def test_recovered_service_is_kept(server: RequestHarness) -> None:
     """Scans are seconds apart, so the service may have recovered since the last one saw it as critical."""
-    upgrade(server)
 
     def register(status: CheckStatus) -> None:
         details = (CheckDetails("c", '{"DeregisterCriticalServiceAfter":"65s"}'),)

@@ -13,7 +13,7 @@ from coordd.messages.query import ListChecks
 from coordd.server.requests.proposals import Proposals
 from coordd.state.services import drains
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness, run_until
 
 
 @pytest.mark.slow
@@ -22,7 +22,6 @@ def test_drain_of_a_whole_host_delays_reaping_and_an_election_does_not_extend_th
 ) -> None:
     monkeypatch.setattr(drains, "MAX_SPARED_S", 160)  # the harness reaps after 100 s
     server = make_server(1)
-    upgrade(server)
     for node in ("Whole", "instance"):
         server.write_all(Register(node, "10.1.1.1", services=(ServiceDefinition("web", "web"),)))
         server.request(AgentBeat(node))
@@ -49,7 +48,6 @@ def outcome(server: RequestHarness, request: int) -> str:
 
 @pytest.fixture
 def leader(server: RequestHarness) -> RequestHarness:
-    upgrade(server)
     server.write_all(Register("n1", "10.1.1.1"), Register("n2", "10.1.1.2"))
     return server
 

@@ -18,7 +18,7 @@ from coordd.server.requests import deletion_space
 from coordd.server.rpc.replies import Waiter
 from tests.support.server import harness
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import RequestHarness, code, upgrade
+from tests.support.server.harness import RequestHarness, code
 from tests.support.state.harness import result_of
 
 HOUR, DAY = 3_600, 86_400
@@ -28,7 +28,6 @@ PUT_OF_0_8 = bytes.fromhex("98a26b70a161c4013100c0c0c0c0")
 
 @pytest.fixture
 def leader(server: RequestHarness, peers_ahead: dict[str, float]) -> RequestHarness:
-    upgrade(server)
     server.write_all(c.KvPut("permanent", b""))
     return server
 

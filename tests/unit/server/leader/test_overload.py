@@ -15,7 +15,7 @@ from coordd.server.settings import ClientSettings
 from coordd.state.machine import Machine
 from coordd.types import ServerId
 from tests.support.server.builders import expect
-from tests.support.server.harness import FakeInbox, MakeServer, RequestHarness, run_until, upgrade
+from tests.support.server.harness import FakeInbox, MakeServer, RequestHarness, run_until
 
 pytestmark = pytest.mark.slow
 
@@ -133,7 +133,6 @@ def test_configured_timeout_of_two_intervals_is_kept() -> None:
 
 
 def test_follower_gives_the_interval_of_the_fleet(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    upgrade(server)
     server.write(c.Register("n1", "10.1.1.1"))
     monkeypatch.setattr(Machine, "agent_count", 10_000)
     server.receive_heartbeats(0)
@@ -167,7 +166,6 @@ def test_coordinate_samples_at_most_fifty_heartbeats_a_second() -> None:
 def test_agent_keeps_its_long_interval_when_the_fleet_shrinks(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upgrade(server)
     with monkeypatch.context() as patch:
         patch.setattr(Machine, "agent_count", 20_000)
         start_agent(server)

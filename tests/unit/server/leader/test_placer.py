@@ -10,7 +10,7 @@ from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.reports import ClusterStatus, LeaderMove, RootView, ServerCondition, ServerReport
 from coordd.raft.events import ChangeRequested, RemoveServers
 from coordd.types import ServerId, make_server_id
-from tests.support.server.harness import RequestHarness, agreeing_response, upgrade
+from tests.support.server.harness import RequestHarness, agreeing_response
 
 
 def sid(name: str) -> ServerId:
@@ -107,7 +107,6 @@ def with_priorities(message: RaftMessage) -> RaftMessage | None:
 
 
 def test_group_leaves_priorities_to_its_root_cluster(server: RequestHarness) -> None:
-    upgrade(server)
     node = server.node
     server.autopilot._deps = replace(server.autopilot._deps, delegated_acl=Mock())
     node.raft.replica.settings = msgspec.structs.replace(node.raft.replica.settings, priority_hold=1.0)

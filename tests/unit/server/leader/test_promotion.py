@@ -171,19 +171,10 @@ def test_refused_transfer_to_a_standby_names_the_command(leader: RequestHarness)
     assert "`coordctl operator raft promote s4 --replaces VOTER`" in text(leader.request(TransferRequest("s4")))
 
 
-@pytest.mark.parametrize("older", ["", "s3"])
-def test_leader_confirms_a_forwarded_probe_only_if_every_follower_would_forward_a_promotion(
-    leader: RequestHarness, older: str
-) -> None:
-    for peer in leader.node.members:
-        greeting = msgspec.structs.replace(hello(peer.id), forwards_promotions=peer.name != older)
-        if peer.id == leader.me:
-            leader.levels._me = greeting
-        else:
-            leader.levels.heard(key(peer.name), greeting)
+def test_leader_confirms_the_probe_of_coordctl_0_9(leader: RequestHarness) -> None:
     probe, forwarded = HealthRequest(probes_promotion=True), ForwardedConnection(leader.peers[0], b"c", lambda *_: True)
     assert leader.request(probe) == Ok()
-    assert (leader.operator.handle(probe, Waiter(forwarded, 1, math.inf), leader.now) == Ok()) == (not older)
+    assert leader.operator.handle(probe, Waiter(forwarded, 1, math.inf), leader.now) == Ok()
 
 
 @pytest.mark.parametrize(("zones", "warns"), [("aabcc", True), ("abcaa", False), ("aabbb", False)])

@@ -12,7 +12,7 @@ from coordd.messages.command import AclBootstrap, AgentRun, Done, LaterFields, R
 from coordd.server.leader import restore_grace
 from coordd.state.backups.restore import offline_id
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness, run_until
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,6 @@ def server(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> RequestH
     """Return the first leader of a restored cluster, with a grace period of a minute."""
     monkeypatch.setattr(restore_grace, "PERIOD_NS", 60 * 10**9)
     server = make_server(1)
-    upgrade(server)
     add_nodes(server, "a", "B")
     restore(server, offline_id(server.node.machine.state_time))
     restart(server, downtime=86_400)

@@ -13,7 +13,7 @@ from coordd.messages.server_health import CURRENT_S, DEGRADED_S, FAILED_S, MAX_T
 from coordd.server.health_port import find_obstacle
 from tests.support.server import harness as support
 from tests.support.server.builders import expect
-from tests.support.server.harness import RequestHarness, agreeing_response, upgrade
+from tests.support.server.harness import RequestHarness, agreeing_response, receive_hellos
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 def leader(tmp_path: Path) -> RequestHarness:
     server = RequestHarness(tmp_path, servers=3)
     server.become_leader()
-    upgrade(server)
+    receive_hellos(server)
     server.advance(0.2)
     return server
 

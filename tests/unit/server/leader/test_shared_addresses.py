@@ -25,7 +25,7 @@ from coordd.server.members.bootstrap_advice import next_step
 from coordd.server.members.server_discovery import newer_members
 from coordd.types import Member
 from tests.support.server.builders import expect, hello, key, sid
-from tests.support.server.harness import RequestHarness, code, request_and_wait, run_until, text, upgrade
+from tests.support.server.harness import RequestHarness, code, receive_hellos, request_and_wait, run_until, text
 from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ FOUR = at(sid("s4"), "10.0.0.3")
 
 @pytest.fixture
 def leader(server: RequestHarness) -> RequestHarness:
-    upgrade(server)
+    receive_hellos(server)
     server.write(SetAutopilot(Autopilot(stabilization_ms=0), admit=True))
     server.resolver._look_up = lambda address: (f"10.0.0.3:{address.rpartition(':')[2]}",)
     return server

@@ -65,11 +65,11 @@ def test_quota_counts_proposals_that_are_not_yet_applied() -> None:
 ROOT, GREEDY, MODEST, OPERATOR = "root-secret", "greedy-secret", "modest-secret", "operator-secret"
 
 
-def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
+def test_no_token_takes_all_sessions(single: RequestHarness) -> None:
     """The quota covers transactions and sessions on nodes. Destroyed sessions free it, and operators have a reserve."""
-    upgraded.duties._session_shares = Shares(16, "sessions")
+    single.duties._session_shares = Shares(16, "sessions")
     sessions = '"session_prefix": {"": "write"}'
-    upgraded.write_all(
+    single.write_all(
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("sessions", f"{{{sessions}}}"),
         c.AclPutPolicy("operator", f'{{{sessions}, "operator": "write"}}'),
@@ -87,7 +87,7 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
             if len(creations) == 1
             else c.Transaction(tuple(c.Step(change=creation) for creation in creations))
         )
-        body = upgraded.request(write(command), token=token)
+        body = single.request(write(command), token=token)
         assert isinstance(body, Written) or (isinstance(body, Error) and body.code == "busy"), body
         return isinstance(body, Written)
 
@@ -96,18 +96,18 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
     assert create(GREEDY, "g4", node="n1")
     assert not create(GREEDY, "g5")
     assert create(MODEST, "m1")
-    upgraded.request(write(c.DestroySession("g4")), token=GREEDY)
+    single.request(write(c.DestroySession("g4")), token=GREEDY)
     assert create(GREEDY, "g5")
     assert create(OPERATOR, *(f"o{number}" for number in range(10)))
     assert not create(MODEST, "m2")
     assert create(OPERATOR, "o10")
 
 
-def test_new_leader_knows_the_owners_of_sessions(upgraded: RequestHarness) -> None:
-    upgraded.request(write(c.AclBootstrap("root", hashed(ROOT))))
-    upgraded.request(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
-    upgraded.duties._start_term(upgraded.now, upgraded.wall)
-    assert list(upgraded.duties._session_shares._owners.values()) == ["root"]
+def test_new_leader_knows_the_owners_of_sessions(single: RequestHarness) -> None:
+    single.request(write(c.AclBootstrap("root", hashed(ROOT))))
+    single.request(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
+    single.duties._start_term(single.now, single.wall)
+    assert list(single.duties._session_shares._owners.values()) == ["root"]
 
 
 def test_duplicate_write_gets_its_result_despite_a_full_quota(server: RequestHarness) -> None:

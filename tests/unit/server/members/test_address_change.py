@@ -25,9 +25,7 @@ def look_up(address: str) -> tuple[str, ...]:
     return (f"{NAMES[host]}:{port}",)
 
 
-def change(
-    known: Member, observed: str, announced: str = "", client: str = "", *, with_names: bool = True
-) -> MoveServer | None:
+def change(known: Member, observed: str, announced: str = "", client: str = "") -> MoveServer | None:
     """Return the move that is due for s2, while s1 and s3 keep their addresses."""
     members = [member(1), known, member(3)]
     addresses = {peer.id: peer.raft_address for peer in members} | {known.id: observed}
@@ -37,7 +35,6 @@ def change(
         lambda peer: addresses[peer.id],
         lambda peer: (announced, client) if peer.id == known.id else ("", ""),
         resolver,
-        with_names=with_names,
     )
 
 
@@ -62,13 +59,6 @@ def test_member_moves_to_where_it_is_reached(
 ) -> None:
     move = change(member(2, known), observed, announced)
     assert move == (MoveServer(sid("s2"), *moved) if moved else None)
-
-
-def test_names_wait_until_all_servers_can_resolve_them() -> None:
-    known = member(2)
-    assert change(known, "10.0.0.2:8310", "old:8310", with_names=False) is None
-    move = change(known, "10.0.0.9:8310", "s2:8310", with_names=False)
-    assert move == MoveServer(sid("s2"), "10.0.0.9:8310", "10.0.0.9:8311")
 
 
 def test_client_address_on_another_host_stays() -> None:
@@ -97,10 +87,6 @@ def test_forwarded_client_port_is_kept() -> None:
     assert change(member(2, client_address="192.0.2.2:9000"), "10.0.0.2:8310", client="0.0.0.0:8311") is None
 
 
-def test_client_host_name_waits_for_the_feature_level() -> None:
-    assert change(member(2), "10.0.0.2:8310", client="s2:8311", with_names=False) is None
-
-
 def settle(members: list[Member], hosts: dict[ServerId, int]) -> list[Member]:
     """Make all moves that are due. `hosts` has the host of each running member; the others are down."""
 
@@ -109,7 +95,7 @@ def settle(members: list[Member], hosts: dict[ServerId, int]) -> list[Member]:
 
     resolver = Resolver(look_up=look_up, start=lambda work: work())
     for _ in range(2 * len(members)):
-        move = due(members, address_of, lambda _: ("", ""), resolver, with_names=True, is_down=lambda s: s not in hosts)
+        move = due(members, address_of, lambda _: ("", ""), resolver, is_down=lambda s: s not in hosts)
         if move is None:
             return members
         new = {"raft_address": move.raft_address, "client_address": move.client_address}

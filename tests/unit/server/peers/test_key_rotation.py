@@ -13,7 +13,7 @@ from coordd.server.peers.key_rotation import announced, completed
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member
 from tests.support.server.builders import expect, hello, key, sid
-from tests.support.server.harness import RequestHarness, code, request_and_wait, run_until, text, upgrade
+from tests.support.server.harness import RequestHarness, code, receive_hellos, request_and_wait, run_until, text
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 OLD, NEW = key("s2"), key("new")
@@ -133,7 +133,7 @@ def listed(server: RequestHarness, name: str) -> ServerInfo:
 
 def test_leader_drops_the_old_key_after_a_hello_with_the_new_one(server: RequestHarness) -> None:
     two = server.peers[0]
-    upgrade(server)
+    receive_hellos(server)
     assert isinstance(request_and_wait(server, ChangeKeyRequest("s2", NEW)), Ok)
     server.advance(1)
     assert (listed(server, "s2").public_key, listed(server, "s2").next_key) == (OLD, NEW)
@@ -147,7 +147,7 @@ def test_leader_drops_the_old_key_after_a_hello_with_the_new_one(server: Request
 
 
 def test_reply_waits_until_the_server_has_the_change(server: RequestHarness) -> None:
-    upgrade(server)
+    receive_hellos(server)
     server.links.unreachable = {server.peers[0]}
     number = server.send(ChangeKeyRequest("s2", NEW))
     server.advance(1)
@@ -159,7 +159,7 @@ def test_reply_waits_until_the_server_has_the_change(server: RequestHarness) -> 
 
 def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness) -> None:
     """Its key pair may be lost, so it can't start until the cluster has accepted a new one."""
-    upgrade(server)
+    receive_hellos(server)
     server.links.unreachable = {server.peers[0]}
     number = server.send(ChangeKeyRequest("s2", NEW))
     server.advance(4)
@@ -175,7 +175,7 @@ def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness
     ],
 )
 def test_invalid_key_change_is_refused(server: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
-    upgrade(server)
+    receive_hellos(server)
     assert code(server.request(body)) == expected
 
 
@@ -196,7 +196,7 @@ def test_outdated_key_in_the_file_is_detected_after_the_rotation() -> None:
 
 @pytest.mark.parametrize("silent_s", [0.0, 3.5])
 def test_rotation_waits_for_a_server_that_is_restarting_for_its_own(server: RequestHarness, silent_s: float) -> None:
-    upgrade(server)
+    receive_hellos(server)
     request_and_wait(server, ChangeKeyRequest("s2", NEW))
     server.links.unreachable = {server.peers[0]}
     server.advance(silent_s)
@@ -212,7 +212,7 @@ def test_rotation_waits_for_a_server_that_is_restarting_for_its_own(server: Requ
 
 
 def test_rotation_warns_if_the_restart_would_cost_the_quorum(server: RequestHarness) -> None:
-    upgrade(server)
+    receive_hellos(server)
     server.links.unreachable = {server.peers[0]}
     reply = expect(Ok, request_and_wait(server, ChangeKeyRequest("s3", NEW)))
     assert reply.warnings == ("the cluster has no quorum while s3 restarts: first start s2",)

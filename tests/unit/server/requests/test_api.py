@@ -618,11 +618,17 @@ def test_largest_registration_of_an_agent_is_accepted(guarded: RequestHarness) -
     assert isinstance(answer.result, c.Done), answer
 
 
-@pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100, encode_request(Request(99, 1, "", 1, Credit(1)))])
+@pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100])
 def test_malformed_request_is_dropped(server: RequestHarness, frame: bytes) -> None:
     server.inbox.frames.append((b"c", frame))
     server.run()
     assert server.replies.bodies == []
+
+
+def test_request_of_another_protocol_version_gets_an_error(server: RequestHarness) -> None:
+    server.inbox.frames.append((b"c", encode_request(Request(99, 1, "", 1, Credit(1)))))
+    server.run()
+    assert server.codes(1) == ["invalid"]
 
 
 def test_pending_writes_apply_backpressure(make_server: MakeServer) -> None:
@@ -693,7 +699,6 @@ def test_forced_release_lasts_a_full_ttl_while_replicated_time_is_behind(
     server: RequestHarness, kind: str, has_new_leader: bool
 ) -> None:
     """The time catches up at one percent, which exceeds the holder's margin if the TTL is long."""
-    support.upgrade(server)
     server.wall += 3600
     server.write_all(
         c.CreateSession("old", "", ttl_ms=30_000, node_checks=()),

@@ -19,7 +19,7 @@ from coordd.messages.codec import wrap_for_forwarding
 from coordd.raft.output import Refusal
 from coordd.server.requests.audit import Audit
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, code, upgrade
+from tests.support.server.harness import MakeServer, code
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, hashed, secured
 from tests.unit.server.requests.costs import body_of
 from tests.unit.server.requests.examples import BODIES, COMMANDS
@@ -38,7 +38,6 @@ def lines() -> list[bytes]:
 @pytest.fixture
 def server(make_server: MakeServer, lines: list[bytes]) -> Any:
     server = secured(make_server)
-    upgrade(server)
     server.clients.api._audit = Audit(lines.append, reads=True)
     return server
 

@@ -18,7 +18,7 @@ from coordd.messages.lock import WantedLock
 from coordd.processes.audit_file import MAX_WAITING_BYTES, AuditFile
 from coordd.server.requests.audit import Audit
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, upgrade
+from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import ROOT, USER, secured
 from tests.unit.server.requests.costs import body_of, counting_lines
 
@@ -70,7 +70,6 @@ def lines() -> list[bytes]:
 @pytest.fixture
 def server(make_server: MakeServer, lines: list[bytes]) -> Any:
     server = secured(make_server)
-    upgrade(server)
     server.clients.api._audit = Audit(lines.append, reads=True)
     return server
 

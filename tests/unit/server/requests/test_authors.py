@@ -9,7 +9,7 @@ from coordd.messages.client import Read
 from coordd.messages.entry import command_view, decode_command, pack_author
 from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, RequestHarness, code, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness, code
 from tests.support.state.harness import entry, result_of
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, hashed, secured
 
@@ -82,7 +82,7 @@ def test_client_cannot_supply_an_author(leader: RequestHarness) -> None:
 
 
 def test_author_is_anonymous_without_a_token(make_server: MakeServer) -> None:
-    upgrade(server := make_server())
+    server = make_server()
     server.write_all(ENABLE, c.KvPut("mine/a", b"2"))
     assert [version.accessor for version in versions(server)] == ["anonymous"]
 

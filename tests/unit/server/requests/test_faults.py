@@ -117,14 +117,14 @@ def test_failed_start_of_leader_duties_is_retried(server: RequestHarness, monkey
     ],
     ids=lambda command: type(command).__name__,
 )
-def test_command_that_readers_could_not_parse_is_refused(upgraded: RequestHarness, command: Command) -> None:
-    last = upgraded.last_index
-    assert expect(Error, upgraded.request(builders.write(command))).code == "invalid"
-    assert upgraded.last_index == last
+def test_command_that_readers_could_not_parse_is_refused(single: RequestHarness, command: Command) -> None:
+    last = single.last_index
+    assert expect(Error, single.request(builders.write(command))).code == "invalid"
+    assert single.last_index == last
 
 
 def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    single: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bounded = tuple(
         field._replace(setting=Setting(help="a zone", default="", choices=("", "a"))) if field.name == "zone" else field
@@ -135,21 +135,21 @@ def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
     def register(zone: str, run: AgentRun | None = None) -> str:
         services, fields = (ServiceDefinition("w", "w"),), (LaterFields("service", "w", {"zone": zone}),)
         return type(
-            upgraded.request(builders.write(Register("n", "10.0.0.1", services=services, later_fields=fields, run=run)))
+            single.request(builders.write(Register("n", "10.0.0.1", services=services, later_fields=fields, run=run)))
         ).__name__
 
     assert [register("a"), register("b"), register("b", AgentRun("r"))] == ["Written", "Error", "Written"]
 
 
 def test_invalid_pattern_in_the_log_fails_only_its_query(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    single: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An earlier version accepted such patterns."""
     monkeypatch.setattr("coordd.server.rpc.validation.require_readable", lambda command: None)
     monkeypatch.setattr("coordd.server.requests.logins.verification.Logins.check_method", lambda *arguments: True)
     query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)
-    written = expect(Written, upgraded.request(builders.write(PutPreparedQuery("t", query))))
+    written = expect(Written, single.request(builders.write(PutPreparedQuery("t", query))))
     assert isinstance(written.result, Done)
-    assert "nests too deeply" in expect(Error, upgraded.request(Read(FindPreparedQuery("team-x")))).text
-    method = upgraded.request(builders.write(AclSetMethod("m", "jwt", config=NESTED)))
+    assert "nests too deeply" in expect(Error, single.request(Read(FindPreparedQuery("team-x")))).text
+    method = single.request(builders.write(AclSetMethod("m", "jwt", config=NESTED)))
     assert "JSON object" in msgspec.json.encode(method).decode()

@@ -15,7 +15,7 @@ from coordd.messages.timeline import ListTimeline, Timeline
 from coordd.server.requests import filtered_index
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness
 from tests.unit.server.requests.subscriber import ALL_NODES, ROOT, WEB, Subscriber, grant, register, run
 
 SOME = (
@@ -48,8 +48,8 @@ def prepare(server: RequestHarness) -> RequestHarness:
 
 
 @pytest.fixture
-def web(upgraded: RequestHarness) -> RequestHarness:
-    return prepare(upgraded)
+def web(single: RequestHarness) -> RequestHarness:
+    return prepare(single)
 
 
 @pytest.fixture
@@ -60,7 +60,6 @@ def servers(tmp_path: Path) -> Iterator[list[RequestHarness]]:
         (tmp_path / str(number)).mkdir()
         servers.append(server := RequestHarness(tmp_path / str(number)))
         server.become_leader()
-        upgrade(server)
         prepare(server)
     yield servers
     for server in servers:

@@ -20,7 +20,7 @@ from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.lock import ListSessionLocks, WantedLock
 from coordd.messages.timeline import ListTimeline
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness
 from tests.unit.server.acl_setup import ROOT, hashed
 from tests.unit.state.example_queries import with_examples
 
@@ -213,7 +213,6 @@ def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RequestHar
     hidden = list(hidden_data())
     for server, extra in zip(servers, ([c.KvDelete("unused")] * len(hidden), hidden), strict=True):
         server.become_leader()
-        upgrade(server)
         run_all(server, [c.AclBootstrap("root", hashed(ROOT)), keyspace.SetHistory(), key_versions.EnableVersions("")])
         for name, rules in RULES.items():
             granted = rules if name == "deny-list" else rules.replace('"write"}', '"write", "open/hid": "deny"}', 1)

@@ -153,25 +153,25 @@ def send(server: RequestHarness, message: Any, token: str = "") -> tuple[str, st
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.limit.subject} {case.excess}")
-def test_input_beyond_a_limit_is_refused(upgraded: RequestHarness, case: Case) -> None:
-    upgraded.write_all(
+def test_input_beyond_a_limit_is_refused(single: RequestHarness, case: Case) -> None:
+    single.write_all(
         check(status="passing"),
         c.CreateSession("s", "", ttl_ms=60_000, node_checks=()),
         k.SetHistory(),
         BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)),
     )
     maximum = case.limit.depth if case.excess == DEEP else case.limit.size
-    before = upgraded.last_index
-    code, text = send(upgraded, case.build(maximum + 1))
+    before = single.last_index
+    code, text = send(single, case.build(maximum + 1))
     assert (code, str(maximum) in text.replace(",", "") or case.limit.amount in text) == ("invalid", True), text
-    assert not case.is_counted_first or upgraded.last_index == before
-    answer = send(upgraded, case.build(maximum))
+    assert not case.is_counted_first or single.last_index == before
+    answer = send(single, case.build(maximum))
     if case.is_valid:
         assert answer[1] == ""
     assert str(maximum) not in answer[1].replace(",", "")
     if case.is_counted_first:
-        upgraded.write_all(c.AclBootstrap("root", bytes(32)))
-        assert send(upgraded, case.build(maximum + 1), "unknown") == (code, text)
+        single.write_all(c.AclBootstrap("root", bytes(32)))
+        assert send(single, case.build(maximum + 1), "unknown") == (code, text)
 
 
 def test_largest_exported_chunk_can_be_restored() -> None:
@@ -179,8 +179,8 @@ def test_largest_exported_chunk_can_be_restored() -> None:
     assert not has_too_many_values(msgspec.msgpack.encode([["table", rows]]), limits.BACKUP_CHUNK_VALUES.size // 2)
 
 
-def test_deletion_until_an_index_beyond_63_bits_is_not_proposed(upgraded: RequestHarness) -> None:
-    deletion, before = c.KvDeleteTree("k", until=1 << 63), upgraded.last_index
+def test_deletion_until_an_index_beyond_63_bits_is_not_proposed(single: RequestHarness) -> None:
+    deletion, before = c.KvDeleteTree("k", until=1 << 63), single.last_index
     for command in (deletion, c.Transaction((c.Step(change=deletion),))):
-        assert answer_of(upgraded.request(write(command)))[0] == "invalid"
-    assert upgraded.last_index == before
+        assert answer_of(single.request(write(command)))[0] == "invalid"
+    assert single.last_index == before

@@ -31,12 +31,12 @@ _LISTS = {
 
 
 @pytest.mark.parametrize("name", _LISTS)
-def test_list_is_paged_with_longest_names(upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_list_is_paged_with_longest_names(single: RequestHarness, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     for size in ("MAX_ROWS", "MAX_KEYS", "MAX_LOCKS"):
         monkeypatch.setattr(f"coordd.state.pages.{size}", 1)
     services = tuple(c.ServiceDefinition(letter.ljust(limits.SERVICE_ID.size, _WIDE), "web") for letter in "ab")
     checks = tuple(c.CheckDefinition(letter.ljust(limits.CHECK_ID.size, _WIDE), "up") for letter in "ab")
-    upgraded.write_all(
+    single.write_all(
         EnableVersions(""),
         c.Register(_NODE, "10.0.0.1", services=services, checks=checks, external=True),
         c.CreateSession("s", "", ttl_ms=60_000, node_checks=()),
@@ -47,6 +47,6 @@ def test_list_is_paged_with_longest_names(upgraded: RequestHarness, monkeypatch:
     )
     query: Any = _LISTS[name]
     pages = 1
-    while cursor := getattr(expect(ReadResult, upgraded.request(Read(query))).value, "next", ""):
+    while cursor := getattr(expect(ReadResult, single.request(Read(query))).value, "next", ""):
         query, pages = replace(query, after=cursor), pages + 1
     assert pages > 1

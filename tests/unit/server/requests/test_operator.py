@@ -40,10 +40,10 @@ from tests.support.server.harness import (
     RequestHarness,
     code,
     member,
+    receive_hellos,
     request_and_wait,
     run_until,
     text,
-    upgrade,
 )
 from tests.unit.server.leader.membership_harness import enter
 
@@ -135,7 +135,6 @@ def test_server_is_added_after_its_hello_and_the_commit(server: RequestHarness) 
 
 def test_standby_replaces_a_dead_voter(server: RequestHarness) -> None:
     two, three = server.peers
-    upgrade(server)
     assert "s3 votes" in text(server.request(add_request(standby=True, learner=True, replaces="s3")))
     number = server.send(add_request(standby=True, learner=True))
     greet(server)
@@ -275,7 +274,6 @@ def test_server_that_has_left_is_removed_again_with_a_warning(server: RequestHar
 
 
 def test_server_that_has_left_is_known_after_the_log_was_compacted(server: RequestHarness) -> None:
-    upgrade(server)
     request_and_wait(server, RemoveServersRequest(("s3",)))
     del server.node.raft.replica.configurations[:-1]
     assert code(request_and_wait(server, RemoveServersRequest(("s3",)))) == "Ok"
@@ -372,7 +370,6 @@ def resolve(server: RequestHarness, known: dict[str, str]) -> None:
 def test_host_name_must_resolve(server: RequestHarness) -> None:
     resolve(server, {"s2": "10.9.9.2", "s4": "10.9.9.4"})
     move = MoveServerRequest("s2", "s2:1", "s2:2")
-    upgrade(server)
     assert "the name nowhere can't be resolved; nothing" in text(server.request(MoveServerRequest("s2", "nowhere:1")))
     request_and_wait(server, move)
     assert addresses(server, "s2") == ("s2:1", "s2:2")
@@ -383,7 +380,6 @@ def test_host_name_must_resolve(server: RequestHarness) -> None:
 
 def test_unresolvable_name_falls_back_to_the_observed_address(server: RequestHarness) -> None:
     resolve(server, {"s2": "10.9.9.2"})
-    upgrade(server)
     request_and_wait(server, MoveServerRequest("s2", client_address="s2:2"))
     resolve(server, {})
     server.resolver._names.clear()  # as after a restart
@@ -408,7 +404,7 @@ def test_leader_records_the_new_address_of_a_moved_server(server: RequestHarness
 
 def test_leader_adopts_the_address_at_which_peers_reach_it(server: RequestHarness) -> None:
     """In virtual machines all servers may have chosen the same address, on an isolated network."""
-    upgrade(server)
+    receive_hellos(server)
     assert sorted(server.levels.to_ask()) == [key("s2"), key("s3")]
     for name, address in (("s2", "127.0.0.1:8310"), ("s3", "10.9.9.1:8310")):
         greeting = hello(next(peer for peer in server.peers if server_name(peer) == name))
@@ -419,7 +415,6 @@ def test_leader_adopts_the_address_at_which_peers_reach_it(server: RequestHarnes
 
 @pytest.mark.parametrize("odd", ["nonsense", "10.9.9.2", "10.9.9.2:0", "host:8310", "::1:8310"])
 def test_hello_without_a_numeric_address_is_ignored(server: RequestHarness, odd: str) -> None:
-    upgrade(server)
     for peer, address in zip(server.peers, (odd, "10.9.9.1:8310"), strict=True):
         server.levels.heard(key(server_name(peer)), msgspec.structs.replace(hello(peer), reached_at=address))
     run_until(server, lambda: addresses(server, "s1") == ("10.9.9.1:8310", "10.9.9.1:8311"))

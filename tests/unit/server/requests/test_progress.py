@@ -25,48 +25,46 @@ def apply_without_sending(server: RequestHarness, monkeypatch: pytest.MonkeyPatc
     server.send(write(KvPut(key, b"")), token=ROOT)
 
 
-def test_report_is_the_same_after_a_hidden_change_without_credit(upgraded: RequestHarness) -> None:
-    grant(upgraded, "reader", RULES)
-    upgraded.send(Subscribe(1, KvList("app/"), 1), token="reader")
-    upgraded.advance(1)
-    before = progress(upgraded).behind
-    run(upgraded, KvPut("app/hidden", b""))
-    assert progress(upgraded).behind == before
+def test_report_is_the_same_after_a_hidden_change_without_credit(single: RequestHarness) -> None:
+    grant(single, "reader", RULES)
+    single.send(Subscribe(1, KvList("app/"), 1), token="reader")
+    single.advance(1)
+    before = progress(single).behind
+    run(single, KvPut("app/hidden", b""))
+    assert progress(single).behind == before
 
 
-def test_quiet_subscription_ages_from_its_next_change(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    grant(upgraded, "reader", RULES)
-    upgraded.send(Subscribe(1, KvList("app/"), 8), token="reader")
-    upgraded.advance(10)
-    apply_without_sending(upgraded, monkeypatch, "app/a")
-    upgraded.advance(2)
-    apply_without_sending(upgraded, monkeypatch, "app/b")
-    assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
+def test_quiet_subscription_ages_from_its_next_change(single: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    grant(single, "reader", RULES)
+    single.send(Subscribe(1, KvList("app/"), 8), token="reader")
+    single.advance(10)
+    apply_without_sending(single, monkeypatch, "app/a")
+    single.advance(2)
+    apply_without_sending(single, monkeypatch, "app/b")
+    assert 2_000 <= dict(progress(single).behind)[1] <= 2_300
 
 
 def test_busy_timeline_does_not_age_other_subscriptions(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    single: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    grant(upgraded, "reader", RULES)
-    upgraded.send(Subscribe(1, KvList("app/"), 8), token="reader")
-    run(upgraded, SetHistory(first_use=True))
-    upgraded.send(Subscribe(2, ListTimeline(key="busy"), 8), token=ROOT)
+    grant(single, "reader", RULES)
+    single.send(Subscribe(1, KvList("app/"), 8), token="reader")
+    run(single, SetHistory(first_use=True))
+    single.send(Subscribe(2, ListTimeline(key="busy"), 8), token=ROOT)
     for number in range(100):
-        run(upgraded, KvPut("busy", b"%d" % number))
-        upgraded.advance(0.04)
-    apply_without_sending(upgraded, monkeypatch, "app/a")
-    assert dict(progress(upgraded).behind)[1] <= 300
+        run(single, KvPut("busy", b"%d" % number))
+        single.advance(0.04)
+    apply_without_sending(single, monkeypatch, "app/a")
+    assert dict(progress(single).behind)[1] <= 300
 
 
 def test_subscription_in_the_backlog_ages_from_its_change(
-    upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+    single: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    grant(upgraded, "reader", RULES)
-    upgraded.send(Subscribe(1, KvList("app/"), 8), token="reader")
-    upgraded.advance(10)
+    grant(single, "reader", RULES)
+    single.send(Subscribe(1, KvList("app/"), 8), token="reader")
+    single.advance(10)
     monkeypatch.setattr(watches, "MAX_WOKEN", 0)
-    apply_without_sending(upgraded, monkeypatch, "app/a")
-    upgraded.advance(2)
-    assert 2_000 <= dict(progress(upgraded).behind)[1] <= 2_300
+    apply_without_sending(single, monkeypatch, "app/a")
+    single.advance(2)
+    assert 2_000 <= dict(progress(single).behind)[1] <= 2_300

@@ -56,21 +56,21 @@ def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: Requ
     assert last(guarded) == before
 
 
-def test_repeated_bootstrap_gets_its_first_result(upgraded: RequestHarness) -> None:
-    upgraded.request(write(c.RegisterClient("agent", CLIENT)))
+def test_repeated_bootstrap_gets_its_first_result(single: RequestHarness) -> None:
+    single.request(write(c.RegisterClient("agent", CLIENT)))
     body = write(acl.AclStart("root", hashed(ROOT)), client=CLIENT, number=1, lowest=1)
-    first = upgraded.request(body)
-    assert expect(Written, first).result == c.Done(last(upgraded))
-    assert upgraded.request(body) == first
-    assert expect(Written, first).result == c.Done(last(upgraded))
+    first = single.request(body)
+    assert expect(Written, first).result == c.Done(last(single))
+    assert single.request(body) == first
+    assert expect(Written, first).result == c.Done(last(single))
 
 
-def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: RequestHarness) -> None:
-    upgraded.request(write(acl.AclConfigure("deny")))
-    before = last(upgraded)
-    reply = expect(Written, upgraded.request(write(acl.AclStart("root", b"short"))))
+def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(single: RequestHarness) -> None:
+    single.request(write(acl.AclConfigure("deny")))
+    before = last(single)
+    reply = expect(Written, single.request(write(acl.AclStart("root", b"short"))))
     assert expect(c.Failure, reply.result).code == "invalid"
-    assert last(upgraded) == before
+    assert last(single) == before
 
 
 @pytest.mark.parametrize(

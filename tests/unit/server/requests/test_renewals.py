@@ -25,7 +25,7 @@ from coordd.messages.summary import described_request
 from coordd.server.requests import inbox
 from coordd.server.requests.audit import Audit
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness, run_until
 from tests.unit.server.acl_setup import hashed
 
 pytestmark = pytest.mark.slow
@@ -45,7 +45,6 @@ def batch(*parts: Renewal) -> RenewSession:
 @pytest.fixture
 def guarded(server: RequestHarness) -> RequestHarness:
     """The tokens `one` and `two` each own a session of the same name."""
-    upgrade(server)
     for command in (
         c.AclBootstrap("root", hashed("root")),
         c.AclPutPolicy("own", '{"session": {"": "write"}}'),

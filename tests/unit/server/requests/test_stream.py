@@ -31,12 +31,12 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def web(upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> RequestHarness:
+def web(single: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> RequestHarness:
     """A server with five instances of web, which fill three pages."""
     monkeypatch.setattr(catalog, "MAX_ENTRIES", 2)
     for node in range(5):
-        register(upgraded, node)
-    return upgraded
+        register(single, node)
+    return single
 
 
 @pytest.fixture
@@ -305,15 +305,15 @@ def deploy(server: RequestHarness, subscriber: Subscriber, nodes: int, turns: in
 
 
 @pytest.mark.parametrize("checks", [5, 40])
-def test_burst_of_changes_costs_no_snapshot_and_no_task(upgraded: RequestHarness, checks: int) -> None:
-    run_together(upgraded, [instance(node, checks=checks) for node in range(150)])
-    subscriber, tasks = Subscriber(upgraded), upgraded.metrics.long_queries
+def test_burst_of_changes_costs_no_snapshot_and_no_task(single: RequestHarness, checks: int) -> None:
+    run_together(single, [instance(node, checks=checks) for node in range(150)])
+    subscriber, tasks = Subscriber(single), single.metrics.long_queries
     subscriber.read()
     assert subscriber.is_current()
-    run_together(upgraded, [instance(node, port=1, checks=checks) for node in range(150)])
+    run_together(single, [instance(node, port=1, checks=checks) for node in range(150)])
     assert not any(delta.snapshot for delta in subscriber.read())
     assert subscriber.is_current()
-    assert upgraded.metrics.long_queries == tasks
+    assert single.metrics.long_queries == tasks
 
 
 @pytest.mark.parametrize("has_snapshots", [True, False])
@@ -398,15 +398,15 @@ def test_long_run_of_hidden_changes_sends_nothing(web: RequestHarness, monkeypat
     assert [watch.dirty for watch in web.clients.watches.subscriptions_of(subscriber.connection)] == [False]
 
 
-def test_writes_to_a_long_key_are_pushed(upgraded: RequestHarness) -> None:
+def test_writes_to_a_long_key_are_pushed(single: RequestHarness) -> None:
     key = "k" * 2000
-    request = upgraded.send(Subscribe(1, ListKvEvents(key, None, after_index=AFTER_ALL_REVISIONS), 8, True))
-    run(upgraded, KvPut(key, b"1"))
-    deltas = [expect(KeyDelta, expect(Delta, body).value) for body in upgraded.replies.to(request)]
+    request = single.send(Subscribe(1, ListKvEvents(key, None, after_index=AFTER_ALL_REVISIONS), 8, True))
+    run(single, KvPut(key, b"1"))
+    deltas = [expect(KeyDelta, expect(Delta, body).value) for body in single.replies.to(request)]
     assert [change.pair.value for delta in deltas for change in delta.changes] == [b"1"]
 
 
-def test_long_service_name_gets_an_empty_snapshot(upgraded: RequestHarness) -> None:
-    request = upgraded.send(Subscribe(1, ServiceHealth("s" * 2000), 8, True))
-    assert [expect(Delta, body).value for body in upgraded.replies.to(request)] == [Health(())]
-    assert not upgraded.clients.watches.throttled
+def test_long_service_name_gets_an_empty_snapshot(single: RequestHarness) -> None:
+    request = single.send(Subscribe(1, ServiceHealth("s" * 2000), 8, True))
+    assert [expect(Delta, body).value for body in single.replies.to(request)] == [Health(())]
+    assert not single.clients.watches.throttled

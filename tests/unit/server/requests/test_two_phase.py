@@ -23,7 +23,7 @@ from coordd.server.requests.two_phase import coordinator, participants
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.file.meter import OverBudgetError
 from tests.support.server.builders import write
-from tests.support.server.harness import MakeServer, RequestHarness, upgrade
+from tests.support.server.harness import MakeServer, RequestHarness
 from tests.support.state.harness import result_of
 from tests.unit.server.acl_setup import hashed
 from tests.unit.server.rpc.group_harness import GroupAndRoot
@@ -134,7 +134,6 @@ def add_group(make_server: MakeServer) -> Iterator[AddsGroup]:
 @pytest.fixture
 def clusters(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
     root = make_server(3)
-    upgrade(root)
     return add_group(root)
 
 
@@ -274,7 +273,6 @@ def test_waiting_transactions_are_bounded_and_time_out(
 ) -> None:
     monkeypatch.setattr(coordinator, "MAX_ADMITTED", 8)
     root = make_server(1)
-    upgrade(root)
     clusters = add_group(root)
     apply(root, PauseCommits("backup", 60_000))
     requests = [root.send(write(BOTH), budget_ms=200) for _ in range(9)]
@@ -310,7 +308,6 @@ def test_started_request_frees_its_slot_if_a_callback_is_lost(
     make_server: MakeServer, add_group: AddsGroup, body: Read | Write, code: str
 ) -> None:
     root = make_server(1)
-    upgrade(root)
     clusters = add_group(root)
     request = root.send(body, budget_ms=200)
     root.advance(0.4 + participants.TIMEOUT_S)
@@ -326,7 +323,6 @@ def test_started_request_frees_its_slot_if_a_callback_is_lost(
 def restricted(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
     """Clusters in which USER may write `m/a` and `root`, and sees nothing else."""
     root = make_server(3)
-    upgrade(root)
     clusters = add_group(root)
     root.write(c.KvPut("root", b"old"))
     apply(root, c.AclBootstrap("root", hashed(ROOT)))

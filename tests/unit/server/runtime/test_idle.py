@@ -15,14 +15,14 @@ from coordd.server.maintenance.vacuum_schedule import DELAY_S
 from coordd.server.runtime.state_memo import StateMemo
 from coordd.state.machine import StateView
 from tests.support.server.builders import expect
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness, receive_hellos
 
 
 @pytest.fixture
 def leader(tmp_path: Path) -> RequestHarness:
     server = RequestHarness(tmp_path, servers=3)
     server.become_leader()
-    upgrade(server)
+    receive_hellos(server)
     server.advance(STEADY_S + 1)
     return server
 

@@ -96,17 +96,12 @@ class Coordinator:
         shard_map = self._node.machine.two_phase.shard_map
         return shard_map.refusal(command) is not None or bool(shard_map.of(command))
 
-    @property
-    def _is_enabled(self) -> bool:
-        machine = self._node.machine
-        return machine.has_groups and machine.feature_level >= DecideTransaction.introduced
-
     def write(
         self, command: Transaction | KvPut | KvDelete, waiter: Waiter, propose: Propose, replay: Callable[[], bool]
     ) -> None:
         """Commit an authorized write that `spans` groups. If the write is a duplicate, `replay`
         answers it and returns True. Raises: RequestError."""
-        if not self._is_enabled and replay():
+        if not self._node.machine.has_groups and replay():
             return
         transaction = command if isinstance(command, Transaction) else as_transaction(command)
 
@@ -169,7 +164,7 @@ class Coordinator:
         if not locks:
             plan = without_hidden_groups(plan)
         unsupported = _unsupported(state.shard_map.refusal(request), plan)
-        if plan.groups and not self._is_enabled:
+        if plan.groups and not self._node.machine.has_groups:
             raise unsupported
         for part in (plan.root, *plan.groups.values()):
             transactions.check_length(part.steps)
@@ -251,7 +246,7 @@ class Coordinator:
                 self._fail(ticket, error("the transaction across groups did not finish in time"))
             elif not ticket.groups and now - ticket.started_at >= _READ_SLOT_S:
                 self._queue.remove(ticket)
-        if self._node.ready and (self._is_enabled or self._node.machine.two_phase.has_commits):
+        if self._node.ready and (self._node.machine.has_groups or self._node.machine.two_phase.has_commits):
             self._sweep.tick(now)
 
 
