@@ -700,7 +700,6 @@ def test_forced_release_lasts_a_full_ttl_while_replicated_time_is_behind(
     server: RequestHarness, kind: str, has_new_leader: bool
 ) -> None:
     """The time catches up at one percent, which exceeds the holder's margin if the TTL is long."""
-    support.upgrade(server)
     server.wall += 3600
     server.write_all(
         c.CreateSession("old", "", ttl_ms=30_000, node_checks=()),
