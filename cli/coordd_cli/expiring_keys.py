@@ -1,11 +1,10 @@
 """Find the keys that have a TTL, for the commands that would otherwise make permanent copies of them.
 
-The reply to a read normally names those keys. If it does not, as through an agent of version 0.8, they
+The reply to a read normally names those keys. If it does not, as for a list across Raft groups, they
 are the keys without a session that a `lasting` list omits.
 """
 
 from collections.abc import Collection, Iterator
-from itertools import islice
 
 from coordd.client import request_types
 from coordd.client.protocol.routing import NO_SNAPSHOT
@@ -16,25 +15,20 @@ from coordd_cli.call import Call
 from coordd_cli.render import shortened
 
 
-def in_result(
-    call: Call, name: str, result: KvPairs, *, is_prefix: bool, consistency: Consistency = "default"
-) -> set[str]:
+def in_result(call: Call, name: str, result: KvPairs, *, consistency: Consistency = "default") -> set[str]:
     """Return the keys with a TTL, given the result of a `KvGet` with `with_expiry`, or of a `KvList` with
     `with_expiring`. `name` is the key or prefix of that query. Raises: CoorddError."""
     if result.expires_at is not None:
         return {name} if result.expires_at else set()
-    if result.expiring is not None or not (result.pairs or is_prefix):
-        return set(result.expiring or ())
-
-    def pages(*, lasting: bool) -> Iterator[KvPairs]:  # a key is on the first page of its own prefix
-        return islice(_pages(call, name, consistency, lasting=lasting), None if is_prefix else 1)
-
+    if result.expiring is not None:
+        return set(result.expiring)
     named, omitted = set[str](), {(pair.key, pair.modify_index) for pair in result.pairs if not pair.session}
     try:
-        for page in pages(lasting=True):
-            named.update(page.expiring or () if is_prefix else ())
+        for page in _pages(call, name, consistency, lasting=True):
+            named.update(page.expiring or ())
             omitted.difference_update((pair.key, pair.modify_index) for pair in page.pairs)
-        for page in pages(lasting=False) if omitted else ():  # a key may be missing because it has changed
+        # A key may be missing because it has changed.
+        for page in _pages(call, name, consistency, lasting=False) if omitted else ():
             named.update(pair.key for pair in page.pairs if (pair.key, pair.modify_index) in omitted)
     except CoorddError as error:
         raise reworded(error, f"can't check for keys with a TTL: {error}") from error

@@ -180,6 +180,8 @@ def quorum_notes(servers: Sequence[ServerInfo], answers: Mapping[str, Info]) -> 
 
 def _has_leader(servers: Iterable[ServerInfo], answers: Mapping[str, Info]) -> bool:
     """Prefer the servers' own reports to the list, which is all that a restricted token sees."""
-    if reports := [info.figures for info in answers.values() if info.figures]:
+    from coordd_cli.connect import TOO_OLD
+
+    if reports := [info.figures for info in answers.values() if info.figures and info != TOO_OLD]:
         return any(report.get("role") == "leader" or report.get("leader") for report in reports)
     return any(server.leader for server in servers)

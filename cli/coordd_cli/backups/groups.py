@@ -27,6 +27,6 @@ def connected(link: Link) -> Iterator[Ask]:
 
 
 def places(link: Link) -> ShardMap | None:
-    """Fetch the shard map. Return None if the servers are too old to report it."""
+    """Fetch the shard map. Return None after a timeout."""
     with connected(link) as ask:
         return shard_map(ask)

@@ -17,7 +17,7 @@ from coordd.backups.log_file import BackupLog, Start, log_of
 from coordd.backups.with_groups import missing_groups
 from coordd.client.procedures import archives
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
-from coordd.messages.groups import AddGroup, GroupInfo
+from coordd.messages.groups import GroupInfo
 from coordd.processes.file_access import exists
 from coordd.types import Index
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_in
@@ -207,7 +207,7 @@ class LogFollower:
             self._await_lock()
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
-            raise InvalidError("the servers' version does not support following the log: upgrade them first")
+            raise InvalidError(f"the log can't begin, because {backup} is unreadable or can't be rolled forward")
         self._own = start.index, time.monotonic() + _BETWEEN_S
         return BackupLog(log_of(backup, self._group), start)
 
@@ -273,10 +273,8 @@ class Followers:
         poll."""
         try:
             shard_map = places(self._link)
-            if shard_map is None:  # a timeout, or servers that are too old to answer
-                metas = (group_in(backup, "") for backup in kept_in(self._directory))
-                supports_groups = any(meta and meta.feature_level >= AddGroup.introduced for meta in metas)
-                return _RETRY_S if supports_groups else _BETWEEN_S
+            if shard_map is None:
+                return _RETRY_S
             wanted = {group.cluster_id: shard_map.groups[group.name] for group in shard_map.with_keys}
             for ended in self._groups.keys() - wanted.keys():
                 self._groups.pop(ended).link.close()

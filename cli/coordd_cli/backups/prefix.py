@@ -81,7 +81,7 @@ def compare(call: Call, prefix: str, archived: Iterable[ArchivedKey]) -> list[Ch
     listed, is_filtered = read_listing(call.link, prefix, (), prune=False)
     if is_filtered:
         raise DeniedError(f"the token may not read all keys that begin with {prefix!r}")
-    now, expiring = listed.pairs, expiring_keys.in_result(call, prefix, listed, is_prefix=True)
+    now, expiring = listed.pairs, expiring_keys.in_result(call, prefix, listed)
     left = {pair.key for pair in then if not pair.lasting or records_holders(pair.flags)}
     left |= {pair.key for pair in now if records_holders(pair.flags)}
     return differences(

@@ -98,12 +98,7 @@ class Invitation(msgspec.Struct, frozen=True):
     expires: int
     """Unix seconds."""
     token: str = ""
-    """The token to present to the remote cluster. If it equals the secret, the joining cluster
-    generates another; only earlier versions present the secret itself."""
-
-    @property
-    def lets_draw(self) -> bool:
-        return self.token == self.secret
+    """Equal to the secret. `coordctl` 0.9 generates its own token only then."""
 
 
 @app.command("list")
@@ -208,7 +203,7 @@ def _join_with_new_tokens(
     refuses."""
     from coordd.client import request_types  # here, since help must not load it
 
-    outgoing_token = secrets.token_hex(32) if invitation.lets_draw else invitation.token
+    outgoing_token = secrets.token_hex(32)
     incoming_token, name = secrets.token_hex(32), joining.name
     call.link.write(msgspec.structs.replace(joining, token=outgoing_token, shown_hash=_hashed(incoming_token)), Done)
     back = JoinDatacenter(
@@ -218,7 +213,7 @@ def _join_with_new_tokens(
         known_as=name,
         token=incoming_token,
         secret=invitation.secret.encode(),
-        shown_hash=_hashed(outgoing_token) if invitation.lets_draw else b"",
+        shown_hash=_hashed(outgoing_token),
     )
     try:
         _request_remote(call, name, request_types.write(back, numbered=False, timeout=_LINK_TIMEOUT_S / 3))

@@ -54,8 +54,7 @@ def _watch(client: "Client | HttpClient", held: "Lock", wait: float, over: threa
         if client.renewer.error is not None:
             continue
         try:
-            # With index 0, the read could use a connection of an older agent's reserve.
-            result = client.ask(request_types.read(query, index=index or 1, wait=wait))
+            result = client.ask(request_types.read(query, index=index, wait=wait))
             locks = request_types.expect(result.value, SessionLocks)
             # Even a stale result proves the loss of the grant that it names.
             if forced := [lost for lost in locks.lost if held.tokens.get(lost.name) == lost.token]:

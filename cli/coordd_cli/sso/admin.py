@@ -16,7 +16,7 @@ from coordd.messages.refusals import Conflict
 from coordd_cli.call import Call, UsageError
 from coordd_cli.explanations import optional_read
 from coordd_cli.settings import LOGIN_PORT
-from coordd_cli.sso import groups, method, oidc, provider, saved, tokens
+from coordd_cli.sso import groups, method, oidc, provider, saved
 
 _FOR_PROGRAMS = f"the auth method {sso.METHOD} has no {sso.CLIENT_ID}, so it is no browser login, and stays as it is"
 
@@ -40,7 +40,6 @@ def read_ca(file: Path) -> str:
 
 def setup(call: Call, change: method.Change) -> None:
     method.validate(change)
-    tokens.read_options(call.link)  # an older leader would not validate the method
     if (old := _stored_method(call)) is not None and not method.is_browser_login(old):
         raise ConflictError(f"{_FOR_PROGRAMS}; move its users to a method with another name, and delete it")
     new = method.changed_method(old, change)

@@ -19,12 +19,9 @@ _ATTEMPTS, _RETRY_S = 3, 0.5
 
 
 def read_options(link: Link) -> Sso:
-    """Return the public settings, which are empty without a browser login. Raises: ConflictError if the
-    agent or the leader is too old."""
-    options = link.client.ask(replace(request_types.read(OwnToken(sso=True)), token="")).value
-    if not isinstance(options, Sso):
-        raise ConflictError("a browser login needs version 0.9 or later: upgrade the servers, and the agent in use")
-    return options
+    """Return the public settings, which are empty without a browser login."""
+    reply = link.client.ask(replace(request_types.read(OwnToken(sso=True)), token=""))
+    return request_types.expect(reply.value, Sso)
 
 
 def create(link: Link, id_token: str, secret: str, datacenter: str) -> TokenInfo:

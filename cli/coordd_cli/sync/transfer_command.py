@@ -20,11 +20,11 @@ def run_transfer(call: Call, requested: Transfer, *, apply: bool, non_atomic: bo
     transfer = _resolve(call, requested, keep_slash=keep_slash)
     link, connection = call.link, _connection_options(call)
     source = reads.source_result(link, transfer)
-    expiring = expiring_keys.in_result(call, transfer.source, source, is_prefix=transfer.is_prefix)
+    expiring = expiring_keys.in_result(call, transfer.source, source)
     sources, skipped = select_sources(transfer, source.pairs, expiring)
     destination, is_filtered = reads.destination_result(link, transfer, sources)
     if current := destination.pairs:
-        expiring |= expiring_keys.in_result(call, transfer.destination, destination, is_prefix=transfer.is_prefix)
+        expiring |= expiring_keys.in_result(call, transfer.destination, destination)
     plan = plan_transfer(transfer, sources, skipped, current, expiring)
     transactions = split_into_transactions(plan.changes)
     too_large = "" if non_atomic else atomicity_obstacle(transactions)

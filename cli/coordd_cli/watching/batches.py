@@ -81,8 +81,6 @@ class Planner:
     def __init__(self) -> None:
         self._refused: set[AnyQuery] = set()
         self._still_refused: set[AnyQuery] = set()
-        self._older_datacenters: set[str] = set()
-        """Where a server or the agent does not know `ListServices.health_of`."""
 
     def refuse(self, source: AnyQuery) -> None:
         self._refused.add(source)
@@ -91,9 +89,6 @@ class Planner:
         """Return whether a source's result answers its queries. If not, the next plan avoids it."""
         if isinstance(value, q.Transacted) and value.errors:
             self.refuse(source)
-            return False
-        if isinstance(value, q.ServiceNames) and value.health is None and is_batch(source):
-            self._older_datacenters.add(datacenter_of(source))
             return False
         return True
 
@@ -114,7 +109,7 @@ class Planner:
             plan.update(self._key_sources(datacenter, _covers(of_keys)))
         plan.update(sorted(others.items(), key=repr))
         for datacenter, names in sorted(services.items()):
-            if len(names) <= MAX_SINGLE_SERVICES or datacenter in self._older_datacenters:
+            if len(names) <= MAX_SINGLE_SERVICES:
                 plan.update(_single_service(datacenter, name) for name in sorted(names))
             else:
                 distinct = set({name.lower(): name for name in sorted(names)}.values())

@@ -20,7 +20,7 @@ from coordd.messages.command import (
     KvDeleteTree,
     encode,
 )
-from tests.support.agents import run_coordctl
+from tests.support.agents import coordctl, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess, retry
 from tests.support.released import unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -140,6 +140,24 @@ def test_server_exits_beside_0_8_and_can_go_on_with_that_version(tmp_path: Path)
         assert second.stop() == 0  # the quorum now needs the first server
         wait_for(lambda: old_coordctl(cluster, old, "kv put b 2").returncode == 0, "a write")
         assert old_coordctl(cluster, old, "kv get a").stdout.strip() == "1"
+
+
+@pytest.mark.needs("history")
+def test_coordctl_names_the_servers_of_0_8(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path / "cluster") as cluster:
+        start_0_8(cluster, tmp_path / "source")
+        status = ("operator", "upgrade", "status")
+        assert "before 0.9 runs on s1, s2, s3: upgrade" in run_coordctl(cluster, *status)
+        peers = coordctl(cluster, "operator", "raft", "list-peers")
+        assert (peers.stdout.count("before 0.9"), peers.stderr) == (3, "")
+        first = cluster.servers[0]
+        assert first.stop() == 0
+        first.environment = {"PYTHONPATH": unpack(tmp_path, "0.9.0")}
+        first.start()
+        wait_for(lambda: "before 0.9 runs on s2, s3: upgrade" in coordctl(cluster, *status).stdout, "the new status")
+        for arguments in ("upgrade finalize", "raft can-stop s1"):
+            result = coordctl(cluster, "operator", *arguments.split())
+            assert (result.returncode > 0, "before 0.9" in result.stderr) == (True, True), result
 
 
 @pytest.mark.needs("history")

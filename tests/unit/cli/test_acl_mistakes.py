@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from coordd.access.sealing import hash_of
-from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
-from coordd.messages.client import Error
+from coordd.messages.acl import AclSetRole, AclSetToken, Grants
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -77,11 +76,6 @@ def test_loss_of_the_last_permanent_management_token_gets_a_warning(server: Smal
     server.seed(AclPutToken("second", hash_of("second"), management=True))
     assert "will expire" not in root("acl", "token", *verb.split(), "second")
     assert "warning: all remaining management tokens will expire" in root("acl", "token", *verb.split(), "root")
-
-
-def test_put_succeeds_and_warns_if_the_level_does_not_rise_in_time(server: SmallCluster, root: Cli) -> None:
-    server.errors[AclSetPolicy] = Error("busy", "the feature level is about to be raised: try again")
-    assert "also grants acl:read" in root("acl", "policy", "put", "p", OPERATOR, "--timeout", "2s")
 
 
 @pytest.mark.parametrize("granted", ["global-management", "builtin/global-read-only"])

@@ -1,10 +1,10 @@
-"""`services register` sends the conditions of an HTTP check only to an agent that reads them."""
+"""`services register` sends the conditions of an HTTP check to the agent."""
 
 import pytest
 
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import Ok, ReadResult
-from coordd.messages.local import CHECK_CONDITIONS, RESTARTS, ListLocalServices, RegisterService
+from coordd.messages.local import ListLocalServices, RegisterService
 from coordd.messages.results import Registered
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -17,13 +17,9 @@ def sent_checks(agent: SmallCluster) -> list[CheckSpec]:
 
 
 @pytest.mark.parametrize("option", ["--expect-status", "--expect-text", "--reject-text"])
-def test_conditions_need_an_agent_that_reads_them(agent: SmallCluster, agent_cli: Cli, option: str) -> None:
-    agent.replies[RegisterService] = Ok(1)
-    agent.replies[ListLocalServices] = ReadResult(1, Registered((), features=(RESTARTS,)))
-    assert f"{option} needs an agent of version 0.9" in agent_cli(*REGISTER, option, "401", status=1)
-    assert not sent_checks(agent)
-
+def test_condition_is_sent_unless_it_is_empty(agent: SmallCluster, agent_cli: Cli, option: str) -> None:
+    agent.replies |= {RegisterService: Ok(1), ListLocalServices: ReadResult(1, Registered(()))}
     assert f"{option} is empty" in agent_cli(*REGISTER, option, "", status=2)
-    agent.replies[ListLocalServices] = ReadResult(1, Registered((), features=(CHECK_CONDITIONS,)))
+    assert not sent_checks(agent)
     agent_cli(*REGISTER, option, "401")
     assert [getattr(check, option[2:].replace("-", "_")) for check in sent_checks(agent)] == ["401"]

@@ -66,7 +66,14 @@ from coordd.messages.local import (
     SetMaintenance,
     UpdateTtlCheck,
 )
-from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, KvList, NodeInfo, ServiceInfo
+from coordd.messages.query import (
+    Catalog,
+    CheckInfo,
+    Checks,
+    KvList,
+    Registered,
+    RegisteredService,
+)
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
@@ -349,9 +356,8 @@ def test_service_registration_is_sent_to_the_agent(cli: Cli, agent_cli: Cli, age
 def test_local_option_lists_the_agents_own_services_and_checks(agent_cli: Cli, agent: SmallCluster) -> None:
     web = ServiceDefinition("web1", "web", ("v1",), port=80)
     check = CheckInfo("h1", CheckDefinition("c1", "well", "passing", "web1", notes="disk"), "web", (), 0, 0)
-    node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 0, 0)
     agent.replies = {
-        ListLocalServices: ReadResult(1, Catalog((CatalogEntry(node, (ServiceInfo("h1", web, 0, 0),), (check,)),))),
+        ListLocalServices: ReadResult(1, Registered((RegisteredService(web),))),
         ListLocalChecks: ReadResult(1, Checks((check,))),
     }
     services = agent_cli.run("services", "list", "--local")
@@ -489,7 +495,6 @@ def test_list_peers_prefers_the_leaders_list(
     agent.replies[ServersRequest] = replace(current, servers=(stale,))
     for reply, expected in (
         (current, moved),
-        (replace(current, term=0), moved),  # an old release
         (replace(current, term=TERM - 1), stale),
         (replace(current, term=0, servers=(replace(moved, leader=False),)), stale),
         (replace(current, cluster_id="another"), stale),
@@ -523,7 +528,7 @@ def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:
     ) == ("s5 stands by\n")
     added = server.seen[-1]
     assert isinstance(added, AddServerRequest)
-    assert (added.learner, added.standby) == (True, True), "older servers know only the first"
+    assert (added.learner, added.standby) == (True, True)
     server.replies[RemoveServersRequest] = Ok()
     assert run("remove-peer", "s4") == "removed from the cluster: s4\n"
     assert run("remove-peer", "s2", "s3", "--force") == "removed from the cluster: s2, s3\n"
@@ -599,16 +604,13 @@ def test_set_config_keeps_a_concurrent_change(
     assert (autopilot_config(cli)["max_trailing_logs"], autopilot_config(cli)["min_quorum"]) == (7, min_quorum)
 
 
-def test_promote_is_sent_only_if_the_whole_path_knows_it(cli: Cli, server: SmallCluster) -> None:
+def test_promote_reports_the_roles_and_warnings(cli: Cli, server: SmallCluster) -> None:
     promote = "operator", "raft", "promote", "s4"
     server.replies[PromoteServerRequest] = Ok(warnings=("the cluster has 4 voters",))
     result = cli.run(*promote)
     assert (result.stdout, "warning: the cluster has 4 voters" in result.stderr) == ("s4 is a voter\n", True)
     assert cli.stdout(*promote, "--replaces", "s1") == "s4 is a voter, and s1 stands by\n"
     cli.stdout(*promote, "--replaces", "", status=2)
-    server.replies[HealthRequest] = ClusterHealth(True, 0, ())  # as from 0.8.0
-    result = cli.run(*promote)
-    assert (result.returncode, "needs version 0.9" in result.stderr) == (1, True)
     sent = [item for item in server.seen if isinstance(item, PromoteServerRequest)]
     assert sent == [PromoteServerRequest("s4"), PromoteServerRequest("s4", "s1")]
 

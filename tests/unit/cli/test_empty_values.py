@@ -47,9 +47,7 @@ def site(provider: OidcProvider, short_dir: Path) -> Iterator[Site]:
             site.cluster.seed(command)
         site.cluster.replies = {
             **dict.fromkeys((local.RegisterService, local.SetMaintenance, local.UpdateTtlCheck), Ok(1)),
-            local.ListLocalServices: ReadResult(
-                1, query.Registered((), features=(local.RESTARTS, local.OBSERVED_RESTARTS))
-            ),
+            local.ListLocalServices: ReadResult(1, query.Registered(())),
         }
         yield site
 

@@ -12,7 +12,7 @@ from coordd.client import request_types
 from coordd.errors import DeniedError, NoPathError
 from coordd.messages.client import Read
 from coordd.messages.command import CreateSession, KvPut
-from coordd.messages.query import KvGet, KvList
+from coordd.messages.query import KvList
 from coordd_cli import expiring_keys
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -77,23 +77,22 @@ def mixed(cli: Cli) -> Cli:
     return cli
 
 
-def drop_new_fields(monkeypatch: pytest.MonkeyPatch, *, denies_lasting: bool = False) -> None:
-    """Send queries as an agent of 0.8 passes them on."""
+def hide_ttls_in_lists(monkeypatch: pytest.MonkeyPatch, *, denies_lasting: bool = False) -> None:
+    """Make lists return no `KvPairs.expiring`, like a list across Raft groups."""
     read = request_types.read
 
-    def old_read(query, *arguments, **options):
+    def read_without_ttls(query, *arguments, **options):
         if isinstance(query, KvList) and query.lasting and denies_lasting:
             raise DeniedError("injected")
-        query = KvGet(query.key) if isinstance(query, KvGet) else query
         return read(replace(query, with_expiring=False) if isinstance(query, KvList) else query, *arguments, **options)
 
-    monkeypatch.setattr(request_types, "read", old_read)
+    monkeypatch.setattr(request_types, "read", read_without_ttls)
 
 
-@pytest.mark.parametrize("is_agent_old", [False, True])
-def test_copy_and_move_leave_such_keys_alone(mixed: Cli, monkeypatch: pytest.MonkeyPatch, is_agent_old: bool) -> None:
-    if is_agent_old:
-        drop_new_fields(monkeypatch)
+@pytest.mark.parametrize("hides_ttls", [False, True])
+def test_copy_and_move_leave_such_keys_alone(mixed: Cli, monkeypatch: pytest.MonkeyPatch, hides_ttls: bool) -> None:
+    if hides_ttls:
+        hide_ttls_in_lists(monkeypatch)
     output = mixed("kv", "copy", "a/", "b/", "--apply")
     assert "keys with a TTL are skipped (2): a/ttl, a/ttl2" in output
     assert "session" not in output
@@ -108,9 +107,9 @@ def test_copy_and_move_leave_such_keys_alone(mixed: Cli, monkeypatch: pytest.Mon
 
 def test_failed_check_for_ttls_stops_a_copy_but_no_export(mixed: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        drop_new_fields(patch, denies_lasting=True)
-        assert "can't check for keys with a TTL" in mixed("kv", "copy", "a/ttl", "b", "--apply", status=4)
-    mixed("kv", "get", "b", status=3)
+        hide_ttls_in_lists(patch, denies_lasting=True)
+        assert "can't check for keys with a TTL" in mixed("kv", "copy", "a/", "b/", "--apply", status=4)
+    mixed("kv", "get", "b/kept", status=3)
     monkeypatch.setattr(expiring_keys, "in_result", Mock(side_effect=NoPathError("injected")))
     assert [pair["key"] for pair in json.loads(mixed.stdout("kv", "export", "a/"))] == ["a/kept"]
 
@@ -124,15 +123,15 @@ def test_export_counts_omitted_keys_in_its_one_read(mixed: Cli, server: SmallClu
     assert not mixed.run("kv", "export", "a/kept").stderr
 
 
-@pytest.mark.parametrize("is_agent_old", [False, True])
+@pytest.mark.parametrize("hides_ttls", [False, True])
 def test_sync_makes_its_keys_permanent(
-    mixed: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_agent_old: bool
+    mixed: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hides_ttls: bool
 ) -> None:
     (source := tmp_path / "a.json").write_text('{"kept": "v", "ttl": "v", "ttl2": "new"}')
     mixed("kv", "put", "a/other", "v", "--ttl", "1h")
     with monkeypatch.context() as patch:
-        if is_agent_old:
-            drop_new_fields(patch)
+        if hides_ttls:
+            hide_ttls_in_lists(patch)
         assert "will become permanent (2): a/ttl, a/ttl2" in mixed("kv", "sync", str(source), "a/", status=8)
         assert "2 updated, 0 deleted, 1 unchanged" in mixed("kv", "sync", str(source), "a/", "--apply")
     assert [bool(expiry(mixed, key)) for key in ("a/ttl", "a/ttl2", "a/other")] == [False, False, True]

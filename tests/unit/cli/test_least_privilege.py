@@ -28,7 +28,7 @@ from coordd.messages.drain import SetDrain, maintenance_id
 from coordd.messages.event import FireEvent
 from coordd.messages.local import ListLocalChecks, ListLocalServices
 from coordd.messages.lock import LockAcquire
-from coordd.messages.query import Catalog, Checks
+from coordd.messages.query import Checks, Registered
 from coordd_cli.connect import Link
 from tests.unit.cli import in_process
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
@@ -231,7 +231,7 @@ def test_restricted_token_gets_the_true_answer_or_a_denial(
 @pytest.mark.parametrize("arguments", ["maint", "checks list --local", "services list --local"])
 def test_filtered_reply_of_an_agent_is_noted(agent: SmallCluster, agent_cli: Cli, arguments: str) -> None:
     agent.replies[ListLocalChecks] = ReadResult(1, Checks(()), filtered=True)
-    agent.replies[ListLocalServices] = ReadResult(1, Catalog(()), filtered=True)
+    agent.replies[ListLocalServices] = ReadResult(1, Registered(()), filtered=True)
     assert "filtered by ACLs" in agent_cli(*arguments.split())
 
 

@@ -58,7 +58,7 @@ def sync(
     desired = with_prefix(prefix, source.values)
     current, _ = cluster.read_listing(call.link, prefix, desired, prune=prune)
     hidden = {pair.key for pair in current.pairs if source.skips(pair.key.removeprefix(prefix))}
-    expiring = desired.keys() & expiring_keys.in_result(call, prefix, current, is_prefix=True)
+    expiring = desired.keys() & expiring_keys.in_result(call, prefix, current)
     plan = make_plan(desired, current.pairs, prune=prune, keep=hidden, expiring=expiring)
     _refuse_pruning_empty_directories(path, source, prefix, plan)
     transactions = split_into_transactions(plan.changes)

@@ -1,5 +1,5 @@
 """`coordctl operator raft can-stop`: sample the root cluster and its Raft groups, and report the
-verdict of `stop_rules.py`. It sends only requests that servers of earlier versions understand."""
+verdict of `stop_rules.py`."""
 
 import os
 import socket
@@ -99,12 +99,14 @@ def _sample_all(call: Call, listed: Servers) -> dict[str, Sample]:
 
 
 def _sample(call: Call, servers: Sequence[ServerInfo], answers: Mapping[str, Info]) -> Sample:
-    """Add the leader's view to the servers' own answers. Raises: DeniedError."""
+    """Add the leader's view to the servers' own answers. Raises: DeniedError; InvalidError for a too old server."""
+    from coordd_cli.connect import TOO_OLD
+
     figures = {
         server.public_key: answers[server.public_key].figures for server in servers if server.public_key in answers
     }
-    if denied := next((server for server in servers if figures.get(server.public_key) == {}), None):
-        call.link.ask_server(denied, InfoRequest(), Info)  # to raise the server's own error
+    if refused := next((server for server in servers if figures.get(server.public_key) in ({}, TOO_OLD.figures)), None):
+        call.link.ask_server(refused, InfoRequest(), Info)  # to raise the server's own error
     leaders = [server for server in servers if figures.get(server.public_key, {}).get("role") == "leader"]
     if leader := max(leaders, key=lambda server: int(figures[server.public_key]["term"]), default=None):
         with suppress(*_TRANSIENT):

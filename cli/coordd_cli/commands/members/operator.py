@@ -155,7 +155,7 @@ def bootstrap(
 
 def _supersedes(current: Servers, known: Servers) -> bool:
     """Return False if the supposed leader has been deposed, or belongs to another cluster."""
-    is_older = 0 < current.term < known.term  # old servers report no term
+    is_older = current.term < known.term
     return current.cluster_id == known.cluster_id and not is_older and any(server.leader for server in current.servers)
 
 

@@ -1,8 +1,8 @@
 """Decide whether a server may be stopped, from two samples of each cluster. Pure.
 
-The leader's verdict alone may be stale: it takes a moment to miss a server, and older leaders call
-a server healthy while it receives a snapshot. So a voter counts only if, in the second sample, it
-is healthy, answers by itself, and has applied everything that was committed in the first.
+The leader's verdict alone may be stale, because it takes a moment to miss a server. So a voter counts
+only if, in the second sample, it is healthy, answers by itself, and has applied everything that was
+committed in the first.
 """
 
 from collections.abc import Mapping, Sequence

@@ -6,7 +6,6 @@ import random
 from collections.abc import AsyncIterator, Callable
 from typing import Any, cast
 
-import msgspec
 import pytest
 
 from coordd.client import request_types
@@ -89,7 +88,7 @@ class Run:
         self.error = self.shown = ""
         self.warnings: list[str] = []
         self.countdowns: dict[tuple[str, str], list[int]] = {}
-        self.is_killed = self.has_old_agent = False
+        self.is_killed = False
         self._client = app.host.client(token)
         app.fleet.runs += 1
         options = {"service_id": app.id, "drain_s": 1.0, "within_s": 20.0, "observe_s": 0.0, **options}
@@ -116,10 +115,7 @@ class Run:
         if self.is_killed and step == "stop":
             raise TransportError("killed")
         reply: Any = await self._client.ask(request_types.request(cast(Body, request), 5.0))
-        progress = cast(RestartProgress, reply.value)
-        if self.has_old_agent:
-            return RestartProgress(*msgspec.structs.astuple(progress)[:5])
-        return progress
+        return cast(RestartProgress, reply.value)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -501,7 +497,6 @@ async def test_no_waiting_host_deploys_a_release_that_has_failed(fleet: Fleet, r
     await eventually(lambda: bad.shown.startswith("draining"))
     waiting = [Run(app, within_s=120.0) for app in others]
     for run in waiting:
-        run.has_old_agent = rng.random() < 0.3
         run.sleep = lambda seconds: asyncio.sleep(rng.uniform(seconds, 4))  # type: ignore[method-assign]
     if fault in ("interrupt", "observation"):
         await eventually(lambda: bad.shown.startswith("observing"), timeout_s=60)
@@ -720,9 +715,7 @@ async def test_observation_keeps_the_turn_for_an_unbroken_time(fleet: Fleet, eve
     assert clock() - since >= 15
 
 
-@pytest.mark.parametrize(
-    ("event", "code"), [("critical", 1), ("deregistered", 1), ("maintenance", 124), ("rollback", 1)]
-)
+@pytest.mark.parametrize(("event", "code"), [("critical", 1), ("deregistered", 1), ("maintenance", 124)])
 async def test_observation_fails(fleet: Fleet, event: str, code: int) -> None:
     run = Run(app := fleet.apps[0], observe_s=15.0)
     await eventually(lambda: run.shown.startswith("observing"), timeout_s=60)
@@ -734,12 +727,10 @@ async def test_observation_fails(fleet: Fleet, event: str, code: int) -> None:
         await app.register(app.id)
     elif event == "maintenance":
         await app.send(SetMaintenance(app.id, "own"))
-    run.has_old_agent = event == "rollback"
     assert (await run.task, await fleet.tickets()) == (code, {"h1": "failed"})
-    if event != "rollback":  # only the replies are those of version 0.8
-        await app.send(SetMaintenance(app.id))
-        is_drained = event != "maintenance"
-        assert (app.id not in await fleet.serving(), "stays out of DNS" in run.error) == (is_drained, is_drained)
+    await app.send(SetMaintenance(app.id))
+    is_drained = event != "maintenance"
+    assert (app.id not in await fleet.serving(), "stays out of DNS" in run.error) == (is_drained, is_drained)
 
 
 async def test_instance_of_an_interrupted_observation_serves_until_its_next_drain(fleet: Fleet) -> None:

@@ -14,12 +14,11 @@ import pytest
 
 from coordd.access.builtin import ANONYMOUS_ID
 from coordd.client.http_client import Tls
-from coordd.errors import ConfigError, ConflictError, DeniedError, InvalidError, TransportError
+from coordd.errors import ConfigError, ConflictError, DeniedError, TransportError
 from coordd.messages.acl import TemplatedPolicy
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import encode
 from coordd.messages.prepared_query import PutPreparedQuery
-from coordd.messages.reasons import UNREADABLE_COMMAND
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe, load
 from coordd_agent.services.services_files import read_files
@@ -35,7 +34,7 @@ from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
 from coordd_cli.consul.this_host import this_host
-from coordd_cli.consul.transfer import _write, transfer
+from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import resolve
 from tests.support.interfaces import run_in_network
 from tests.support.policies import hcl_policy
@@ -785,9 +784,6 @@ def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
     assert taken.command.query.datacenters == ("dc2", "dc3")
     assert taken.command.as_targets
     assert (left.command, "peer" in left.reason) == (None, True)
-    unreadable = InvalidError("unreadable command", reason=UNREADABLE_COMMAND)
-    older_server = Mock(outcomes=lambda commands: (unreadable if put.as_targets else None for put in commands))
-    assert [change.state for change in _write(older_server, [taken])] == [taken.state]
 
 
 def read(responses: Mapping[str, Any]) -> OldState:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coordd.errors import ConflictError, MovedError, RequestError, TimedOutError
 from coordd.messages import command as c
-from coordd.messages.client import Body, Info, Read, ReadResult, ServerInfo, Servers, ServersRequest, Write, Written
+from coordd.messages.client import Body, Read, ReadResult, ServerInfo, Servers, ServersRequest, Write, Written
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import command_decoder
 from coordd.messages.datacenter import Elsewhere, RenewDatacenter, ServerElsewhere
@@ -181,26 +181,6 @@ def test_group_is_not_addressed_as_the_root_cluster() -> None:
     grouped.states["main"] = grouped.states["metrics"]
     with pytest.raises(ConflictError, match="is a group of main"):
         grouped.clusters()
-
-
-def test_servers_that_know_no_groups_are_named() -> None:
-    """Old servers don't answer the query for groups."""
-
-    def ask(ask: Any) -> Any:
-        raise TimedOutError("no answer")
-
-    own = Servers("id", "main", (ServerInfo(ServerId("s1#1"), "", "", "k", voter=True, leader=True),))
-    answers = {"k": Info({"feature_level_supported": 7})}
-    link = SimpleNamespace(
-        client=SimpleNamespace(ask=ask), request=lambda body, kind: own, ask_servers=lambda servers: answers
-    )
-    call = cast(Any, SimpleNamespace(link=link, settings=SimpleNamespace(timeout_s=1.0)))
-    with pytest.raises(ConflictError, match="s1: this version has no groups"):
-        Clusters(call)
-    answers["k"] = Info({"feature_level_supported": 8})
-    with pytest.raises(TimedOutError):
-        Clusters(call)
-    assert moves.groups_beside(call, own.servers, {"k": Info({"feature_level": 7})}) == []
 
 
 def test_stalled_move_times_out_and_names_its_step(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ import pytest
 from coordd.client import Client
 from coordd.messages.client import Error, Read, ReadResult, RenewSession
 from coordd.messages.command import DestroySession, KvPut
-from coordd.messages.lock import AcquireLocks, ReleaseLocks, SessionLocks
+from coordd.messages.lock import AcquireLocks, ListSessionLocks, ReleaseLocks, SessionLocks
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.processes import has_ended
 from tests.support.runner.needs import control_groups
@@ -274,11 +274,14 @@ def test_empty_result_of_the_session_watch_does_not_stop_the_command(
 
 
 def test_session_watch_outlasts_failed_reads(cli: Cli, server: SmallCluster, start: Start) -> None:
+    def reads() -> int:
+        return sum(isinstance(body, Read) and isinstance(body.query, ListSessionLocks) for body in server.seen)
+
     process = start("a", "--", "sh", "-c", "echo $$; exec sleep 600")
     first_line(process)
-    session, before = locks(cli)["a"], watches(server)
+    session, before = locks(cli)["a"], reads()
     server.errors[Read] = Error("not-found", "injected")
-    wait_for(lambda: watches(server) >= before + 2)
+    wait_for(lambda: reads() >= before + 2)
     assert process.poll() is None
     server.errors.clear()
     server.seed(DestroySession(session))

@@ -2,7 +2,6 @@
 
 import json
 
-import msgspec
 import pytest
 
 from coordd.access.authorizer import Authorizer
@@ -175,16 +174,12 @@ def test_each_spelling_of_a_service_gets_its_instances(driver: Driver) -> None:
     assert driver.outputs == ["80;1"]
 
 
-def test_services_beyond_the_limit_are_polled_from_an_older_server(driver: Driver) -> None:
-    def without_batches(query, reply):
-        return msgspec.structs.replace(reply, value=q.ServiceNames(())) if isinstance(query, q.ListServices) else reply
-
-    driver.intercept = without_batches
-    register(driver, "a", *(f"s{number}" for number in range(40)))
-    driver.start(all_services(40), max_subscriptions=4)
-    register(driver, "a", "s39", port=81)
+def test_services_beyond_the_limit_are_polled(driver: Driver) -> None:
+    register(driver, "a", *(f"s{number}" for number in range(30)))
+    driver.start(all_services(30), max_subscriptions=4)
+    register(driver, "a", "s29", port=81)
     driver.advance(2)
-    assert driver.outputs == ["80;" * 40, "80;" * 39 + "81;"]
+    assert driver.outputs == ["80;" * 30, "80;" * 29 + "81;"]
     assert len(driver.subscriptions) == 4
     assert ["limit of 4 subscriptions" in note for note in driver.notes] == [True]
 
