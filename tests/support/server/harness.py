@@ -667,12 +667,6 @@ def receive_hellos(server: RequestHarness) -> None:
         server.levels.heard(builders.key(server_name(peer)), builders.hello(peer))
 
 
-def upgrade(server: RequestHarness) -> None:
-    """Make the peers announce the supported feature level, and run until the cluster has it."""
-    receive_hellos(server)
-    run_until(server, lambda: server.node.machine.feature_level >= levels.SUPPORTED)
-
-
 MakeServer = Callable[..., RequestHarness]
 MakeNode = Callable[..., NodeHarness]
 

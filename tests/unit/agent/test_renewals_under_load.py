@@ -16,7 +16,7 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.etcd.lease import METHODS
 from tests.support.server.builders import write
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
@@ -35,7 +35,6 @@ class BusyLeader:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.server = server = RequestHarness(directory, 3)
         server.become_leader()
-        upgrade(server)
         self.cost_s: dict[type, float] = {}
         self._replies: dict[int, asyncio.Future[ReplyBody]] = {}
         self._load: dict[int, Body] = {}

@@ -38,19 +38,19 @@ def chunk_of(cluster: str) -> bytes:
     return msgspec.msgpack.encode([("kv", [(KEYS[cluster], 0, 1, 1, 0, 1, "", cluster.encode())])])
 
 
-def info_of(cluster: str, level: int = 12) -> ArchiveInfo:
-    return ArchiveInfo(7, 1, 0, level, False, cluster)
+def info_of(cluster: str) -> ArchiveInfo:
+    return ArchiveInfo(7, 1, 0, 12, False, cluster)
 
 
 class ScriptedClusters:
     """An `Ask` function. It records each step as "CLUSTER STEP", which may have scripted outcomes."""
 
-    def __init__(self, script: dict[str, list[CoorddError | Done]] | None = None, level: int = 12) -> None:
+    def __init__(self, script: dict[str, list[CoorddError | Done]] | None = None) -> None:
         self.steps: list[str] = []
         self.groups, self.id_prefix = GROUPS, "id-"
         self.applied = dict.fromkeys(KEYS, 8)
         """What the server that answers has applied. Each archive has the index 7, and each write gets 9."""
-        self._script, self._level = script or {}, level
+        self._script = script or {}
 
     def __call__(self, request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:
         cluster, body = group.name if group else "root", request.body
@@ -64,9 +64,7 @@ class ScriptedClusters:
             reply = Written(Done(9, ok=not isinstance(command, ClearRestore)))
         elif isinstance(body, SaveRequest):
             step = "download" if body.save else "open"
-            reply = StateChunk(
-                "x", b"" if body.save else chunk_of(cluster), info_of(cluster, self._level), False, f"id-{cluster}"
-            )
+            reply = StateChunk("x", b"" if body.save else chunk_of(cluster), info_of(cluster), False, f"id-{cluster}")
         elif isinstance(body, Read):
             step, reply = type(body.query).__name__, ReadResult(1, self.groups)
         self.steps.append(f"{cluster} {step}")
@@ -130,10 +128,9 @@ def test_refused_pause_is_accepted_only_for_a_stale_save() -> None:
         saved(refusing(ConflictError("PauseCommits needs feature level 12")))
 
 
-@pytest.mark.parametrize(("level", "file_format"), [(11, "coordd-1"), (12, "coordd-2")])
-def test_backup_for_a_rollback_has_the_format_of_its_feature_level(level: int, file_format: str) -> None:
+def test_backup_embeds_the_archives_of_its_groups() -> None:
     out = io.BytesIO()
-    assert with_groups.save(ScriptedClusters(level=level), out, for_rollback=True).meta.format == file_format
+    assert with_groups.save(ScriptedClusters(), out).meta.format == "coordd-2"
     assert keys_in(out) == [*KEYS.values()]
     assert meta_of(out, "b").cluster_id == "id-b"
 

@@ -9,7 +9,7 @@ from coordd.errors import InvariantError
 from coordd.messages import levels
 from coordd.messages.command import LaterFields, Register, ServiceDefinition, Step, Transaction, command_decoder, encode
 from coordd.messages.entry import COMMAND, decode_command
-from coordd.messages.versioned_fields import fields_level, since, without_dispensable
+from coordd.messages.versioned_fields import fields_level, since
 from tests.unit.state import recording
 
 
@@ -48,13 +48,11 @@ def test_command_with_a_later_field_has_its_level_and_round_trips(command: msgsp
     assert msgspec.msgpack.decode(encode(command), type=type(command)) == command
 
 
-def test_dispensable_fields_are_dropped_inside_transactions_too() -> None:
+def test_later_fields_count_inside_transactions_too() -> None:
     fields = (LaterFields("service", "w", {"a": "b"}),)
     change = Register("n", "1", services=(ServiceDefinition("w", "w"),), external=True, later_fields=fields)
     for command in (change, Transaction((Step(change=change),))):
-        assert without_dispensable(command, 4) == command
         assert levels.level_of(command) == 4
-        assert levels.level_of(without_dispensable(command, 3)) == 2
 
 
 def test_extension_field_comes_after_the_others() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.server.harness import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness
 from tests.unit.cli.watching.driver import Driver
 
 
@@ -15,7 +15,6 @@ def driver(tmp_path: Path) -> Iterator[Driver]:
     """Yield a driver whose token may read all services and nodes, and the keys below `app/`."""
     with closing(RequestHarness(tmp_path / "server", 1)) as server:
         server.become_leader()
-        upgrade(server)
         driver = Driver(server, tmp_path)
         driver.allow('{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}, "key_prefix": {"app/": "read"}}')
         yield driver

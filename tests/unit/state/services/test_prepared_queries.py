@@ -20,7 +20,6 @@ from coordd.messages.prepared_query import (
     PutPreparedQuery,
 )
 from coordd.messages.query import Health, ServiceHealth
-from coordd.messages.versioned_fields import without_dispensable
 from coordd.state.limits import Limits
 from tests.support.state.harness import StateHarness, hashed, with_rules
 
@@ -47,7 +46,6 @@ def test_query_is_listed_with_its_indexes(state: StateHarness) -> None:
 def test_failover_form_is_stored_and_deleted_with_its_query(state: StateHarness) -> None:
     command = PutPreparedQuery("id-1", PreparedQuery("web", "a", datacenters=("dc2",)), as_targets=True)
     assert levels.level_of(command) == levels.FAILOVER_TARGETS
-    assert not without_dispensable(command, levels.FAILOVER_TARGETS - 1).as_targets
     state.done(command)
     put(state, "id-2", "web", "b")
     assert [info.as_targets for info in state.get(PreparedQueries, ListPreparedQueries()).queries] == [True, False]
