@@ -380,7 +380,7 @@ groups:
           description: "See the log of the job that runs `coordctl backup save`, or set one up."
           runbook_url: docs/troubleshooting.md#a-backup-is-overdue
 
-      # An archiver polls the leader every second, even in an idle cluster. Leaders up to 0.6.0 lack the counter.
+      # An archiver polls the leader every second, even in an idle cluster.
       - alert: CoorddArchiverStopped
         expr: |
           max without (instance, name) (

@@ -51,7 +51,7 @@ class _SavedResults(msgspec.Struct, frozen=True):
     reports: dict[str, Result] = {}
     results: dict[str, Result] = {}
     """The last results of all other checks, and for TTL checks the result after the report has
-    expired. Version 0.1 does not know this field."""
+    expired."""
     pending: tuple[str, ...] | None = None
     """Ids of the checks that have no result yet. None if an earlier release wrote the file."""
     holders: dict[str, dict[str, float]] = {}

@@ -3,8 +3,8 @@
 REPLICAS is the number of servers after the upgrade, and INSTALLED that before it, or 0 if Helm can't look it up.
 
 A rollout stops one server at a time, whatever the state of the others. The check needs COORD_SERVERS and no token: the
-list of servers is public, and each server's /ready says whether it is healthy. The image may be of any version since
-0.2.0.
+list of servers is public, and each server's /ready says whether it is healthy. The image may be of the previous
+release.
 """
 
 import http.client

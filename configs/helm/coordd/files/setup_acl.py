@@ -5,7 +5,7 @@ script only creates tokens. With one it also revokes the tokens whose Secrets we
 agents were started with their current token.
 
 Every step is idempotent, so the job can run after each upgrade, after it was interrupted, and on a cluster that was
-bootstrapped with these tokens. The image may be of any version since 0.2.0.
+bootstrapped with these tokens. The image may be of the previous release.
 """
 
 import contextlib
