@@ -14,7 +14,6 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 ALLOWED = {
-    "reasons.derive": "recognizes the texts of older versions",
     # A library's exception has the detail only in its text.
     "calls._with_field_names": "msgspec's path",
     "config._describe_toml_error": "tomllib's line and column",

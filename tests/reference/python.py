@@ -10,7 +10,6 @@ from itertools import pairwise
 from typing import Any
 
 from coordd.client.settings import DEFAULT_TIMEOUT_S
-from coordd.messages.reasons import RELEASED_TEXTS, UNREADABLE_REQUEST
 from tests.reference import markdown
 from tests.reference.python_types import Name, defined_name, resolve, statements, types_in
 
@@ -71,7 +70,22 @@ _REASONS = """\
 A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
 if the cause has none. Texts may be reworded. A client refuses a server or agent before 0.9 with the reason
 `PEER_TOO_OLD`, in an `InvalidError`, or in an `OutcomeUnknownError` if a write may have taken effect in part.
-Other reasons include these:"""
+Reasons include these:"""
+REASONS_BY_ERROR = {
+    "BusyError": "TOO_MANY_HELD_KEYS TOO_MANY_SESSIONS",
+    "ConflictError": "DEADLOCK FEATURE_LEVEL_TOO_LOW MIRROR_READ_ONLY STALE_FENCE TEMPLATE_EXISTS",
+    "DeniedError": "UNKNOWN_LOGIN_METHOD UNKNOWN_TOKEN",
+    "InvalidError": """
+        COMMAND_TOO_LARGE CRITICAL_CHECK KEY_LENGTH MISSING_CHECK MISSING_NODE NO_SPACE_TO_DELETE PEER_TOO_OLD
+        PREVIOUS_IN_HISTORY PREVIOUS_TOO_LARGE RANGE_TOO_LARGE REPLACES_TOO_MUCH SESSION_TTL_RANGE TREE_TOO_LARGE
+        TXN_COMPARES_TOO_MUCH TXN_DUPLICATE_KEY TXN_LIST_TOO_LONG TXN_SCANS_TOO_MANY_KEYS TXN_SCANS_TOO_MUCH
+        TXN_TOO_DEEP TXN_TOO_LARGE UNKNOWN_SESSION UNREADABLE_COMMAND VALUE_TOO_LARGE
+    """,
+    "NoLeaderError": "JOIN_PORT",
+    "NotFoundError": "NO_KEY_TO_KEEP UNKNOWN_LEASE",
+    "OutcomeUnknownError": "PEER_TOO_OLD UNCONFIRMED_WRITE",
+}
+"""The reasons that the manual promises. `tests/unit/messages/test_reasons.py` checks that they exist."""
 
 
 def page() -> str:
@@ -102,8 +116,7 @@ def _module(name: str, names: list[str], used: list[Name]) -> Iterator[str]:
         yield markdown.table(("Error", "Base class", "Meaning"), rows)
         yield _REASONS
         reasons = (
-            (f"`{kind.__name__}`", ", ".join(f"`{name}`" for name in sorted(names.keys() - {UNREADABLE_REQUEST})))
-            for kind, names in RELEASED_TEXTS.items()
+            (f"`{kind}`", ", ".join(f"`{name}`" for name in names.split())) for kind, names in REASONS_BY_ERROR.items()
         )
         yield markdown.table(("Error", "Reasons"), reasons)
         return

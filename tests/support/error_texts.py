@@ -8,7 +8,6 @@ from coordd.messages.client import Error, ReadResult, Written
 from coordd.messages.command import Failure
 from coordd.messages.refusals import Reason
 from coordd.messages.results import StepError, Transacted
-from coordd.state.refusals import FORMER_TEXTS
 
 T = TypeVar("T")
 
@@ -44,14 +43,10 @@ MATCHED_PHRASES = (
     "Invalid key policy",
 )
 """What some version has searched for in the text of an error."""
-ALL_PHRASES = (
-    *MATCHED_PHRASES,
-    *(text.format(*"9999") for text in (*(reason.value for reason in REASONS), *FORMER_TEXTS.values())),
-)
 
 
 def without_reasons(reply: T) -> T:
-    """Return a reply or result as it is decoded if an older version has sent it."""
+    """Return a reply or result without its reasons."""
     message: Any = reply
     match message:
         case Error() | Failure() | StepError():

@@ -34,8 +34,8 @@ from coordd.client.protocol.uploads import MEDIUM_BYTES
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
-from coordd.errors import CoorddError, NoLeaderError, TransportError
-from coordd.messages.client import Body, Keepalive, ReplyBody, ServerInfo, View, Write
+from coordd.errors import CoorddError, TransportError
+from coordd.messages.client import Body, ReplyBody, ServerInfo, View, Write
 from coordd.messages.query import Query
 from coordd.messages.stream import Delta
 from coordd.transport.clients import Connection, Context, close_context, open_context
@@ -335,14 +335,6 @@ class AsyncClient(AsyncRequests):
             call.patience += request_types.relay(body, token, timeout).wait
         self._core.start(call, now)
         self._run_soon()
-
-    async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109  it travels with the request
-        """Check that the server that would take new subscriptions is up to date. Raises: as `ask`;
-        also NotFoundError if this client has no subscription there yet."""
-        server = self._core.root.servers.choose(settings.clock(), leading=False)
-        if server is None:
-            raise NoLeaderError("no server can be reached")
-        await self.ask(request_types.request(Keepalive(), timeout, server))
 
     async def subscribe(
         self, query: Query, *, token: str | None = None, freshness: Freshness | None = None

@@ -20,7 +20,7 @@ from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.httpserver.audit import Audit, Audited
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.request import Incoming
-from tests.support.error_texts import MATCHED_PHRASES, without_reasons
+from tests.support.error_texts import MATCHED_PHRASES
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import AclApi
 from tests.unit.agent.etcd.served import EtcdApi
@@ -78,12 +78,10 @@ class Apis:
         return response.status, response.body.decode()
 
 
-@pytest.fixture(params=["current", "released"])
-async def apis(acl_api: AclApi, request: pytest.FixtureRequest) -> Apis:
+@pytest.fixture
+async def apis(acl_api: AclApi) -> Apis:
     await acl_api.create("/v1/acl/policy", Name="reader", Rules='key_prefix "" { policy = "read" }')
     token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "reader"}])
-    if request.param == "released":
-        acl_api.cluster.proxy.on_reply = lambda _, reply: without_reasons(reply)
     return Apis(acl_api, token["SecretID"])
 
 

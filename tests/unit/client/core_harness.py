@@ -26,6 +26,7 @@ from coordd.messages.client import (
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.command import Done, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.query import KvGet, KvPairs
+from tests.unit.client.fake_server import requests_of
 
 PROBE, PING = Keepalive(progress=True), Keepalive()
 
@@ -54,8 +55,8 @@ class CoreHarness:
     def fetch(self) -> list[tuple[str, Request]]:
         """Return what the core sends now, except probes, pings and requests for the server list."""
         fresh = []
-        for send in self.core.take_sends(self.now):
-            request = decode_request(send.frame)
+        sends = self.core.take_sends(self.now)
+        for send, request in [(each, inner) for each in sends for inner in requests_of(each.frame)]:
             if request.body == PROBE:
                 self.probes.append((send.server, request))
             elif request.body == URGENT_PING or (request.body == PING and request.forward_to):

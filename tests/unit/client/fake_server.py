@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from coordd.messages import write_batch
 from coordd.messages.client import (
     Keepalive,
     Ok,
@@ -111,7 +112,10 @@ class FakeServer(Listening):
 
     def receive(self, connection: bytes, frame: bytes) -> None:
         self.connections.add(connection)
-        request = decode_request(frame)
+        for request in requests_of(frame):
+            self._handle(connection, request)
+
+    def _handle(self, connection: bytes, request: Request) -> None:
         if isinstance(request.body, ServersRequest):
             self.list_requests += 1
             replies: list[ReplyBody] | ReplyBody | None = self.list or Servers("", "", ())
@@ -122,6 +126,13 @@ class FakeServer(Listening):
             replies = self.answer(request)
         for body in [] if replies is None else replies if isinstance(replies, list) else [replies]:
             self.send(connection, request.id, body)
+
+
+def requests_of(frame: bytes) -> list[Request]:
+    if frame[1:4] != write_batch.TAG:
+        return [decode_request(frame)]
+    batch = write_batch.decode_batch(frame)
+    return [batch.request(write) for write in batch.writes]
 
 
 def command_of(request: Request) -> object:

@@ -17,8 +17,6 @@ from coordd.errors import (
     CoorddError,
     DeniedError,
     InvalidError,
-    NoLeaderError,
-    NotFoundError,
     TimedOutError,
     TransportError,
 )
@@ -200,24 +198,6 @@ async def test_failing_callback_does_not_affect_other_replies() -> None:
             client.post(Read(KvGet("k")), replies.append, token="", timeout=60)
         assert [type(item) for item in failed] == [ZeroDivisionError]
         assert [type(item) for item in replies] == [ReadResult, TransportError]
-
-
-def test_relay_can_check_whether_its_views_are_current() -> None:
-    replies: list[ReplyBody] = [Ok(), Error("not-found", "no subscriptions")]
-
-    async def work() -> None:
-        async with AsyncClient([server.target]) as client:
-            with pytest.raises(NoLeaderError):
-                await client.keepalive(60)
-            await eventually(lambda: bool(client.connected))
-            await client.keepalive(60)
-            with pytest.raises(NotFoundError):
-                await client.keepalive(60)
-
-    with fake_server(lambda request: replies.pop(0)) as server:
-        server.answers_pings = True
-        run(work, False)
-        assert {request.body for request in server.seen} == {Keepalive()}
 
 
 @pytest.mark.processes

@@ -13,7 +13,7 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.query import KvGet
 from coordd.types import make_server_id
 
-JOIN_PORT = Error("no-leader", "this is a join port: send requests to a client port")
+JOIN_PORT = Error("no-leader", "this is a join port: send requests to a client port", reason="JOIN_PORT")
 FOLLOWER = Error("not-leader", "this server does not lead", "leader")
 READ = Read(KvGet("k"))
 WRITE = Write(msgspec.Raw(encode(KvPut("k", b"v"))), client=7, number=1)

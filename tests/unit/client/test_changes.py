@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordd.client.procedures.changes import Changes, Following
+from coordd.client.procedures.changes import Following
 from coordd.client.protocol.routing import INDEXES
 from coordd.errors import CompactedError
 from coordd.messages.client import ReadResult
@@ -21,16 +21,6 @@ def test_rebootstrapped_cluster_stops_the_follower_even_with_a_higher_index() ->
         with pytest.raises(CompactedError, match=r"bootstrapped again.* from index 127") as raised:
             list(position.take(page(110, "new", applied=127)))
         assert raised.value.hint == "127"
-
-
-def test_older_servers_do_not_report_their_cluster_id() -> None:
-    following = Following("a", Changes(3, ()), previous=False)
-    indexes = [
-        changes.index
-        for revision, cluster in ((4, ""), (5, "c"), (6, ""))
-        for changes in following.take(page(revision, cluster))
-    ]
-    assert indexes == [4, 5, 6]
 
 
 @pytest.mark.parametrize("offset", [0, 2 * INDEXES])

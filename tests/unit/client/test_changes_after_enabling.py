@@ -20,9 +20,6 @@ class LaggingAgent(HttpClient):
         super().__init__("http://127.0.0.1:1")
         self.state, self.meanwhile = state, meanwhile
 
-    def agent_obstacle(self) -> None:
-        return None
-
     def ask(self, ask: ClientRequest[Any]) -> Any:
         if ask.body.index:
             self.state.done(self.meanwhile)

@@ -22,6 +22,7 @@ from coordd.messages.client import (
     InfoRequest,
     Keepalive,
     Ok,
+    Progress,
     Read,
     RemoveServersRequest,
     Reply,
@@ -1149,12 +1150,11 @@ def moved_to_lagging_server() -> tuple[CoreHarness, str, Request]:
 
 
 def prove_current(harness: CoreHarness) -> tuple[str, Request]:
-    """Confirm probes as an older server does, until it has proved to be current. Return the next request."""
-    for _ in range(3):
-        harness.reply(*harness.probes[-1], Ok())
-        assert not harness.fetch(), "its state may be 5 s old"
-        harness.advance(2)
-    harness.reply(*harness.probes[-1], Ok())
+    """Report progress until the server has proved to be current. Return the next request."""
+    harness.reply(*harness.probes[-1], Ok(progress=Progress("", 2_500, 1)))
+    assert not harness.fetch(), "its state is older than the last view"
+    harness.advance(2)
+    harness.reply(*harness.probes[-1], Ok(progress=Progress("", 0, 1)))
     return harness.fetch_one()
 
 
@@ -1198,17 +1198,17 @@ def test_subscription_stays_at_a_stale_agent_until_the_agent_loses_it() -> None:
     harness.reply(server, request, view(request, 5, 0))
     for _ in range(15):
         harness.advance(2)
-        harness.reply(*harness.probes[-1], Error("no-leader", "no server can be reached"))
-    harness.advance(0.5)
+        harness.reply(*harness.probes[-1], Ok(progress=Progress("", -1, 1, ((1, 60_000),))))
+    harness.advance(2)
     assert len(harness.sent) == 1
-    harness.reply(*harness.probes[-1], Error("not-found", "subscribe again"))
+    harness.reply(*harness.probes[-1], Ok(progress=Progress("", -1, 0)))
     assert isinstance(harness.fetch_one()[1].body, Subscribe)
 
 
 def test_probe_timeout_is_three_seconds(harness: CoreHarness) -> None:
     subscribe(harness)
     harness.advance(2.9)
-    harness.reply(*harness.probes[-1], Ok())
+    harness.reply(*harness.probes[-1], Ok(progress=Progress("", 0, 1)))
     harness.advance(2)
     assert len([r for _, r in harness.sent if isinstance(r.body, Subscribe)]) == 1
 

@@ -37,7 +37,7 @@ def test_timeout_of_a_retry_does_not_hide_a_missing_leader(
 
 def test_unknown_outcome_is_explained_once() -> None:
     text = "no response before the deadline; the write may or may not have taken effect"
-    assert str(error_after(Error("outcome-unknown", text), is_write=True)) == text
+    assert str(error_after(Error("outcome-unknown", text, reason="UNCONFIRMED_WRITE"), is_write=True)) == text
 
 
 def test_refusal_is_not_quoted_after_its_server_has_disconnected() -> None:

@@ -48,9 +48,6 @@ from coordd.messages.command import (
     Fence,
     KvDelete,
     KvPut,
-    LockAcquire,
-    LockCancel,
-    LockGrant,
     RaiseFeatureLevel,
     RegisterClient,
     command_decoder,
@@ -64,7 +61,6 @@ from coordd.messages.lock import (
     SessionLock,
     SessionLocks,
 )
-from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from tests.support.state.harness import StateHarness
 from tests.support.waiting import eventually, wait_for
@@ -177,12 +173,9 @@ def test_check_reads_the_clock() -> None:
     ("answer", "renewed"),
     [
         (Renewed(10_000, gone=("s1",)), [True, False] * 3),
-        (Renewed(10_000), [True, False] * 3),
-        (NotFoundError("gone"), [False] * 6),
     ],
 )
-def test_session_is_renewed_once_for_all_its_locks(answer: Renewed | NotFoundError, renewed: list[bool]) -> None:
-    """An older server renews only the first session, and reports nothing about the others."""
+def test_session_is_renewed_once_for_all_its_locks(answer: Renewed, renewed: list[bool]) -> None:
     clock = Clock()
     held = renewals.Renewals(clock)
     holds = []
@@ -197,6 +190,16 @@ def test_session_is_renewed_once_for_all_its_locks(answer: Renewed | NotFoundErr
     held.answered(due, clock.now, answer)
     clock.now += TTL - 3
     assert [not hold.guard.lost for hold in holds] == renewed
+
+
+def test_all_locks_of_an_expired_session_are_lost() -> None:
+    clock = Clock()
+    held = renewals.Renewals(clock)
+    holds = [Hold(LockSettings(name, ttl=TTL), Guard(TTL, clock), "s", tokens=(9,)) for name in "ab"]
+    for hold in holds:
+        held.add(hold, list)
+    held.answered(holds, clock.now, NotFoundError("gone"))
+    assert all(hold.guard.lost for hold in holds)
 
 
 def test_holder_is_notified_when_renewals_are_refused() -> None:
@@ -403,38 +406,34 @@ def has_renewed(steps: Steps[None], answer: object = None) -> object:
     return command_decoder.decode(ask.body.command) if isinstance(ask.body, Write) else ask.body
 
 
-def locked(index: int, holder: str, token: int = 0, waiters: tuple[str, ...] = ()) -> ReadResult:
-    rows = tuple(LockWaiter(session, 0) for session in waiters)
-    return ReadResult(index, Locks((LockInfo("job", holder, token, rows, 0),)))
+def in_queue(index: int) -> AcquiredLocks:
+    return AcquiredLocks(index, position=1, lock="job", holder="other")
+
+
+def still_waiting(index: int) -> ReadResult:
+    return ReadResult(index, SessionLocks((), (SessionLock("job", 0, position=1),), ()))
+
+
+def granted(token: int) -> ReadResult:
+    return of_session(token, (SessionLock("job", token),))
+
+
+def assert_acquires(command: object, wait_ms: int) -> None:
+    assert isinstance(command, AcquireLocks)
+    assert (command.session, command.locks, command.wait_ms) == ("mine", (WantedLock("job"),), wait_ms)
 
 
 def waiting(wait: float | None) -> tuple[Clock, Hold, Steps[None]]:
     clock = Clock()
     hold = Hold(LockSettings("job", ttl=TTL, wait=wait), Guard(TTL, clock, waits=True), "mine")
-    return clock, hold, before_level_5(lock_steps.acquire(hold, clock))
-
-
-def before_level_5(steps: Steps[None]) -> Steps[None]:
-    """Run the steps against servers that refuse `AcquireLocks`."""
-    next(steps)
-    ask = steps.throw(ConflictError("AcquireLocks needs feature level 5", reason="FEATURE_LEVEL_TOO_LOW"))
-    while True:
-        try:
-            try:
-                answer = yield ask
-            except CoorddError as error:
-                ask = steps.throw(error)
-            else:
-                ask = steps.send(answer)
-        except StopIteration:
-            return
+    return clock, hold, lock_steps.acquire(hold, clock)
 
 
 def test_free_lock_is_granted_at_once() -> None:
     _, hold, steps = waiting(wait=0)
-    assert has_renewed(steps) == LockAcquire("job", "mine", 0)
+    assert_acquires(has_renewed(steps), 0)
     with pytest.raises(StopIteration):
-        steps.send(LockGrant(5, token=5, holder="mine"))
+        steps.send(AcquiredLocks(5, tokens=(5,)))
     assert hold.token == 5
 
 
@@ -442,57 +441,55 @@ def test_held_lock_without_a_wait_is_a_conflict() -> None:
     _, hold, steps = waiting(wait=0)
     has_renewed(steps)
     with pytest.raises(ConflictError, match="other"):
-        steps.send(LockGrant(5, holder="other"))
+        steps.send(AcquiredLocks(5, lock="job", holder="other"))
     assert not hold.token
 
 
-def test_waiter_sees_its_grant_in_the_lock_list() -> None:
+def test_waiter_sees_its_grant_among_the_locks_of_its_session() -> None:
     _, hold, steps = waiting(wait=60)
-    assert has_renewed(steps) == LockAcquire("job", "mine", 60_000)
-    assert has_renewed(steps, LockGrant(5, position=1, holder="other")) == Read(ListLocks("job"), index=0, wait_ms=0)
-    assert has_renewed(steps, locked(5, "other", 3, ("mine",))) == Read(ListLocks("job"), index=5, wait_ms=30_000)
+    assert_acquires(has_renewed(steps), 60_000)
+    assert has_renewed(steps, in_queue(5)) == Read(ListSessionLocks("mine"), index=4, wait_ms=30_000)
+    assert has_renewed(steps, still_waiting(5)) == Read(ListSessionLocks("mine"), index=5, wait_ms=30_000)
     with pytest.raises(StopIteration):
-        steps.send(locked(8, "mine", 8))
+        steps.send(granted(8))
     assert hold.token == 8
 
 
 def test_waiter_times_out_and_cancels() -> None:
     clock, hold, steps = waiting(wait=5)
     has_renewed(steps)
-    has_renewed(steps, LockGrant(5, position=1, holder="other"))
+    has_renewed(steps, in_queue(5))
     clock.now += 5
     with pytest.raises(TimedOutError, match="job"):
-        steps.send(locked(5, "other", 3, ("mine",)))
+        steps.send(still_waiting(5))
     give_up = lock_steps.give_up(hold)
-    assert has_renewed(give_up) == LockCancel("job", "mine")
+    assert has_renewed(give_up) == ReleaseLocks("mine", ("job",))
     assert has_renewed(give_up, Done(9)) == DestroySession("mine")
 
 
 def test_waiter_detects_the_loss_of_its_queue_entry_or_session() -> None:
     _, _, steps = waiting(wait=None)
     has_renewed(steps)
-    has_renewed(steps, LockGrant(5, position=1, holder="other"))
+    has_renewed(steps, in_queue(5))
     with pytest.raises(TimedOutError, match="removed from the queue"):
-        steps.send(locked(6, "other", 3, ()))
+        steps.send(of_session(6))
     _, hold, steps = waiting(wait=None)
     has_renewed(steps)
-    has_renewed(steps, LockGrant(5, position=1, holder="other"))
+    has_renewed(steps, in_queue(5))
     hold.guard.lose("ended")  # as after a refused renewal
     with pytest.raises(LockLostError):
-        steps.send(locked(6, "other", 3, ("mine",)))
+        steps.send(still_waiting(6))
 
 
-@pytest.mark.parametrize("queued", [False, True])
+@pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize("lives", [False, True])
-def test_grant_received_after_the_ttl_is_not_held_until_the_session_is_renewed(queued: bool, lives: bool) -> None:
+def test_grant_received_after_the_ttl_is_not_held_until_the_session_is_renewed(waits: bool, lives: bool) -> None:
     clock, hold, steps = waiting(wait=None)
     has_renewed(steps)
-    if queued:
-        has_renewed(steps, LockGrant(5, position=1, holder="other"))
+    if waits:
+        has_renewed(steps, in_queue(5))
     clock.now += TTL
-    assert has_renewed(steps, locked(8, "mine", 8) if queued else LockGrant(5, token=5, holder="mine")) == RenewSession(
-        "mine"
-    )
+    assert has_renewed(steps, granted(8) if waits else AcquiredLocks(5, tokens=(5,))) == RenewSession("mine")
     assert not hold.tokens
     if not lives:
         with pytest.raises(LockLostError):
@@ -535,12 +532,12 @@ def test_session_that_expired_during_an_outage_is_not_an_invalid_request() -> No
         steps.throw(InvalidError("invalid session 'mine'"))
 
 
-def test_other_refusals_do_not_fall_back_to_the_old_request() -> None:
+def test_refusal_of_the_acquire_command_reaches_the_caller() -> None:
     for settings, error in (
         (LockSettings("job"), ConflictError("it is in use with limit 3")),
         (
             LockSettings("job", shared=True),
-            ConflictError("AcquireLocks needs feature level 5", reason="FEATURE_LEVEL_TOO_LOW"),
+            ConflictError("AcquireLocks needs feature level 16", reason="FEATURE_LEVEL_TOO_LOW"),
         ),
     ):
         steps = lock_steps.acquire(Hold(settings, Guard(TTL, Clock()), "mine"), Clock())
@@ -632,8 +629,6 @@ class LockServer:
         self.commands: list[object] = []
         self.gone: set[str] = set()
         self.lost: tuple[LostLock, ...] = ()
-        self.together = True
-        """Whether all sessions of a request are renewed, as since feature level 2."""
         self._results: dict[tuple[int, int, bytes], Written] = {}
         """The result of each write, since a write is retried if its reply takes a second."""
 
@@ -641,7 +636,7 @@ class LockServer:
         match request.body:
             case RenewSession(others=others):
                 self.renewals += 1
-                gone = tuple(self.gone & {*others}) if self.together and others else None
+                gone = tuple(self.gone & {*others}) if others else None
                 return Renewed(1000, gone, self.lost) if self.renew else None
             case Keepalive():
                 return Ok()
@@ -878,12 +873,12 @@ def test_waiter_stays_queued_during_an_outage_longer_than_its_ttl(
 
     errors: list[CoorddError] = [NoAnswerError("the agent restarts, too")]
 
-    def obstacle() -> None:
+    def admit(_: Hold) -> None:
         if back.is_set() and errors:
             raise errors.pop()
 
     with fake_server(silent) as server, Client([server.target], timeout=0.5) as client:
-        monkeypatch.setattr(client, "agent_obstacle", obstacle)
+        monkeypatch.setattr(client.renewer, "admit", admit)
         with client.lock("job") as lock:
             lock.check()
             assert lock.left > 0
@@ -1016,13 +1011,10 @@ async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("together", "minimum", "maximum"), [(True, 1, 12), (False, 40, 1000)])
-def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool, minimum: int, maximum: int) -> None:
-    """Servers of feature level 1 reply only for the first session, so they get one request for each."""
+def test_all_locks_of_a_client_are_renewed_together(clock: Clock) -> None:
     script = LockServer()
-    script.together = together
     with fake_server(script) as server, Client([server.target]) as client:
-        with client.lock("alone", ttl=60.0) as alone:  # the reply for one session must not suggest an older server
+        with client.lock("alone", ttl=60.0) as alone:
             clock.now += 25
             wait_for(lambda: alone.left > 50)
         held = [client.lock(f"job{n}", ttl=60.0) for n in range(40)]
@@ -1031,12 +1023,11 @@ def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool
         for _ in range(2):
             clock.now += 25
             wait_for(lambda: all(lock.left > 50 for lock in held))
-        assert minimum <= script.renewals <= maximum
-        if together:
-            script.gone = {held[7].session}
-            clock.now += 25
-            assert held[7].lost.wait(60)
-            assert not any(lock.lost.is_set() for lock in held if lock is not held[7])
+        assert 1 <= script.renewals <= 12
+        script.gone = {held[7].session}
+        clock.now += 25
+        assert held[7].lost.wait(60)
+        assert not any(lock.lost.is_set() for lock in held if lock is not held[7])
 
 
 def test_waiter_interrupted_twice_leaves_no_state() -> None:

@@ -125,7 +125,7 @@ def test_leader_that_was_just_lost_gets_no_detour(client: Client) -> None:
     assert 0.5 <= client.now - lost_at < 1
 
 
-def test_error_names_the_leader_if_older_followers_only_redirect(client: Client) -> None:
+def test_error_names_the_leader_if_followers_only_redirect(client: Client) -> None:
     client.core.lost("a", client.now)
     call = client.submit(Read(KvGet("k")), timeout=2)
     while call not in client.done:
@@ -203,7 +203,7 @@ def test_detour_around_a_slow_path_outlasts_late_replies(client: Client, end: st
     [
         pytest.param([Forwarding("a"), Ok()], 0.4, 10, id="both paths are slow"),
         pytest.param([Forwarding("a"), Error("busy", "no")], 0.1, 10, id="full inbox"),
-        pytest.param([Ok()], 0.1, 10, id="older follower"),
+        pytest.param([Ok()], 0.1, 10, id="not forwarded"),
         pytest.param([Forwarding("a"), Ok()], 0.1, 10_000, id="many large replies"),
         pytest.param([Forwarding("a"), Ok()], 0.1, None, id="one large reply"),
     ],

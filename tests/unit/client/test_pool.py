@@ -136,12 +136,6 @@ async def test_idle_connections_do_not_exhaust_the_agent(
             assert b" 200 " in other.recv(1000)
 
 
-async def test_agent_that_evicts_nothing_gets_no_idle_connections(new_client: Any, proxy: CountingProxy) -> None:
-    proxy.rewrite = lambda data: data.replace(b"X-Coordd-Keep-Alive", b"X-Other")
-    await write_and_read(new_client())
-    await eventually(lambda: not proxy.open)
-
-
 async def test_restart_of_the_agent_costs_no_call(new_client: Any, site: Site) -> None:
     readers, writers = ([new_client(url) for url in site.urls.values()] for _ in range(2))
     for client in readers + writers:

@@ -152,23 +152,10 @@ def answer_probes(harness: Subscriber, seconds: int, reply_of: Callable[[str], R
         harness.advance(1)
 
 
-def test_subscription_seldom_moves_between_older_servers_without_a_quorum() -> None:
+def test_subscription_seldom_moves_between_servers_that_refuse_probes() -> None:
     harness = Subscriber("a", "b", "c")
-    answer_probes(harness, 59, lambda server: Error("no-leader", "cut off"))
+    answer_probes(harness, 59, lambda server: Error("busy", "too many requests"))
     assert 4 <= len(harness.subscribes) <= 7
-
-
-def test_subscription_leaves_a_stale_server_for_an_older_one() -> None:
-    """An older server reports its state only to a client that has subscriptions there."""
-    harness = Subscriber("a", "b", "c")
-
-    def reply_of(server: str) -> ReplyBody:
-        if server == harness.first_server:
-            return Ok(progress=Progress("id", 4_000, 1))
-        return Ok() if server == harness.subscription.server else Error("not-found", "no subscriptions")
-
-    answer_probes(harness, 10, reply_of)
-    assert [server == harness.first_server for server, _ in harness.subscribes] == [True, False]
 
 
 @pytest.mark.parametrize("cluster_id", ["id", "another"])
@@ -186,17 +173,3 @@ def test_first_view_has_the_age_of_its_server_at_once(cluster_id: str) -> None:
         harness.reply("a", request, Ok(progress=Progress(cluster_id, 20_000, 1)))
     assert indexes(harness) == [100]
     assert subscription.freshness.age(harness.now) == pytest.approx(20)
-
-
-def test_first_view_from_an_older_server_is_confirmed_without_delay() -> None:
-    """An older server refuses a probe that arrives before the subscription."""
-    harness = Subscriber("a")
-    harness.reply(*harness.probes.pop(), Ok())
-    harness.core.unsubscribe(harness.subscription, harness.now)
-    harness.advance(600)
-    server, request = subscribe(harness)
-    harness.reply(*harness.probes.pop(), Error("not-found", "no subscriptions"))
-    harness.reply(server, request, view(request, 100, 0))
-    harness.advance(0)
-    harness.reply(*harness.probes.pop(), Ok())
-    assert harness.core.take_views()[0][0].freshness.is_current(harness.now)

@@ -11,11 +11,12 @@ from coordd.client.protocol.core import ClientCore
 from coordd.client.protocol.uploads import WINDOW_BYTES
 from coordd.errors import RequestError
 from coordd.messages import client as wire
-from coordd.messages.codec import decode_request, encode_reply
+from coordd.messages.codec import encode_reply
 from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
 from tests.unit.client.core_harness import EMPTY_RESULT
+from tests.unit.client.fake_server import requests_of
 
 STEP_S = 0.1
 SIZES = (10, 10, 2_000, 40_000, 600_000)
@@ -114,7 +115,8 @@ class Model:
             self.connections.pop((server, True), None)
         for frame in self.connections.pop(name, ((), ()))[0]:
             if self.rng.random() < 0.5:  # the server had received it
-                self.serve(server, decode_request(frame))
+                for request in requests_of(frame):
+                    self.serve(server, request)
         (self.core.lanes if is_urgent else self.core).lost(server, self.now)
 
     def wanted(self) -> set[Name]:
@@ -128,9 +130,9 @@ class Model:
                 while replies and self.rng.random() < 0.9:
                     core.received(name[0], replies.popleft(), self.now, is_urgent=name[1])
                 while requests and self.rng.random() < 0.9:
-                    request = decode_request(requests.popleft())
-                    bodies = [body for body in self.serve(name[0], request) if self.rng.random() >= self.loss]
-                    replies.extend(encode_reply(wire.Reply(request.id, body)) for body in bodies)
+                    for request in requests_of(requests.popleft()):
+                        bodies = [body for body in self.serve(name[0], request) if self.rng.random() >= self.loss]
+                        replies.extend(encode_reply(wire.Reply(request.id, body)) for body in bodies)
         core.tick(self.now)
         assert (core.next_deadline or self.now + 1) > self.now, "a timer spins"
         for name in sorted(self.wanted() - self.connections.keys()):

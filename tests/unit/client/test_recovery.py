@@ -28,7 +28,7 @@ READ = Read(KvGet("k"))
 BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
 NOT_LEADER = Error("not-leader", "this server does not lead")
 INTERNAL = PROBE, PING, ServersRequest(), ServersRequest(watch=True)
-DENIED = Error("denied", "ACL token not found")
+DENIED = Error("denied", "ACL token not found", reason="UNKNOWN_TOKEN")
 
 
 def forward_write(harness: CoreHarness) -> Call:
@@ -99,7 +99,8 @@ class Probed(CoreHarness):
                 self.probes.append((server, request))
             if request.body in INTERNAL and server != self.silent:
                 is_list = isinstance(request.body, ServersRequest)
-                self.reply(server, request, Servers("id", "dc1", self.listed(), 1) if is_list else Ok())
+                ok = Ok(progress=Progress("id", 0, 1) if request.body == PROBE else None)
+                self.reply(server, request, Servers("id", "dc1", self.listed(), 1) if is_list else ok)
         fresh = [(server, request) for server, request in fresh if request.body not in INTERNAL]
         self.sent += fresh
         return fresh

@@ -16,7 +16,7 @@ from coordd.messages.local import ListLocalServices
 from coordd.messages.query import KvGet, KvPairs
 from tests.unit.client.core_harness import CoreHarness
 
-UNKNOWN = Error("denied", "ACL token not found: it is unknown here, or was deleted")
+UNKNOWN = Error("denied", "ACL token not found: it is unknown here, or was deleted", reason="UNKNOWN_TOKEN")
 FORBIDDEN = Error("denied", "permission denied: token with AccessorID 'a' lacks permission 'key:read'")
 READ, RESULT = Read(KvGet("a")), ReadResult(1, KvPairs(()))
 PUT = request_types.write_body(KvPut("a", b""))

@@ -9,7 +9,6 @@ from coordd.client.protocol.calls import Call
 from coordd.client.protocol.exchange import Send
 from coordd.client.protocol.sequencing import MAX_WINDOW
 from coordd.errors import DeniedError, OutcomeUnknownError
-from coordd.messages import write_batch
 from coordd.messages.client import (
     BatchResults,
     Error,
@@ -27,15 +26,13 @@ from coordd.messages.command import Done, Failure, KvPut, encode
 from coordd.messages.query import KvGet
 from coordd.messages.write_batch import MAX_FRAME_BYTES, MAX_WRITES
 from tests.unit.client.core_harness import CoreHarness, put
+from tests.unit.client.fake_server import requests_of
 
 CLIENT = 77
 
 
 def requests_in(send: Send) -> list[Request]:
-    if send.frame[1:4] != write_batch.TAG:
-        return [decode_request(send.frame)]
-    batch = write_batch.decode_batch(send.frame)
-    return [batch.request(write) for write in batch.writes]
+    return requests_of(send.frame)
 
 
 def numbers(sends: list[Send]) -> list[list[int]]:
@@ -62,9 +59,9 @@ class Batcher(CoreHarness):
         self.done.update(self.core.take_completed())
         return sends
 
-    def negotiate(self, *, reads_batches: bool = True) -> None:
+    def negotiate(self) -> None:
         """Answer the first server's request for the list, and complete two writes."""
-        self.reply_to(self.watches["a"], Servers("", "", (), write_batches=reads_batches))
+        self.reply_to(self.watches["a"], Servers("", "", (), write_batches=True))
         for _ in range(2):
             self.write()
             self.reply(*self.fetch_one(), Written(Done(1)))
@@ -85,9 +82,8 @@ def test_lone_writes_are_not_batched(client: Batcher) -> None:
         assert [type(decode_request(send.frame).body) for send in client.sends()] == [Write, Read]
 
 
-def test_older_server_gets_single_writes() -> None:
+def test_writes_are_not_batched_before_the_list_arrives() -> None:
     client = Batcher("a")
-    client.negotiate(reads_batches=False)
     for _ in range(2):
         client.write(2)
         assert [type(decode_request(send.frame).body) for send in client.sends()] == [Write, Write]
@@ -153,7 +149,7 @@ def test_writes_keep_their_order_and_overtake_only_reads(client: Batcher) -> Non
 
 
 @pytest.mark.parametrize("event", ["lost", "silent", "redirected"])
-def test_failover_to_an_older_leader_sends_single_writes_with_the_same_numbers(client: Batcher, event: str) -> None:
+def test_failover_sends_batched_writes_singly_with_the_same_numbers(client: Batcher, event: str) -> None:
     client.write(3)
     [send] = client.sends()
     if event == "lost":
@@ -168,7 +164,6 @@ def test_failover_to_an_older_leader_sends_single_writes_with_the_same_numbers(c
 
 
 def test_reconnected_server_is_asked_again() -> None:
-    """The server may have been rolled back."""
     client = Batcher("a")
     client.negotiate()
     client.write(2)

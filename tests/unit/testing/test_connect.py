@@ -295,7 +295,7 @@ async def test_http_write_that_gets_a_server_error_has_an_unknown_outcome(kind: 
     async with fake_agent(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status) as (address, _):
         error = await error_of(kind, address, write)
         assert error.may_have_taken_effect == isinstance(error, OutcomeUnknownError) == (status >= 500)
-        assert isinstance(error, TransportError)  # programs written for 0.2.0 catch this type
+        assert isinstance(error, TransportError)
         error = await error_of(kind, address, request_types.read(KvGet("a")))
         assert isinstance(error, AgentUnreachableError)
         assert not error.may_have_taken_effect

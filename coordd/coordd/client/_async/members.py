@@ -32,8 +32,6 @@ from coordd.messages.lock import AcquireLocks, LockHolder, ReleaseLocks, WantedL
 from coordd.messages.query import ListLocks, Locks
 from coordd.types import Index
 
-_LEGACY_PURPOSE = "member"
-"""The lock purpose that earlier versions set for every kind of group."""
 _RECORD_TIMEOUT_FRACTION = 1 / 5
 """The part of the client's timeout for each write of a record, so that an outage barely delays leaving."""
 
@@ -152,6 +150,4 @@ class AsyncMembers:
         return iter(holders)
 
     def _members(self, holders: Iterable[LockHolder]) -> tuple[str, ...]:
-        return tuple(
-            sorted(holder.session for holder in holders if holder.user.purpose in (self._purpose, _LEGACY_PURPOSE))
-        )
+        return tuple(sorted(holder.session for holder in holders if holder.user.purpose == self._purpose))

@@ -38,11 +38,11 @@ Limit: TypeAlias = Callable[[CoorddError], float]
 
 
 class _LostUnrecordedError(NotRecordedError, LockLostError, ConflictError):
-    """Released programs catch a lock's loss as either of the last two."""
+    """The lock was lost, which callers may catch as any base class."""
 
 
 class _DeniedUnrecordedError(NotRecordedError, DeniedError):
-    """Released programs catch a missing permission as DeniedError."""
+    """A permission is missing, which callers may catch as either base class."""
 
 
 def step_policy() -> RetryPolicy:

@@ -8,12 +8,12 @@ import httptools
 
 from coordd import limits
 from coordd.client import settings
-from coordd.client.connections.http_base import ANSWER_S, KEEP_ALIVE_HEADER, MIN_REPEAT_S, HttpAgent
+from coordd.client.connections.http_base import ANSWER_S, MIN_REPEAT_S, HttpAgent
 from coordd.client.connections.pool import Pool
 from coordd.client.protocol.calls import policy_of
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
-from coordd.messages.client import Read, ReplyBody
+from coordd.messages.client import ReplyBody
 
 PROBE_TIMEOUT_S = 1.0
 """A probe also gets at most a quarter of the request's timeout."""
@@ -67,10 +67,9 @@ class Exchange:
 
     def reply(self) -> ReplyBody:
         """Return the reply in the complete response. Raises: as `HttpAgent.decode`."""
-        response, body = self._response, self._ask.body
-        reply = self._agent.decode(self._ask, response.status, b"".join(response.chunks), response.headers)
-        is_poll = type(body) is Read and body.seen is not None
-        self._keeps_connection = response.stays_open and (is_poll or KEEP_ALIVE_HEADER.lower() in response.headers)
+        response = self._response
+        reply = self._agent.decode(self._ask, response.status, b"".join(response.chunks))
+        self._keeps_connection = response.stays_open
         return reply
 
     def retry_or_raise(self, error: OSError) -> None:

@@ -98,7 +98,7 @@ class Following:
                 why += ", or the start index is from a write in a Raft group, and not from a read"
             index = first + page.applied
             raise CompactedError(f"{why}: read the keys again, and continue from index {index}", str(index))
-        self._cluster_id = page.cluster or self._cluster_id
+        self._cluster_id = page.cluster
         if page.applied < self._query.revision:
             raise FutureRevisionError(
                 f"the cluster has reached index {page.applied}, not {self._query.revision}: was it bootstrapped again?"

@@ -2,10 +2,10 @@
 
 from coordd.client import request_types
 from coordd.client.procedures.steps import Steps
-from coordd.errors import ConflictError, NoAnswerError, NotFoundError
+from coordd.errors import NoAnswerError
 from coordd.messages.command import Done, Step
 from coordd.messages.query import StepError, Transacted
-from coordd.messages.reasons import error_of, reason_of
+from coordd.messages.reasons import error_of
 from coordd.messages.refusals import Conflict, NotFound
 
 _ATTEMPTS = 3
@@ -45,14 +45,8 @@ def transact(steps: tuple[Step, ...], timeout: float | None) -> Steps[Transacted
 def _raise_unless_condition(errors: tuple[StepError, ...]) -> None:
     # Later steps may fail only because the condition that guards them has failed.
     first = errors[0]
-    if not _is_condition(first):
+    if first.reason not in _CONDITIONS:
         raise error_of(first)
     for error in errors:
-        if reason_of(error) == Conflict.STALE_FENCE.name:
+        if error.reason == Conflict.STALE_FENCE.name:
             raise error_of(error)
-
-
-def _is_condition(error: StepError) -> bool:
-    if reason := reason_of(error):
-        return reason in _CONDITIONS
-    return error.code in (ConflictError.code, NotFoundError.code)  # an older version has dropped the reason

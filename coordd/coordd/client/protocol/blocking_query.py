@@ -19,7 +19,7 @@ The contract:
    failure, a warning at an age of 10 to 15 s, even without a first view, and the recovery. A request
    times out when that warning is due, so the caller needs no timer.
 5. **An idle query is cheap.** An agent answers from its own subscription (`Read.seen`) with
-   "unchanged, age N", and asks no server. Servers, gateways and older agents run a plain blocking
+   "unchanged, age N", and asks no server. Servers and gateways run a plain blocking
    query instead. For a large result it then asks only for the index, or waits longer.
 """
 

@@ -1,7 +1,6 @@
 """How an agent's client adapts to the size of the fleet, which heartbeat replies report. No I/O.
 
-Other clients send no heartbeats, and older servers report no size. Both count as a fleet of 0,
-which changes nothing.
+Other clients send no heartbeats. They count as a fleet of 0, which changes nothing.
 """
 
 import random

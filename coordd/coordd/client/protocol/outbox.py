@@ -1,7 +1,7 @@
 """Turns the messages that a client has queued into frames. No I/O.
 
 Write batches (`messages/write_batch.py`) only change how attempts are encoded. Each write remains a
-call with its own attempts, so a retry can go to a server that does not read batches.
+call with its own attempts, so it is retried on its own.
 """
 
 import msgspec

@@ -7,8 +7,7 @@ first case. So a late call starts a race of two pings:
     0.5 s   no reply: an ordinary ping to another server. In a race for the leader it is forwarded
     1.0 s   still no reply, but the second ping took at most 0.3 s: the path is slow
 
-A leader that is too busy to read the first ping delays or refuses the second one. A follower of 0.4.0
-or earlier does not forward pings, so a race through it decides nothing.
+A leader that is too busy to read the first ping delays or refuses the second one.
 
 Calls and subscriptions avoid a slow path. The race is repeated until the first ping is answered in
 time, or the second one is refused.

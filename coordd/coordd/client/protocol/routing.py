@@ -10,8 +10,8 @@ miss a change. The index of a result therefore encodes its origin: results from 
 offset by `2 * INDEXES`. A blocking query with another cluster's index returns immediately.
 
 **Lists** that span clusters go to the root's leader, which returns a snapshot in one piece. A stale
-list is assembled from pages instead. So is one that the leader refuses, because it is too large or
-the feature level too low. With the prefix `metrics/` in a group, a list of all keys has three parts:
+list is assembled from pages instead. So is one that the leader refuses because it is too large.
+With the prefix `metrics/` in a group, a list of all keys has three parts:
 
     after=""              root cluster, before "metrics/"        next cursor "\\0metrics/"
     after="\\0metrics/"    group, from "metrics/" to "metrics0"   next cursor "\\0metrics0"
@@ -110,7 +110,7 @@ class KeyRouter:
             return self._shard_map.of(operation, advice=advice_for(operation))
         except (ConflictError, InvalidError):
             if self.groups and may_span(operation) and not (isinstance(body, Read) and body.index):
-                return ""  # the root's leader coordinates it, or refuses it below feature level 12
+                return ""  # the root's leader coordinates it
             raise
 
     def _by_name(self, body: Elsewhere) -> Route:

@@ -447,8 +447,8 @@ def _keys_to_try(members: Sequence[ServerInfo], current: str, *, is_up: bool) ->
 
 
 def _after_list(known: Leader, named: str, term: int, listed: Collection[str]) -> Leader:
-    """Return the leader after a list that names `named`, or "". Older servers send no term, so their
-    list does not overrule a leader that works."""
+    """Return the leader after a list that names `named`, or "". Without a higher term, a list does
+    not overrule a leader that works."""
     if not named:
         return known if known.address in listed or known.seed else Leader(term=known.term, epoch=known.epoch)
     if named == known.address:

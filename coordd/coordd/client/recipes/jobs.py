@@ -6,8 +6,7 @@ The queue `mail` has one key for each job, with the job's value:
     mail/01766400300000000000-rf3a9c1e     has failed, and is to be tried again at this time
 
 A job that fails gets a new key. The time in it is that of the next try, the id begins with `r`, and
-the key's flags hold the number of failures. Earlier versions ignore the time and take such a job at
-once.
+the key's flags hold the number of failures.
 
 A worker that has a job holds the job's lock, which shows as the key JOB/.lock. All other keys below
 `mail/` belong to other users, such as those of another queue `mail/high`.

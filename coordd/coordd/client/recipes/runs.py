@@ -5,7 +5,7 @@ A run id ("turn" in keys and parameters) is a string such as a date. The job `ni
     nightly/.done          2026-12-22                        the last completed run
     nightly/.done/turns    ["2026-12-21", "2026-12-22"]      the most recent runs
 
-The second key keeps a late host from repeating an older run. Earlier versions know only the first.
+The second key keeps a late host from repeating an older run.
 Deleting `nightly/.done` forgets all runs, because the second key is ignored without it.
 """
 

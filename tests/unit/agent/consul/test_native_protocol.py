@@ -397,19 +397,16 @@ async def test_background_queries_have_a_rate_limit_of_their_own(consul: ConsulA
     assert (await await_reply(consul.application.answer(incoming))).status == 200
 
 
-@pytest.mark.parametrize("refuser", ["full reserve", "rate limit", "agent of 0.6.0"])
-async def test_only_an_older_agents_429_makes_a_lock_omit_its_grant(
+@pytest.mark.parametrize("refuser", ["full reserve", "rate limit"])
+async def test_lock_names_its_grant_again_after_status_429(
     real_io: None, consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, refuser: str
 ) -> None:
-    """An agent of 0.6.0 can't classify a command of level 16, so it never admits one to its reserve."""
     refusals = {
         "full reserve": connection_limit_reply(),
         "rate limit": plain(429, "rate limit exceeded, try again later or against a different server"),
-        "agent of 0.6.0": plain(
-            429, "Your IP is issuing too many concurrent connections, please rate limit your calls"
-        ),
     }
-    is_old, answer = refuser == "agent of 0.6.0", consul.application.answer
+    assert "X-Coordd-Reserve" in refusals["full reserve"].headers, "clients of 0.9 need this header"
+    answer = consul.application.answer
     named: list[bool] = []
 
     def refuse(incoming: Incoming) -> PendingReply:
@@ -417,7 +414,7 @@ async def test_only_an_older_agents_429_makes_a_lock_omit_its_grant(
         command = command_decoder.decode(body.command) if isinstance(body, Write) else None
         if isinstance(command, AcquireLocks | ReleaseLocks):
             named.append(level_of(command) >= 16)
-            if named[-1] and (is_old or len(named) % 2):
+            if named[-1] and len(named) % 2:
                 return refusals[refuser]
         return answer(incoming)
 
@@ -433,7 +430,7 @@ async def test_only_an_older_agents_429_makes_a_lock_omit_its_grant(
         async with client.lock("b", ttl=3600, shared=True, same_session_as=first) as lock:
             await lock.upgrade(wait=5)
             await lock.downgrade()
-        assert named == [True, not is_old] * 4
+        assert named == [True] * 8
 
 
 async def test_consul_sessions_are_renewed_and_destroyed_at_the_connection_limit(consul: ConsulApi) -> None:

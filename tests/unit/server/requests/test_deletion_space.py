@@ -74,14 +74,14 @@ def test_command_that_does_not_fit_is_not_logged(leader: RequestHarness, command
     before = leader.last_index
     assert code(leader.request(write(command), token=NOBODY)) in ("denied", "Written"), "sizes stay hidden"
     error = expect(Error, leader.request(write(command), token=ROOT))
-    assert reasons.derive(error.code, error.text) == reasons.NO_SPACE_TO_DELETE
+    assert error.reason == reasons.NO_SPACE_TO_DELETE
     assert leader.last_index == before
 
 
 def test_history_stays_off_if_an_expiry_would_not_fit(leader: RequestHarness) -> None:
     leader.write_all(SetHistory(enabled=False), token=ROOT)
     error = expect(Error, leader.request(write(SetHistory()), token=ROOT))
-    assert reasons.derive(error.code, error.text) == reasons.NO_SPACE_TO_DELETE
+    assert error.reason == reasons.NO_SPACE_TO_DELETE
     leader.write_all(c.KvDeleteTree("mine/"), SetHistory(), token=ROOT)
 
 
@@ -138,7 +138,7 @@ def test_deletion_that_enlarges_the_state_may_not_use_the_reserve(
     monkeypatch.setattr(leader.node.reserve, "has_free", lambda size: is_full and size < 100 * VALUE)
     leader.node.reserve.whole = not is_full
     error = expect(Error, leader.request(write(CHUNK), token=USER))
-    assert reasons.derive(error.code, error.text) == reasons.NO_SPACE_TO_DELETE
+    assert error.reason == reasons.NO_SPACE_TO_DELETE
     leader.write_all(SetHistory(enabled=False), CHUNK, token=ROOT)
 
 

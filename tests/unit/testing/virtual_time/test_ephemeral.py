@@ -54,7 +54,7 @@ async def test_denied_ephemeral_key_raises_denied_error(cluster: UnitCluster) ->
     await cluster.put_token("reader", {"key_prefix": {"": "read"}, "session_prefix": {"": "write"}})
     with pytest.raises(DeniedError, match="workers/1") as raised:
         await AsyncEphemeralKey(cluster.client("reader"), "workers/1").__aenter__()
-    assert isinstance(raised.value, ConflictError)  # as in 0.6.0
+    assert isinstance(raised.value, ConflictError)
 
 
 async def test_cancelled_start_leaves_no_ephemeral_key(cluster: UnitCluster) -> None:

@@ -14,8 +14,6 @@ from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     AgentUnreachableError,
     ConflictError,
-    CoorddError,
-    InvalidError,
     LockLostError,
     LockTakenError,
     NotFoundError,
@@ -23,7 +21,6 @@ from coordd.errors import (
 )
 from coordd.messages.client import Write
 from coordd.messages.command import DestroySession, command_decoder
-from coordd.messages.levels import level_of
 from coordd.messages.lock import AcquireLocks, ForceLockRelease, ReleaseLocks
 from tests.unit.agent.support.cluster import UnitCluster
 
@@ -85,11 +82,6 @@ def is_exclusive(command: Any) -> bool:
     return isinstance(command, AcquireLocks) and not command.locks[0].shared
 
 
-def below_level_16(body: Any) -> CoorddError | None:
-    is_new = isinstance(body, AcquireLocks | ReleaseLocks) and level_of(body) >= 16
-    return InvalidError("unreadable command", reason="UNREADABLE_COMMAND") if is_new else None
-
-
 async def is_free(other: AsyncClient, name: str, shared: bool = False) -> bool:
     try:
         async with other.lock(name, shared=shared, wait=0):
@@ -98,13 +90,8 @@ async def is_free(other: AsyncClient, name: str, shared: bool = False) -> bool:
         return False
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-async def test_failed_release_in_a_shared_session_is_retried(
-    client: Delaying, other: AsyncClient, waits: bool, is_old: bool
-) -> None:
-    if is_old:
-        client.refuses = below_level_16
+async def test_failed_release_in_a_shared_session_is_retried(client: Delaying, other: AsyncClient, waits: bool) -> None:
     async with client.lock("a", ttl=TTL) as a:
         b = client.lock("b", ttl=TTL, same_session_as=a)
         if waits:
@@ -130,7 +117,7 @@ async def test_name_is_not_acquired_while_its_release_is_pending(client: Delayin
             client.refuses = lambda body: AgentUnreachableError("down") if is_release(body) else None
         with pytest.raises(AgentUnreachableError):
             await client.lock("b", ttl=TTL, wait=0, same_session_as=a).acquire()
-        client.refuses = below_level_16
+        client.refuses = lambda body: None
         async with client.lock("b", ttl=TTL, wait=0, same_session_as=a) as second:
             assert second.token > token
 
@@ -194,10 +181,7 @@ async def test_late_downgrade_spares_the_next_upgrade(client: Delaying, other: A
         assert not await is_free(other, "b", shared=True)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_failed_cancellation_of_an_upgrade_is_retried(client: Delaying, other: AsyncClient, is_old: bool) -> None:
-    if is_old:
-        client.refuses = below_level_16
+async def test_failed_cancellation_of_an_upgrade_is_retried(client: Delaying, other: AsyncClient) -> None:
     async with client.lock("b", ttl=TTL, shared=True) as lock:
         async with other.lock("b", shared=True):
             upgrading = asyncio.create_task(lock.upgrade())
@@ -351,14 +335,4 @@ async def test_refused_change_of_a_semaphore_is_not_retried(client: Delaying, fe
         client.refuses = sent.append
         await asyncio.sleep(TTL)
         assert not any(map(is_shared, sent))
-        assert lock.error is None
-
-
-async def test_refused_downgrade_below_level_5_is_not_retried(client: Delaying) -> None:
-    too_old = InvalidError("unreadable command", reason="UNREADABLE_COMMAND")
-    client.refuses = lambda body: too_old if isinstance(body, AcquireLocks) else None
-    async with client.lock("a", ttl=TTL) as lock:
-        with pytest.raises(InvalidError):
-            await lock.downgrade()
-        await asyncio.sleep(TTL)
         assert lock.error is None
