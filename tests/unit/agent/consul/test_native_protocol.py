@@ -398,13 +398,14 @@ async def test_background_queries_have_a_rate_limit_of_their_own(consul: ConsulA
 
 
 @pytest.mark.parametrize("refuser", ["full reserve", "rate limit"])
-async def test_lock_names_its_grant_again_after_a_429(
+async def test_lock_names_its_grant_again_after_status_429(
     real_io: None, consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, refuser: str
 ) -> None:
     refusals = {
         "full reserve": connection_limit_reply(),
         "rate limit": plain(429, "rate limit exceeded, try again later or against a different server"),
     }
+    assert "X-Coordd-Reserve" in refusals["full reserve"].headers, "clients of 0.9 need this header"
     answer = consul.application.answer
     named: list[bool] = []
 
