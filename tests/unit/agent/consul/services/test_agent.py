@@ -658,8 +658,8 @@ async def test_members_read_only_the_checks_of_agents(consul: ConsulApi, monkeyp
     assert (await consul.put("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.2", "Check": check})).json
     ask, replies = consul.requests.ask, []
 
-    async def record(_: object, *arguments: Any) -> object:
-        replies.append(await ask(*arguments))
+    async def record(_: object, *arguments: Any, **options: Any) -> object:
+        replies.append(await ask(*arguments, **options))
         return replies[-1]
 
     monkeypatch.setattr(type(consul.requests), "ask", record)
