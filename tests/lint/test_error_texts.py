@@ -30,7 +30,6 @@ ALLOWED = {
     "http._without_echo": "masks a password",
     "labels._service": "removes the place of a setting",
     "environment.load_settings": "names the variable of a missing setting",
-    "released_advice.safe_errors": "replaces an older server's harmful advice",
     "services._print_result": "adds advice for an agent without a token",
     "services_files.read_all": "removes the file's name",
     # These read no error.

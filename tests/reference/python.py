@@ -28,7 +28,6 @@ _INTERNAL = frozenset(
         "ClientRequest",
         "InvariantError",
         "after_fork",
-        "agent_obstacle",
         "ask",
         "follow",
         "request",

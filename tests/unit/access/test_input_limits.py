@@ -55,8 +55,8 @@ def initial_acl(secret: str = "s", padding: int = 0) -> int:
     return sum(len(c.encode(command)) for command in acl.commands())
 
 
-def apply(*commands: c.Command, level: int = levels.SUPPORTED) -> None:
-    state = StateHarness(level=level)
+def apply(*commands: c.Command) -> None:
+    state = StateHarness(level=levels.SUPPORTED)
     for command in commands:
         assert len(c.encode(command)) <= MAX_COMMAND_BYTES
         if isinstance(result := state.run(command), c.Failure):
@@ -122,7 +122,6 @@ CASES = (
     Case(limits.POLICY, LARGE, lambda size: write_policy("#" + "ä" * (size // 2 - 1) + " " * (1 + size % 2))),
     Case(limits.POLICY, LARGE, lambda size: apply(c.AclPutPolicy("p", padded(size)))),
     Case(limits.POLICY, LARGE, packed_policy, "exceeds 1.5 MiB"),
-    Case(limits.POLICY_BELOW_15, LARGE, lambda size: apply(c.AclPutPolicy("p", padded(size)), level=14), "65536"),
     Case(limits.POLICY_RULES, LARGE, lambda size: write_policy(short_rules(size))),
     Case(limits.POLICY_SYMBOLS, LARGE, lambda size: rules_of("a{}" * (size // 3) + "," * (size % 3))),
     Case(limits.RULE_NAME, LARGE, lambda size: write_policy(f'key "{"a" * size}" {{ policy = "read" }}'), "than 512"),

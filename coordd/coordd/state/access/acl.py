@@ -197,7 +197,7 @@ def remove_policy(rows: Rows, command: acl.AclRemovePolicy) -> Done:
 
 def _written_text(rows: Rows, command: acl.AclSetPolicy) -> str:
     if rows.feature_level < levels.LARGE_POLICIES:
-        check_text("rules as written", command.text, 2 * limits.POLICY_BELOW_15.size)
+        check_text("rules as written", command.text, 2 * limits.POLICY_CHARACTERS_BELOW_15)
         return command.text
     try:
         text = unpacked(command.packed_text) if command.packed_text else command.text
@@ -208,8 +208,8 @@ def _written_text(rows: Rows, command: acl.AclSetPolicy) -> str:
 
 
 def _check_rules(rows: Rows, rules: str) -> None:
-    if rows.feature_level < levels.LARGE_POLICIES and len(rules) > limits.POLICY_BELOW_15.size:
-        raise Refused(Invalid.RELAYED, f"rules are longer than {limits.POLICY_BELOW_15.size} characters")
+    if rows.feature_level < levels.LARGE_POLICIES and len(rules) > limits.POLICY_CHARACTERS_BELOW_15:
+        raise Refused(Invalid.RELAYED, f"rules are longer than {limits.POLICY_CHARACTERS_BELOW_15} characters")
     rows.meter.spend(_RULE_COST * count_rules(rules))
     form = (
         FIRST_FORM

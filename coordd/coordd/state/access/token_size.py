@@ -27,7 +27,7 @@ def exceeded_limit(rows: Rows, policies: Iterable[str]) -> Limit | None:
         return None
     texts, size = [], 0
     for policy in filter(None, map(rows.policies.get, dict.fromkeys(policies))):
-        if len(policy.rules) <= limits.POLICY_BELOW_15.size:
+        if len(policy.rules) <= limits.POLICY_CHARACTERS_BELOW_15:
             continue
         texts.append(policy.rules)
         if (size := size + byte_length(policy.rules)) > limits.TOKEN_POLICIES.size:
