@@ -11,9 +11,9 @@ from typing import Annotated
 import typer
 
 from coordd.processes.terminal import protect_terminal
-from coordd_cli.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
-from coordd_cli.parsing.tree import CommandTree
-from coordd_cli.parsing.typer_compat import COMPLETE, HAS_OWN_CLICK
+from coordd_cli.core.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
+from coordd_cli.core.parsing.typer_compat import COMPLETE, HAS_OWN_CLICK
+from coordd_cli.tree import CommandTree
 
 _UNWRITTEN = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
@@ -88,7 +88,7 @@ def run() -> None:
         codecs.register_error("as in JSON", _escaped)
         sys.stdout.reconfigure(errors="as in JSON")
     if COMPLETE in os.environ:
-        from coordd_cli.commands import completion
+        from coordd_cli import completion
 
         sys.exit(completion.answer(typer.main.get_command(app), os.environ[COMPLETE]))
     try:

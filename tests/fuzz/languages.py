@@ -24,9 +24,9 @@ from coordd.settings.hcl import read_hcl
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.etcd.connection.json_form import read_all, read_one, to_json
 from coordd_agent.services.consul_json import decode
-from coordd_cli.consul.go_evaluation import Evaluation
-from coordd_cli.consul.go_template import TemplateError, parse
-from coordd_cli.consul.template_functions import functions
+from coordd_cli.watching.go.go_evaluation import Evaluation
+from coordd_cli.watching.go.go_template import TemplateError, parse
+from coordd_cli.watching.go.template_functions import functions
 from tests.fuzz.target import encoded, text_of, words
 
 COMPAT = Path(__file__).parents[1] / "compat"

@@ -7,7 +7,7 @@ from coordd.errors import ConfigError, InvalidError, TransportError
 from coordd_agent.etcd.connection.json_form import JsonFormError
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.services.consul_json import JsonError
-from coordd_cli.consul.go_template import TemplateError
+from coordd_cli.watching.go.go_template import TemplateError
 from tests.fuzz import archives as a
 from tests.fuzz import connections as c
 from tests.fuzz import dns_messages as d

@@ -173,7 +173,7 @@ def planted(package: str) -> str:
 
 CORE = ["raft", "state", "storage", "transport"]
 COMPONENTS = [*CORE, "access"]
-PROGRAMS = ["coordd_cli.commands.planted", "coordd_agent.dns.planted"]
+PROGRAMS = ["coordd_cli.keys.planted", "coordd_agent.dns.planted"]
 AGENT = "coordd_agent.consul.planted"
 
 # The imports that each contract must detect.
@@ -216,9 +216,13 @@ FORBIDDEN: dict[str, list[Import]] = {
         Import("coordd.server.consensus.planted", "coordd.server.leader.planted"),
         Import("coordd.server.rpc.planted", "coordd.server.peers.planted"),
     ],
+    "cli-layers": [
+        Import(f"coordd_cli.{importer}.planted", f"coordd_cli.{imported}.planted")
+        for importer, imported in [("core", "keys"), ("keys", "locks"), ("watching", "consul"), ("host", "setup")]
+    ],
     "programs": [
-        Import("coordd_cli.planted", "coordd_agent.dns.planted"),
-        Import(AGENT, "coordd_cli.commands.planted"),
+        Import("coordd_cli.keys.planted", "coordd_agent.dns.planted"),
+        Import(AGENT, "coordd_cli.keys.planted"),
     ],
     "agent-layers": [
         Import(f"coordd_agent.{importer}.planted", f"coordd_agent.{imported}.planted")
@@ -233,7 +237,7 @@ FORBIDDEN: dict[str, list[Import]] = {
             ("checks", "services"),
         ]
     ],
-    "direction": [Import(planted("server"), AGENT), Import("coordd.client", "coordd_cli.planted")],
+    "direction": [Import(planted("server"), AGENT), Import("coordd.client", "coordd_cli.keys.planted")],
     "pure": [
         *(
             Import(planted("raft"), outside)
@@ -244,11 +248,11 @@ FORBIDDEN: dict[str, list[Import]] = {
     ],
     "zmq": [
         Import(anywhere, "zmq")
-        for anywhere in (planted("server"), planted("storage"), "coordd.client", AGENT, "coordd_cli.planted")
+        for anywhere in (planted("server"), planted("storage"), "coordd.client", AGENT, "coordd_cli.keys.planted")
     ],
     "sqlite": [
         Import(anywhere, library)
-        for anywhere in (planted("server"), planted("transport"), AGENT, "coordd_cli.planted")
+        for anywhere in (planted("server"), planted("transport"), AGENT, "coordd_cli.keys.planted")
         for library in ("sqlite3", "sqlite_utils")
     ],
     "terminal": [Import(anywhere, library) for anywhere in (planted("server"), AGENT) for library in ("typer",)],
@@ -259,7 +263,7 @@ FORBIDDEN: dict[str, list[Import]] = {
             AGENT,
             "coordd_agent.checks.planted",
             "coordd_agent.dns.planted",
-            "coordd_cli.planted",
+            "coordd_cli.keys.planted",
         )
     ],
     "test-layers": [
@@ -297,8 +301,8 @@ PERMITTED = [
     Import(AGENT, "coordd.messages.planted"),
     Import(AGENT, "coordd.access.planted"),
     Import(AGENT, "coordd.transport"),
-    Import("coordd_cli.planted", "coordd.transport.security"),
-    Import("coordd_cli.commands.planted", "typer"),
+    Import("coordd_cli.keys.planted", "coordd.transport.security"),
+    Import("coordd_cli.keys.planted", "typer"),
     Import("coordd.resolver.dns_query", "dnslib"),
 ]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from typer.core import TyperGroup
 
-from coordd_cli.parsing import typer_compat
+from coordd_cli.core.parsing import typer_compat
 from tests.reference import markdown
 
 _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\]")
@@ -23,7 +23,7 @@ def page() -> str:
 def _page() -> str:
     import typer
 
-    from coordd_cli.commands.index import GROUPS
+    from coordd_cli.index import GROUPS
     from coordd_cli.program import app
 
     root = typer.main.get_command(app)

@@ -9,7 +9,7 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.config import Row, describe
 from coordd_agent import settings_file
 from coordd_agent.settings import AgentSettings
-from coordd_cli.settings import CliSettings
+from coordd_cli.core.settings import CliSettings
 from tests.reference import markdown
 
 _PROGRAMS = (

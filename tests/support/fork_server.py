@@ -32,8 +32,8 @@ PRELOADED = (
     "coordd.server.daemon",
     "coordd_agent.agent",
     "coordd_cli.program",
-    "coordd_cli.connect",
-    "coordd_cli.commands.keys.kv",
+    "coordd_cli.core.connect",
+    "coordd_cli.keys.commands.kv",
 )
 """The modules that the programs import lazily."""
 MAX_REQUEST_BYTES = 1 << 17

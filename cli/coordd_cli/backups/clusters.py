@@ -13,8 +13,8 @@ from coordd.backups.archive_file import Meta, meta_of, read_meta
 from coordd.backups.log_file import cluster_in, log_of
 from coordd.errors import CoorddError, InvalidError, NotFoundError
 from coordd.messages.client import Servers, ServersRequest
-from coordd_cli.call import UsageError
-from coordd_cli.connect import Link
+from coordd_cli.core.call import UsageError
+from coordd_cli.core.connect import Link
 
 
 class Origin(NamedTuple):

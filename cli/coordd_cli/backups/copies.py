@@ -29,7 +29,7 @@ from coordd_cli.backups.clusters import cluster_of, fetch_origin, group_in
 from coordd_cli.backups.files import kept_in, require_directory, save_in, wrap_os_errors
 from coordd_cli.backups.health import stalled_archiver
 from coordd_cli.backups.rclone import UPLOAD, Remote
-from coordd_cli.call import Call
+from coordd_cli.core.call import Call
 
 _WRITER, _RECORDED = ".copy-writer", ".copy-recorded"
 _ID_BYTES = 16

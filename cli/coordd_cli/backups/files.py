@@ -34,12 +34,12 @@ from coordd.limits.reader import as_regular_file, seekable_copy
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_file, is_replaceable
 from coordd.processes.files import replace_with, sync_directory, temporary_for
-from coordd_cli import progress
 from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin
 from coordd_cli.backups.transfers import save
-from coordd_cli.call import UsageError
-from coordd_cli.connect import Link
-from coordd_cli.render import Renderer
+from coordd_cli.core import progress
+from coordd_cli.core.call import UsageError
+from coordd_cli.core.connect import Link
+from coordd_cli.core.render import Renderer
 
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
 _TEMPORARY = re.compile(r"\.state(\.\w{8}|-\d{8}T\d{6}Z.*)")

@@ -7,7 +7,7 @@ from typing import Any
 from coordd.backups.with_groups import Ask, ShardMap, shard_map
 from coordd.client.request_types import ClientRequest
 from coordd.messages.groups import GroupInfo
-from coordd_cli.connect import Link
+from coordd_cli.core.connect import Link
 
 
 @contextmanager

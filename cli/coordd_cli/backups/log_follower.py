@@ -24,8 +24,8 @@ from coordd_cli.backups.clusters import Origin, cluster_of, fetch_origin, group_
 from coordd_cli.backups.files import is_denied, kept_in, record, save_in
 from coordd_cli.backups.follower_lock import FollowerLock
 from coordd_cli.backups.groups import places
-from coordd_cli.connect import Link
-from coordd_cli.render import Renderer
+from coordd_cli.core.connect import Link
+from coordd_cli.core.render import Renderer
 
 _PAUSE_S = 1.0
 _POLL_S = 5.0

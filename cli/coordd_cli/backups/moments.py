@@ -22,7 +22,6 @@ from coordd.backups.point_in_time import LogEndsError, Moment, RootCommits, newe
 from coordd.backups.with_groups import Backup, read_archive
 from coordd.errors import InvalidError, NotFoundError
 from coordd.processes.file_access import exists, is_directory
-from coordd_cli import progress
 from coordd_cli.backups.clusters import group_in, of_one_cluster
 from coordd_cli.backups.coverage import (
     Coverage,
@@ -35,8 +34,9 @@ from coordd_cli.backups.coverage import (
     warn_if_log_continues,
 )
 from coordd_cli.backups.files import name_invalid, of_cluster, opened, wrap_os_errors
-from coordd_cli.call import Call, UsageError
-from coordd_cli.parsing.values import whole_number
+from coordd_cli.core import progress
+from coordd_cli.core.call import Call, UsageError
+from coordd_cli.core.parsing.values import whole_number
 
 LATEST = "latest"
 _PRECISION_NS = 5_000_000

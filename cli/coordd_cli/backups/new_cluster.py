@@ -4,10 +4,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from coordd.backups import offline_restore
-from coordd_cli import progress
 from coordd_cli.backups.coverage import highest_index
 from coordd_cli.backups.moments import opened_offline
-from coordd_cli.call import Call
+from coordd_cli.core import progress
+from coordd_cli.core.call import Call
 
 _RESTORING = "restoring rows"
 

@@ -15,14 +15,15 @@ from coordd.backups.archive_file import ArchivedKey
 from coordd.errors import ConflictError, DeniedError, HistoryOffError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvPair
-from coordd_cli import expiring_keys, progress
-from coordd_cli.call import Call
-from coordd_cli.connect import Link
-from coordd_cli.documents import text_or_base64
-from coordd_cli.key_writes import records_holders, write_keys
-from coordd_cli.render import shortened
-from coordd_cli.sync import plan
-from coordd_cli.sync.cluster import commit, read_listing
+from coordd_cli.core import progress
+from coordd_cli.core.call import Call
+from coordd_cli.core.connect import Link
+from coordd_cli.core.documents import text_or_base64
+from coordd_cli.core.render import shortened
+from coordd_cli.keys import expiring_keys
+from coordd_cli.keys.key_writes import records_holders, write_keys
+from coordd_cli.keys.sync import plan
+from coordd_cli.keys.sync.cluster import commit, read_listing
 
 
 class Change(NamedTuple):

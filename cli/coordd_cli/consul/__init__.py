@@ -1,5 +1,4 @@
-"""Move from Consul to coordd, for `coordctl import consul`, and render templates of
-consul-template.
+"""Move from Consul to coordd, for `coordctl import consul`.
 
 Three things are taken over from Consul:
 
@@ -13,7 +12,4 @@ For `coordctl setup`, `flags.py` reads Consul's command line, and `exact_copy.py
 Consul lacks, and compares both sides. Its dry run writes to `coordd.backups.scratch_cluster`.
 
 Before the move, `risks.py` says which services would no longer be found by DNS afterwards.
-
-For templates, `go_template.py` parses the language, `go_evaluation.py` renders, and
-`template_functions.py` has the functions.
 """

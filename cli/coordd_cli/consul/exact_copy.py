@@ -21,14 +21,14 @@ from coordd.messages.command import AclDeleteToken, Command, Deregister, KvDelet
 from coordd.messages.prepared_query import DeletePreparedQuery
 from coordd.messages.query import ListNodes, Nodes, PolicyInfo, TokenInfo
 from coordd.services.check_kinds import NODE_CHECK
-from coordd_cli import progress
 from coordd_cli.backups.policy import is_backup_token
-from coordd_cli.connect import Link
 from coordd_cli.consul.nomad import with_nomad_policy
 from coordd_cli.consul.settings import node_name
 from coordd_cli.consul.source_state import ConsulApi, Document, OldState, read_node, read_state
 from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
 from coordd_cli.consul.transfer import predicted, read_present, setups_policy
+from coordd_cli.core import progress
+from coordd_cli.core.connect import Link
 
 NODES = "external nodes"
 """The kind of all copied nodes in `KINDS`."""

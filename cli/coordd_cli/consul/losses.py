@@ -14,7 +14,7 @@ from coordd.processes.advice import shell_command
 from coordd_cli.consul.settings import KEY_LIST_POLICY
 from coordd_cli.consul.source_state import Document, OldState
 from coordd_cli.consul.state_changes import Present
-from coordd_cli.external_checks import ADVICE, MONITOR, needs_monitor
+from coordd_cli.services.external_checks import ADVICE, MONITOR, needs_monitor
 
 _AUTOPILOT_DEFAULTS: Document = {
     "CleanupDeadServers": True,

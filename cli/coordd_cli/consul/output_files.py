@@ -17,7 +17,7 @@ from coordd.processes.file_access import exists, is_file
 from coordd.settings.consul_paths import CONSUL_PATHS_FILE, consul_paths_text
 from coordd_cli.consul.config_files import Definitions
 from coordd_cli.consul.conversion import Converted
-from coordd_cli.files import write_new
+from coordd_cli.core.files import write_new
 
 SERVICE_USER = "coordd"
 """The user of the packaged systemd units."""

@@ -22,7 +22,7 @@ from coordd.errors import ConfigError, CoorddError, TransportError
 from coordd.limits.nesting import LimitError, check_json
 from coordd.limits.reader import TooLargeError, read_stream
 from coordd.services.check_kinds import NODE_CHECK
-from coordd_cli.exits import ConsulDeniedError
+from coordd_cli.core.exits import ConsulDeniedError
 
 Document = dict[str, Any]
 """An object of Consul's API."""

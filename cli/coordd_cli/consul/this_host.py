@@ -4,9 +4,9 @@ import socket
 
 from coordd.resolver.host_address import is_assigned
 from coordd.settings.formats import is_ip
-from coordd_cli.consul.addresses import find_address, interfaces, render
 from coordd_cli.consul.config_files import read_certificates
 from coordd_cli.consul.conversion import Host
+from coordd_cli.watching.go.addresses import find_address, interfaces, render
 
 
 def this_host(address: str = "", public_key: str = "", servers: tuple[tuple[str, str], ...] = ()) -> Host:

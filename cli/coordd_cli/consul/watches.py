@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from coordd.processes.advice import arguments_of, shell_command
-from coordd_cli.consul.key_paths import clean_key
+from coordd_cli.watching.go.key_paths import clean_key
 
 _KINDS = {
     "key": ("kv", "key", ""),

@@ -1,1 +1,1 @@
-"""The cluster of `coordctl dev`."""
+"""Clusters on one host: `coordctl dev` and `coordctl demo`."""

@@ -14,7 +14,7 @@ from coordd.messages.acl import AclConfigure, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import Command
 from coordd.processes.children import READY_S
 from coordd.processes.file_access import exists
-from coordd_cli.files import write_new
+from coordd_cli.core.files import write_new
 
 RETRY_S = 0.05
 

@@ -33,10 +33,10 @@ from coordd.processes.children import (
 from coordd.processes.file_access import exists
 from coordd.settings.config import FQDN, NAME, Format, read_toml
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
+from coordd_cli.core.render import Renderer
+from coordd_cli.core.signals import handled
 from coordd_cli.dev import access as dev_acl
 from coordd_cli.dev import servers as dev_servers
-from coordd_cli.render import Renderer
-from coordd_cli.signals import handled
 
 RAFT_PORT, CLIENT_PORT, DNS_PORT, HTTP_PORT, ETCD_PORT = 8310, 8311, 8600, 8500, 2379
 NODE = "dev"

@@ -1,1 +1,1 @@
-"""Running a command while a lock is held."""
+"""Locks, leaders and sessions, and running a command while a lock is held."""

@@ -18,12 +18,12 @@ from coordd.client._sync.once import done_turns_of, mark_done
 from coordd.errors import AgentUnreachableError, CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
 from coordd.processes.guarded import TERMINATING, not_ignored, restore_locale
-from coordd_cli.call import Call
-from coordd_cli.documents import described_session, described_user, semaphore_holders_hint
+from coordd_cli.core.call import Call
+from coordd_cli.core.documents import described_session, described_user, semaphore_holders_hint
+from coordd_cli.core.signals import handled
 from coordd_cli.locks import outages
 from coordd_cli.locks.session_watch import session_watched
 from coordd_cli.locks.supervisor import Supervisor
-from coordd_cli.signals import handled
 
 if TYPE_CHECKING:
     from coordd.client import Lock

@@ -11,8 +11,8 @@ from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
 from coordd.client._sync.renewer import LOSS_MESSAGE
 from coordd.client.settings import clock
 from coordd.errors import NoAnswerError, NoLeaderError, TransportError
-from coordd_cli.call import Call
-from coordd_cli.render import visible
+from coordd_cli.core.call import Call
+from coordd_cli.core.render import visible
 
 _MIN_WAIT_S = 0.001
 """A wait of 0 would report a held lock with another exit code."""

@@ -28,7 +28,7 @@ from typing import Self
 from coordd.errors import CoorddError
 from coordd.processes import guarded
 from coordd.processes.children import GUARD, READY_S, describe_exit
-from coordd_cli.signals import handled
+from coordd_cli.core.signals import handled
 
 _PYTHON = (sys.executable, "-I", "-S")
 _FROM_BYTECODE = (

@@ -16,8 +16,9 @@ from coordd.settings.config import read_text, without_quotes
 from coordd_cli.backups.copies import backups_of
 from coordd_cli.backups.files import opened, record, save_in
 from coordd_cli.backups.rclone import Remote
-from coordd_cli.setup import cluster, host, layout, plan
-from coordd_cli.setup.layout import File
+from coordd_cli.core import layout
+from coordd_cli.core.layout import File
+from coordd_cli.setup import cluster, host, plan
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import ServerTicket
 

@@ -31,10 +31,10 @@ from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
 from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION, backup_policy
-from coordd_cli.connect import Link
-from coordd_cli.settings import CliSettings, Resolved
+from coordd_cli.core.connect import Link
+from coordd_cli.core.layout import ETC, SERVER, Facts
+from coordd_cli.core.settings import CliSettings, Resolved
 from coordd_cli.setup import migration, plan
-from coordd_cli.setup.layout import ETC, SERVER, Facts
 from coordd_cli.setup.run import NotYetError
 from coordd_cli.setup.tickets import AgentTicket, LocalTicket, ServerTicket, join_ports
 

@@ -22,17 +22,17 @@ from coordd.messages.durations import parse_duration
 from coordd.processes.file_access import exists, is_directory, is_file
 from coordd.settings.config import read_text
 from coordd.settings.formats import split_host_port
-from coordd_cli.commands.host.validate import run_as
-from coordd_cli.connect import tls_of
 from coordd_cli.consul.config_files import ConsulConfig, read_directories
 from coordd_cli.consul.conversion import Converted, convert
 from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.output_files import CONSUL_UNIT, drop_in_lines, drop_in_path
 from coordd_cli.consul.source_state import SERVERS_PROBE, UNKNOWN_TOKEN, ConsulApi, connected
 from coordd_cli.consul.this_host import this_host
+from coordd_cli.core.connect import tls_of
+from coordd_cli.core.layout import File
+from coordd_cli.host.validate import run_as
 from coordd_cli.setup import cluster, host, plan
 from coordd_cli.setup.behaviour import Observed
-from coordd_cli.setup.layout import File
 from coordd_cli.setup.migration import Process, Record
 from coordd_cli.setup.run import FOR_DAEMONS_S, NotYetError, Run
 

@@ -13,8 +13,6 @@ from coordd.access.token_file import secret_of
 from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages.acl import AclConfigure
 from coordd.messages.command import Done
-from coordd_cli import progress
-from coordd_cli.connect import Link
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.exact_copy import NODES, Source
@@ -23,10 +21,12 @@ from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import ConsulApi, OldState
 from coordd_cli.consul.state_changes import Change
 from coordd_cli.consul.transfer import transfer
-from coordd_cli.exits import ConsulDeniedError
-from coordd_cli.render import listed, shortened
-from coordd_cli.settings import Resolved
-from coordd_cli.setup import cluster, consul_host, host, layout, migration, plan, prepare
+from coordd_cli.core import layout, progress
+from coordd_cli.core.connect import Link
+from coordd_cli.core.exits import ConsulDeniedError
+from coordd_cli.core.render import listed, shortened
+from coordd_cli.core.settings import Resolved
+from coordd_cli.setup import cluster, consul_host, host, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
 from coordd_cli.setup.migration import ACCESSOR, Record
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run

@@ -30,10 +30,10 @@ from coordd.resolver.host_address import find_host_address
 from coordd.settings.config import EncodingError, decode_text, read_text, read_toml
 from coordd.transport.security import read_cluster_secret
 from coordd.types import make_server_id
-from coordd_cli.commands.host.install import programs_directory
-from coordd_cli.commands.host.validate import validate_file
-from coordd_cli.settings import user_file
-from coordd_cli.setup.layout import AGENT, DNS_PORT, ETC, USER, Daemon, Facts, File
+from coordd_cli.core.layout import AGENT, DNS_PORT, ETC, USER, Daemon, Facts, File
+from coordd_cli.core.settings import user_file
+from coordd_cli.host.install import programs_directory
+from coordd_cli.host.validate import validate_file
 from coordd_cli.setup.plan import Plan
 
 _PASTE_GAP_S = 0.5

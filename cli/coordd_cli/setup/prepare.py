@@ -21,15 +21,15 @@ from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.processes.children import program
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_text, read_toml
-from coordd_cli import progress
-from coordd_cli.commands.host.validate import run_as, validate_file
 from coordd_cli.consul.config_files import Definitions
 from coordd_cli.consul.output_files import new_files
 from coordd_cli.consul.risks import risks, script_warnings
-from coordd_cli.render import listed
+from coordd_cli.core import progress
+from coordd_cli.core.layout import AGENT, ETC, HEADER, SERVER, SERVICES, USER, Daemon, File
+from coordd_cli.core.render import listed
+from coordd_cli.host.validate import run_as, validate_file
 from coordd_cli.setup import behaviour, cluster, consul_host, host, migration, plan, scripts
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.layout import AGENT, ETC, HEADER, SERVER, SERVICES, USER, Daemon, File
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, Process, Record, Stage
 from coordd_cli.setup.plan import Plan
 from coordd_cli.setup.run import Run

@@ -15,8 +15,9 @@ from coordd.processes.advice import command_line
 from coordd.settings.formats import split_seed
 from coordd.transport.security import read_cluster_secret
 from coordd.types import server_name
-from coordd_cli.setup import cluster, layout, plan
-from coordd_cli.setup.layout import Facts
+from coordd_cli.core import layout
+from coordd_cli.core.layout import Facts
+from coordd_cli.setup import cluster, plan
 from coordd_cli.setup.run import NotYetError
 from coordd_cli.setup.tickets import ServerTicket
 

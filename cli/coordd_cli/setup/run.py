@@ -7,9 +7,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from coordd.errors import CoorddError, NoLeaderError, TimedOutError
-from coordd_cli.call import Call
-from coordd_cli.setup import host, layout
-from coordd_cli.setup.layout import AGENT, Daemon, Facts, File
+from coordd_cli.core import layout
+from coordd_cli.core.call import Call
+from coordd_cli.core.layout import AGENT, Daemon, Facts, File
+from coordd_cli.setup import host
 from coordd_cli.setup.plan import Plan
 
 T = TypeVar("T")

@@ -10,10 +10,10 @@ import msgspec
 from coordd.errors import CoorddError
 from coordd.processes.children import program
 from coordd.settings.config import read_text
-from coordd_cli import progress
-from coordd_cli.render import listed
+from coordd_cli.core import progress
+from coordd_cli.core.layout import AGENT, File
+from coordd_cli.core.render import listed
 from coordd_cli.setup import host
-from coordd_cli.setup.layout import AGENT, File
 
 TOTAL_S = 60.0
 _START_S = 60.0

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import Literal, NamedTuple, TypeAlias
 
 from coordd.errors import ConfigError, ConflictError, CoorddError
-from coordd_cli.setup.layout import CLUSTER_ID, ETC, HEADER, RESTORE_TICKET, RESTORED, SECRET, SERVER, Facts
+from coordd_cli.core.layout import CLUSTER_ID, ETC, HEADER, RESTORE_TICKET, RESTORED, SECRET, SERVER, Facts
 
 START_AGAIN = "to start again, see `Start again` in reference/consul-migration.md"
 

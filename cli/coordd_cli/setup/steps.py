@@ -24,9 +24,9 @@ from coordd.settings.config import read_text
 from coordd.settings.formats import split_seed
 from coordd.transport.security import ClusterSecret
 from coordd.types import server_name
-from coordd_cli import progress
-from coordd_cli.setup import backups, cluster, host, layout, migration, plan, restore, states, tickets
-from coordd_cli.setup.layout import AGENT, SERVER, Daemon, Facts, File
+from coordd_cli.core import layout, progress
+from coordd_cli.core.layout import AGENT, SERVER, Daemon, Facts, File
+from coordd_cli.setup import backups, cluster, host, migration, plan, restore, states, tickets
 from coordd_cli.setup.plan import Plan
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket

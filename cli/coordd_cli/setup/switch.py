@@ -17,10 +17,10 @@ from coordd.processes.file_access import exists, is_directory
 from coordd.settings.config import read_text
 from coordd.settings.consul_paths import CONSUL_PATHS_FILE, consul_paths_text
 from coordd.settings.formats import split_seed
-from coordd_cli import progress
-from coordd_cli.render import listed
-from coordd_cli.setup import backups, cluster, consul_host, host, layout, migration, plan, prepare
-from coordd_cli.setup.layout import AGENT, SERVER, USER, File
+from coordd_cli.core import layout, progress
+from coordd_cli.core.layout import AGENT, SERVER, USER, File
+from coordd_cli.core.render import listed
+from coordd_cli.setup import backups, cluster, consul_host, host, migration, plan, prepare
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.states import Action, Command, decide, returned

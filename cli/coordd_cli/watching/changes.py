@@ -20,7 +20,7 @@ from coordd.messages import query as q
 from coordd.messages.drain import RECORD_TYPE
 from coordd.messages.keyspace import KvEvent
 from coordd.messages.query import Query, QueryResult
-from coordd_cli.documents import (
+from coordd_cli.core.documents import (
     Document,
     check_document,
     instance_document,

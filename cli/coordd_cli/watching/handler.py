@@ -21,8 +21,8 @@ from coordd.backoff import Backoff
 from coordd.errors import CoorddError
 from coordd.processes.children import describe_exit
 from coordd.processes.terminal import for_stdout
-from coordd_cli import child_command
-from coordd_cli.call import UsageError
+from coordd_cli.core import child_command
+from coordd_cli.core.call import UsageError
 
 _MIN_BACKOFF_S = 1.0
 _MAX_BACKOFF_S = 60.0

@@ -17,7 +17,7 @@ from jinja2.visitor import NodeTransformer
 
 from coordd import limits
 from coordd.limits.nesting import LimitError, check_number
-from coordd_cli.template_limits import ITEM_BYTES, require_size
+from coordd_cli.watching.template_limits import ITEM_BYTES, require_size
 
 
 def apply_limits(environment: jinja2.Environment) -> None:

@@ -20,7 +20,7 @@ from jinja2.filters import make_attrgetter, sync_do_join
 from jinja2.runtime import Context, markup_join, str_join
 from jinja2.visitor import NodeTransformer
 
-from coordd_cli.template_errors import UnsetVariableError
+from coordd_cli.watching.template_errors import UnsetVariableError
 
 _STRING_FILTERS = (
     *("capitalize", "center", "e", "escape", "forceescape", "format", "indent", "lower", "pprint", "replace", "safe"),

@@ -11,8 +11,8 @@ from coordd.client.any_client import AnySubscribed
 from coordd.client.background import subscription_log
 from coordd.errors import ConfigError, CoorddError, TransportError
 from coordd.messages.client import Consistency
-from coordd_cli.call import Call
-from coordd_cli.connect import tls_of
+from coordd_cli.core.call import Call
+from coordd_cli.core.connect import tls_of
 from coordd_cli.watching.latest import (
     MAX_HTTP_SUBSCRIPTIONS,
     MAX_SUBSCRIPTIONS,

@@ -15,7 +15,7 @@ The contract, beyond that of `latest.py`:
 - A query's error ends the run only if a template needs the query. While results are missing, a
   template may ask for names that it has built from empty values.
 
-`commands/template.py` drives it with threads, and the simulator in virtual time:
+`watching/commands/template.py` drives it with threads, and the simulator in virtual time:
 
     latest = Latest()
     core = TemplateCore([Template(path).render], latest)

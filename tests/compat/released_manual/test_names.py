@@ -22,9 +22,9 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.settings import AgentSettings
-from coordd_cli.parsing import typer_compat
+from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.settings import CliSettings
 from coordd_cli.program import app
-from coordd_cli.settings import CliSettings
 from tests.compat.released_manual import breaks, manual
 from tests.support.released import ROOT
 

@@ -13,7 +13,8 @@ import pytest
 from coordd.errors import ConfigError, ConflictError, TimedOutError
 from coordd.processes.children import program
 from coordd.transport.security import ClusterSecret
-from coordd_cli.setup import backups, cluster, host, layout, plan
+from coordd_cli.core import layout
+from coordd_cli.setup import backups, cluster, host, plan
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import ServerTicket
 from tests.support.agents import coordctl_output, run_coordctl

@@ -17,7 +17,7 @@ from unittest import mock
 from coordd.errors import NoLeaderError
 from coordd_cli.main import main
 
-with mock.patch("coordd_cli.connect.Link.to_group", side_effect=NoLeaderError("no leader")):
+with mock.patch("coordd_cli.core.connect.Link.to_group", side_effect=NoLeaderError("no leader")):
     main()
 """
 """Fails at once where the real command waits a minute for a group that has no quorum."""

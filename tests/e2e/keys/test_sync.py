@@ -13,10 +13,10 @@ from coordd.errors import ConflictError
 from coordd.messages.query import KvGet, KvList
 from coordd.processes.children import clean_environment
 from coordd.testing import Cluster
-from coordd_cli.connect import Link
-from coordd_cli.settings import resolve
-from coordd_cli.sync.cluster import apply
-from coordd_cli.sync.plan import make_plan
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import resolve
+from coordd_cli.keys.sync.cluster import apply
+from coordd_cli.keys.sync.plan import make_plan
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.support import Cli

@@ -59,7 +59,7 @@ LISTINGS = ("nodes", "checks list --service web", "services list web", "services
 def notes(manual: ManualCluster, command: str, status: int = 0) -> str:
     """Run coordctl over HTTP with the token of `web`, and return its standard error."""
     own = {"COORD_HTTP": manual.agents[0].http, "COORD_TOKEN_FILE": str(manual.directory / "web.token")}
-    patient = "import coordd_cli.explanations as module; module.READ_TIMEOUT_S = 60.0"
+    patient = "import coordd_cli.core.explanations as module; module.READ_TIMEOUT_S = 60.0"
     done = fork_server.run("coordctl", command.split(), manual.environment | own | {"COORD_SERVERS": ""}, first=patient)
     assert done.returncode == status, done.stderr
     return done.stderr

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
-from coordd_cli.connect import Link
+from coordd_cli.core.connect import Link
 from coordd_cli.main import main
 from coordd_cli.setup import host
 

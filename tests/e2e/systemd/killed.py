@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Callable
 
-from coordd_cli.connect import Link
+from coordd_cli.core.connect import Link
 from coordd_cli.main import main
 from coordd_cli.setup import cluster, host, steps
 

@@ -16,15 +16,15 @@ from unittest import mock
 import pytest
 import typer
 
-from coordd_cli.parsing.typer_compat import COMPLETE
+from coordd_cli.core.parsing.typer_compat import COMPLETE
 from coordd_cli.program import app
 
 TIMEOUTS = (
     "coordd.client.request_types._LEAVE_S",
-    "coordd_cli.connect.SERVER_TIMEOUT_S",
-    "coordd_cli.explanations.READ_TIMEOUT_S",
-    "coordd_cli.parsing.completion.SECONDS",
-    "coordd_cli.updates.losses.READ_TIMEOUT_S",
+    "coordd_cli.core.connect.SERVER_TIMEOUT_S",
+    "coordd_cli.core.explanations.READ_TIMEOUT_S",
+    "coordd_cli.core.parsing.completion.SECONDS",
+    "coordd_cli.core.losses.READ_TIMEOUT_S",
 )
 """These are too short for a busy machine, so tests raise them to a minute."""
 _NEEDS_A_PROCESS = frozenset({"demo", "dev", "elect", "follow", "lock", "template", "watch"})

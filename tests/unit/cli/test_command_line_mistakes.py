@@ -12,7 +12,7 @@ import pytest
 import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 
-from coordd_cli.parsing import empty_values, typer_compat
+from coordd_cli.core.parsing import empty_values, typer_compat
 from coordd_cli.program import app
 from tests.unit.cli.empty_value_cases import CASES
 

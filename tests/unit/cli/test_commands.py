@@ -77,11 +77,11 @@ from coordd.messages.query import (
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
-from coordd_cli.call import Call
-from coordd_cli.commands.services.services import set_maintenance
-from coordd_cli.connect import Link
-from coordd_cli.exits import ExitCode
-from coordd_cli.settings import resolve
+from coordd_cli.core.call import Call
+from coordd_cli.core.connect import Link
+from coordd_cli.core.exits import ExitCode
+from coordd_cli.core.settings import resolve
+from coordd_cli.services.commands.services import set_maintenance
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli
@@ -776,7 +776,13 @@ def loaded_by(*arguments: str, environment: Environment, check: bool = True) -> 
 
 
 def command_modules(loaded: set[str]) -> set[str]:
-    return {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
+    """Return the top-level modules and packages of coordctl, except those that every command needs."""
+    return {name.split(".")[1] for name in loaded if name.startswith("coordd_cli.")} - {
+        "main",
+        "program",
+        "tree",
+        "core",
+    }
 
 
 def test_help_explains_each_argument_once(environment: Environment) -> None:
@@ -815,7 +821,7 @@ def test_listing_loads_no_command(environment: Environment, variables: dict[str,
 def test_command_loads_no_other_command(server: SmallCluster, environment: Environment) -> None:
     built, loaded = loaded_by(*server.option, "kv", "list", environment=environment)
     assert built == ["list"]
-    assert command_modules(loaded) == {"index", "keys", "keys.kv", "keys.mirror", "keys.sync", "keys.versions"}
+    assert command_modules(loaded) == {"index", "keys"}
     assert not loaded & {*UNNEEDED, "tomllib"}
 
 

@@ -15,9 +15,9 @@ from coordd.errors import ConfigError, TransportError
 from coordd.messages.client import Error, InfoRequest, ReadResult, Reply
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.query import ListNodes, Nodes
-from coordd_cli import connect
-from coordd_cli.connect import Link
-from coordd_cli.settings import resolve
+from coordd_cli.core import connect
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import resolve
 
 NOWHERE = Path("/nonexistent/coordctl.toml")
 

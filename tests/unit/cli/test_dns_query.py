@@ -267,7 +267,7 @@ def test_resolve_reports_that_it_had_to_assume_the_domain(
         return [response.to_wire()]
 
     agent.errors[InfoRequest] = Error("denied", "agent:read is required")
-    with name_server(answer) as port, mock.patch("coordd_cli.commands.services.resolve._INFO_S", 60.0):
+    with name_server(answer) as port, mock.patch("coordd_cli.services.commands.resolve._INFO_S", 60.0):
         cli = Cli(environment | {"COORD_DNS_ADDRESS": f"127.0.0.1:{port}"}, agent.option)
         assert "agent:read" in cli("resolve", "web", status=status)
         assert "agent:read" not in cli("resolve", "web.service.consul", status=status)
@@ -277,7 +277,7 @@ def test_resolve_refuses_a_datacenter_that_it_would_ignore(agent: SmallCluster, 
     agent.replies[InfoRequest] = Info({"dns_domain": "consul", "datacenter": "dc1"})
     with (
         name_server(lambda question, tcp: [reply(question, "10.0.0.1").to_wire()]) as port,
-        mock.patch("coordd_cli.commands.services.resolve._INFO_S", 60.0),
+        mock.patch("coordd_cli.services.commands.resolve._INFO_S", 60.0),
     ):
         cli = Cli(environment | {"COORD_DNS_ADDRESS": f"127.0.0.1:{port}"}, agent.option)
         for name in ("web", "web.service.consul"):

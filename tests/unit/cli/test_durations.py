@@ -8,7 +8,7 @@ import typer
 from typer.core import TyperGroup
 
 from coordd.messages.durations import parse_duration
-from coordd_cli.parsing.values import milliseconds
+from coordd_cli.core.parsing.values import milliseconds
 from coordd_cli.program import app
 from tests.unit.cli.support import Cli
 

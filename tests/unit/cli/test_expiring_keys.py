@@ -13,7 +13,7 @@ from coordd.errors import DeniedError, NoPathError
 from coordd.messages.client import Read
 from coordd.messages.command import CreateSession, KvPut
 from coordd.messages.query import KvList
-from coordd_cli import expiring_keys
+from coordd_cli.keys import expiring_keys
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 

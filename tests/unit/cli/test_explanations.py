@@ -13,7 +13,7 @@ from coordd.messages.definition import CheckDetails
 from coordd.messages.results import Trouble
 from coordd.messages.server_health import GetServerStatuses, SetServerStatus
 from coordd.types import ServerId, server_name
-from coordd_cli import explanations
+from coordd_cli.core import explanations
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli, instance
 

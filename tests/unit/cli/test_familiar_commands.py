@@ -14,7 +14,7 @@ import typer
 from typer.core import TyperGroup
 
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
-from coordd_cli.parsing import suggestions, typer_compat
+from coordd_cli.core.parsing import suggestions, typer_compat
 from coordd_cli.program import app
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli import in_process

@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.errors import ConfigError, CoorddError
-from coordd_cli import files
-from coordd_cli.commands.access.certificates import create_authority
-from coordd_cli.files import replace_file
+from coordd_cli.access.commands.certificates import create_authority
+from coordd_cli.core import files
+from coordd_cli.core.files import replace_file
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.posix_acl import ACCESS, DEFAULT, NAMED_READER
 from tests.support.waiting import TIMEOUT_S
@@ -68,7 +68,7 @@ def test_invalid_file_name_is_reported(cli: Cli, tmp_path: Path) -> None:
 
 MOUNTED = """
 mount --bind "$1/real" "$1/mounted"
-"$2" -c 'from pathlib import Path; from coordd_cli.files import replace_file; replace_file(Path("mounted"), b"new")'
+"$2" -c 'from pathlib import Path; from coordd_cli.core.files import replace_file; replace_file(Path("mounted"), b"new")'
 """
 
 
@@ -131,7 +131,7 @@ def test_ca_creation_overwrites_no_existing_file(tmp_path: Path) -> None:
 def test_group_is_kept_by_a_member_who_cannot_keep_the_owner(tmp_path: Path) -> None:
     (path := tmp_path / "file").touch()
     os.chown(path, 1, 33)
-    code = "from coordd_cli.files import Path, replace_file; replace_file(Path('file'), b'new')"
+    code = "from coordd_cli.core.files import Path, replace_file; replace_file(Path('file'), b'new')"
     command = ["setpriv", "--bounding-set=-chown", "--groups=33", sys.executable, "-c", code]
     subprocess.run(command, check=True, timeout=TIMEOUT_S, cwd=tmp_path)
     assert (path.stat().st_uid, path.stat().st_gid, path.read_text()) == (0, 33, "new")

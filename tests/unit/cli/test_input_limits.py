@@ -31,14 +31,14 @@ from coordd.limits import reader
 from coordd.limits.limit import GIB, MIB, Limit
 from coordd.limits.nesting import LimitError, check_toml
 from coordd.settings.config import build, from_string, load, setting, table
-from coordd_cli.call import SHARED
-from coordd_cli.commands.keys.txn import _words
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import from_http
-from coordd_cli.parsing import typer_compat
-from coordd_cli.parsing.values import milliseconds, parse_fence
+from coordd_cli.core.call import SHARED
+from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing.values import milliseconds, parse_fence
+from coordd_cli.keys.commands.txn import _words
+from coordd_cli.keys.sync.source import read_source
 from coordd_cli.program import app
-from coordd_cli.sync.source import read_source
 from tests.support import fork_server
 from tests.support.archives import consul_snapshot, header, packed
 from tests.support.costs import DEEP, ENDLESS, LARGE, memory_cap
@@ -513,9 +513,9 @@ def test_txn_unquotes_like_shlex() -> None:
 
 UNBOUNDED = {
     ("backups/files.py", "gzip.open(backup)"): "a saved backup is verified in chunks, which are discarded",
-    ("commands/host/install.py", "(source / name).read_text(encoding='utf-8')"): "the package's own units",
+    ("host/install.py", "(source / name).read_text(encoding='utf-8')"): "the package's own units",
     ("locks/supervisor.py", "self._reports.read()"): "lines from its own child",
-    ("sync/source.py", "directory.read()"): "not a file",
+    ("keys/sync/source.py", "directory.read()"): "not a file",
 }
 
 

@@ -29,7 +29,7 @@ from coordd.messages.event import FireEvent
 from coordd.messages.local import ListLocalChecks, ListLocalServices
 from coordd.messages.lock import LockAcquire
 from coordd.messages.query import Checks, Registered
-from coordd_cli.connect import Link
+from coordd_cli.core.connect import Link
 from tests.unit.cli import in_process
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import Cli

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from coordd.errors import ConflictError
-from coordd_cli import render
-from coordd_cli.commands.host import validate
-from coordd_cli.render import Renderer, _fitted, _joined, _width, _wrapped
+from coordd_cli.core import render
+from coordd_cli.core.render import Renderer, _fitted, _joined, _width, _wrapped
+from coordd_cli.host import validate
 
 ROWS = [{"name": "web", "status": "passing", "note": "fine"}, {"name": "db", "status": "critical", "note": "no answer"}]
 

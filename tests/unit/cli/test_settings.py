@@ -7,8 +7,8 @@ import pytest
 
 from coordd.errors import ConfigError
 from coordd.settings.config import load
-from coordd_cli.connect import Link
-from coordd_cli.settings import CliSettings, Resolved, Server, default_agent_socket, resolve, user_file
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import CliSettings, Resolved, Server, default_agent_socket, resolve, user_file
 from tests.unit.settings.examples import CONFIGS, check_strict
 
 KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"

@@ -19,7 +19,7 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
 from coordd.types import make_server_id
 from coordd_agent.settings import HttpSettings
-from coordd_cli.settings import resolve
+from coordd_cli.core.settings import resolve
 from coordd_cli.setup import cluster, host, plan, steps, tickets
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, Plan
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket, decode, encode

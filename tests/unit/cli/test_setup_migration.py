@@ -18,7 +18,6 @@ from coordd.errors import ConfigError, ConflictError, DeniedError
 from coordd.messages.acl import AclConfigure, AclSetToken
 from coordd.messages.command import Done
 from coordd.messages.query import Catalog, NodeCatalog
-from coordd_cli.connect import Link
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.config_files import read_directories
 from coordd_cli.consul.conversion import Host, convert
@@ -26,7 +25,8 @@ from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import OldState
 from coordd_cli.consul.transfer import transfer
-from coordd_cli.settings import Resolved, resolve
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import Resolved, resolve
 from coordd_cli.setup import behaviour, cluster, migration, plan, prepare
 from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.plan import AGENT, SERVER, Facts, File

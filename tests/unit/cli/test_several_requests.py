@@ -7,7 +7,7 @@ import pytest
 from coordd.errors import NoAnswerError
 from coordd.messages.client import ReplyBody, Written
 from coordd.messages.command import Done, KvPut
-from coordd_cli.connect import Link
+from coordd_cli.core.connect import Link
 from tests.support.deletions import fill, forced_steps
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from coordd.messages.client import ClusterHealth, ServerHealth, ServerInfo
 from coordd.types import ServerId
-from coordd_cli.commands.members.stop_rules import Sample, Verdict, decide, too_small
+from coordd_cli.members.stop_rules import Sample, Verdict, decide, too_small
 from tests.unit.cli.support import Cli
 
 COMMIT = 100

@@ -12,12 +12,13 @@ from coordd.access.token_file import read_secret
 from coordd.errors import ConfigError
 from coordd.settings.config import read_toml
 from coordd.transport.security import generate, load_key_file, read_cluster_secret
-from coordd_cli.call import UsageError
-from coordd_cli.commands import datacenters, imports
+from coordd_cli import datacenters
+from coordd_cli.consul import commands as imports
 from coordd_cli.consul.config_files import read_directories
-from coordd_cli.parsing import values
+from coordd_cli.core.call import UsageError
+from coordd_cli.core.parsing import values
+from coordd_cli.keys.sync.source import read_source
 from coordd_cli.setup.host import read_input
-from coordd_cli.sync.source import read_source
 from coordd_cli.watching.templates import ConsulTemplate, Template
 
 Reader = Callable[[Path], object]

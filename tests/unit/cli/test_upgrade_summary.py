@@ -3,7 +3,7 @@
 import pytest
 
 from coordd.messages import levels
-from coordd_cli.commands.members.upgrade import Status, hold_summary, summary
+from coordd_cli.members.upgrade import Status, hold_summary, summary
 from package_version import HISTORY, NEXT
 
 

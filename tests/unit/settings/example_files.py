@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import Row, describe
 from coordd_agent.settings import AgentSettings, ServicesFile
-from coordd_cli.settings import CliSettings
+from coordd_cli.core.settings import CliSettings
 from tests.unit.settings.examples import CONFIGS, tables
 
 _SERVER_KEY = "replace-by-the-public-key-of-alpha......"

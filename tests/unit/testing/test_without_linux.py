@@ -55,7 +55,7 @@ assert settings.clock() == time.CLOCK_MONOTONIC_RAW
 
 COMMANDS = """
 from typer.testing import CliRunner
-from coordd_cli.commands.index import COMMANDS
+from coordd_cli.index import COMMANDS
 from coordd_cli.program import app
 
 with open("in.j2", "w") as file:

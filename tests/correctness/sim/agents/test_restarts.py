@@ -28,8 +28,8 @@ from coordd_agent.requests.restarts import Restarts
 from coordd_agent.services import runner
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, with_named_checks
 from coordd_agent.services.registry import Registry
-from coordd_cli import rolling_restart
-from coordd_cli.rolling_restart import Options, Request, RestartError
+from coordd_cli.services import rolling_restart
+from coordd_cli.services.rolling_restart import Options, Request, RestartError
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.seeds import seeds

@@ -12,8 +12,8 @@ from coordd.messages.client import Body
 from coordd.messages.local import ListLocalChecks, LocalBody, PollChecks, SetMaintenance
 from coordd.messages.results import RestartProgress
 from coordd_agent.settings import ContainerSettings
-from coordd_cli import rolling_restart
-from coordd_cli.rolling_restart import Options, RestartError
+from coordd_cli.services import rolling_restart
+from coordd_cli.services.rolling_restart import Options, RestartError
 from tests.compat.engines.replay import Replay, state_of
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost

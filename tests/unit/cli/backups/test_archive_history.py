@@ -21,8 +21,8 @@ from coordd_cli.backups import files
 from coordd_cli.backups.clusters import Origin, fetch_origin
 from coordd_cli.backups.log_follower import LogFollower
 from coordd_cli.backups.moments import opened_offline
-from coordd_cli.connect import Link
-from coordd_cli.settings import resolve
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import resolve
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 

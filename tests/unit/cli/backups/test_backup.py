@@ -24,11 +24,11 @@ from coordd.messages.client import Error
 from coordd.messages.command import BringPast, CreateSession, DestroySession, KvDelete, KvPut, RaiseFeatureLevel
 from coordd.messages.keyspace import KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
+from coordd_cli.backups import commands as backups
 from coordd_cli.backups.files import save_as
 from coordd_cli.backups.prefix import compare, put_back
-from coordd_cli.commands import backups
-from coordd_cli.connect import Link
-from coordd_cli.settings import resolve
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import resolve
 from tests.unit.cli.small_cluster import TERM, SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
 

@@ -14,7 +14,7 @@ from coordd.messages.command import KvDeleteTree, KvPut
 from coordd_cli.backups.coverage import Coverage, latest_of
 from coordd_cli.backups.health import check_directory, coverages_of
 from coordd_cli.backups.moments import opened_offline
-from coordd_cli.call import UsageError
+from coordd_cli.core.call import UsageError
 from tests.support.state.exported import export_of
 from tests.support.state.harness import SECOND
 from tests.unit.state.raft_groups import cluster, member

@@ -11,7 +11,7 @@ import pytest
 
 from coordd.client.http_client import Tls
 from coordd.errors import TransportError
-from coordd_cli.commands.imports import consul_secret
+from coordd_cli.consul.commands import consul_secret
 from coordd_cli.consul.source_state import ConsulApi, connected
 from tests.support.certificates import issue
 from tests.unit.cli.consul.recorded import RECORDED, consul

@@ -10,10 +10,10 @@ from coordd import limits
 from coordd.errors import ConfigError
 from coordd.messages import query as q
 from coordd.messages.command import CheckDefinition, ServiceDefinition
-from coordd_cli.consul.go_evaluation import Evaluation
-from coordd_cli.consul.go_template import TemplateError, parse
-from coordd_cli.consul.go_values import go_time
-from coordd_cli.consul.template_functions import functions, require_known
+from coordd_cli.watching.go.go_evaluation import Evaluation
+from coordd_cli.watching.go.go_template import TemplateError, parse
+from coordd_cli.watching.go.go_values import go_time
+from coordd_cli.watching.go.template_functions import functions, require_known
 from coordd_cli.watching.remote import RemoteQuery
 from coordd_cli.watching.templates import ConsulTemplate, Rendering
 from tests.compat.go_golden.recording import MOMENT, TEMPLATES, TIMES

@@ -24,7 +24,6 @@ from coordd.settings.config import describe, load
 from coordd_agent.services.services_files import read_files
 from coordd_agent.settings import AgentSettings
 from coordd_cli.consul import snapshot_file
-from coordd_cli.consul.addresses import Interface, find_address
 from coordd_cli.consul.config_files import read_directories
 from coordd_cli.consul.conversion import DIFFERS, MISSING, TAKEN, Host, convert
 from coordd_cli.consul.output_files import next_steps
@@ -35,7 +34,8 @@ from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
 from coordd_cli.consul.this_host import this_host
 from coordd_cli.consul.transfer import transfer
-from coordd_cli.settings import resolve
+from coordd_cli.core.settings import resolve
+from coordd_cli.watching.go.addresses import Interface, find_address
 from tests.support.interfaces import run_in_network
 from tests.support.policies import hcl_policy
 from tests.unit.cli.consul import consul_settings
@@ -379,7 +379,7 @@ def test_sockaddr_templates_select_the_same_real_interfaces_as_consul() -> None:
         '{{ GetAllInterfaces | exclude "flags" "up" | attr "address" }}': "10.2.0.1",
     }
     code = f"""
-from coordd_cli.consul.addresses import fill_in, interfaces
+from coordd_cli.watching.go.addresses import fill_in, interfaces
 for template in {list(expected)}:
     print(fill_in(template, list(interfaces())))
 """

@@ -16,13 +16,13 @@ from coordd.access.sealing import first_token
 from coordd.errors import ConfigError
 from coordd.messages.acl import AclSetPolicy
 from coordd.messages.command import Done
-from coordd_cli.connect import Link
 from coordd_cli.consul.conversion import DIFFERS, MISSING
 from coordd_cli.consul.losses import Loss, possible_losses
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import Key, OldState
 from coordd_cli.consul.transfer import target, transfer
-from coordd_cli.settings import resolve
+from coordd_cli.core.connect import Link
+from coordd_cli.core.settings import resolve
 from coordd_cli.setup import consul_import
 from coordd_cli.setup.cluster import create_backup_token, find_token
 from tests.unit.cli.consul.recorded import KEY, RECORDED, SERVER, SNAPSHOT, TEAM, WITH_ACL, consul

@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from coordd_agent.httpserver.paths import clean
-from coordd_cli.consul.key_paths import clean_key
 from coordd_cli.consul.watches import translate_watch
+from coordd_cli.watching.go.key_paths import clean_key
 
 
 def test_cleaned_key_is_the_target_of_the_http_redirect() -> None:

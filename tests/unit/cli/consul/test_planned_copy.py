@@ -14,7 +14,7 @@ from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import Key, OldState
 from coordd_cli.consul.state_changes import KINDS, Change
 from coordd_cli.consul.transfer import transfer
-from coordd_cli.settings import resolve
+from coordd_cli.core.settings import resolve
 from tests.support.seeds import seeds
 from tests.unit.cli.consul.recorded import SNAPSHOT
 from tests.unit.cli.small_cluster import SmallCluster

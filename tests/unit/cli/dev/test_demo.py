@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from coordd.testing.programs import LocalAgent, LocalServer
-from coordd_cli.demo.report import Report
-from coordd_cli.demo.shell import rows_of
-from coordd_cli.demo.stage import CommandError, Stage
-from coordd_cli.demo.steps import STEPS, Step, play
-from coordd_cli.render import Renderer
+from coordd_cli.core.render import Renderer
+from coordd_cli.dev.demo.report import Report
+from coordd_cli.dev.demo.shell import rows_of
+from coordd_cli.dev.demo.stage import CommandError, Stage
+from coordd_cli.dev.demo.steps import STEPS, Step, play
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.support import COORDCTL

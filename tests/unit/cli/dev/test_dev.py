@@ -14,9 +14,9 @@ import pytest
 
 from coordd.client import Client
 from coordd.testing.programs import LocalProgram
+from coordd_cli.core.render import Renderer
 from coordd_cli.dev import cluster as dev_cluster
 from coordd_cli.dev import servers as dev_servers
-from coordd_cli.render import Renderer
 from tests.support.dev_ports import dev_ports, read_addresses
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S

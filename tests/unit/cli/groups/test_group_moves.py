@@ -18,8 +18,8 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopyKeys, FollowKeys, ListCopies, MirrorInfo, Mirrors
 from coordd.messages.two_phase import ResolveIntent
 from coordd.types import ServerId
-from coordd_cli.commands.groups import moves
-from coordd_cli.commands.groups.moves import Clusters, wait
+from coordd_cli.groups import moves
+from coordd_cli.groups.moves import Clusters, wait
 from tests.unit.state.datacenters.mirroring import info, pairs, part
 from tests.unit.state.raft_groups import cluster, member
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd_cli.commands.host import validate
+from coordd_cli.host import validate
 from tests.unit.cli.small_cluster import coordctl
 
 pytestmark = pytest.mark.processes

@@ -108,7 +108,7 @@ def browser(behaviour: Callable[[str], object] = visit) -> Iterator[None]:
         threads.append(threading.Thread(target=behaviour, args=(url,)))
         threads[-1].start()
 
-    with mock.patch("coordd_cli.sso.browser.open_browser", start):
+    with mock.patch("coordd_cli.access.sso.browser.open_browser", start):
         try:
             yield
         finally:

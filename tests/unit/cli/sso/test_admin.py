@@ -13,7 +13,7 @@ from coordd.errors import ConfigError
 from coordd.messages import acl
 from coordd.messages.acl_query import AuthMethodInfo, AuthMethods, BindingRuleInfo, ListAuthMethods, ListRoles, Roles
 from coordd.messages.client import Error
-from coordd_cli.sso import groups
+from coordd_cli.access.sso import groups
 from tests.support.certificates import self_sign
 from tests.support.oidc_provider import CLIENT_ID, GROUP, NAME, OMIT, oidc_provider
 from tests.unit.cli.sso.support import LOGIN, READ_ONLY, Site

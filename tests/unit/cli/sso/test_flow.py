@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from coordd.errors import CoorddError, TimedOutError
-from coordd_cli.sso.browser import browser_commands
-from coordd_cli.sso.callback import Callback
-from coordd_cli.sso.oidc import id_token_in
-from coordd_cli.sso.provider import fetch_json
+from coordd_cli.access.sso.browser import browser_commands
+from coordd_cli.access.sso.callback import Callback
+from coordd_cli.access.sso.oidc import id_token_in
+from coordd_cli.access.sso.provider import fetch_json
 from tests.support.identity_provider import identity_provider, response
 from tests.support.waiting import TIMEOUT_S
 

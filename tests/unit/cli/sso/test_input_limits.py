@@ -14,9 +14,9 @@ import pytest
 from coordd import limits
 from coordd.errors import ConfigError, CoorddError
 from coordd.limits.limit import Limit
-from coordd_cli.sso import groups
-from coordd_cli.sso.callback import Callback
-from coordd_cli.sso.provider import fetch_json
+from coordd_cli.access.sso import groups
+from coordd_cli.access.sso.callback import Callback
+from coordd_cli.access.sso.provider import fetch_json
 from tests.support.costs import DEEP, ENDLESS, LARGE
 from tests.support.identity_provider import identity_provider, response
 from tests.support.waiting import TIMEOUT_S

@@ -18,7 +18,7 @@ from coordd.messages.acl_query import Login, Sso
 from coordd.messages.client import Error, ReadResult, ReplyBody, Written
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.query import ListTokens, Tokens
-from coordd_cli.sso import tokens
+from coordd_cli.access.sso import tokens
 from tests.support import fork_server
 from tests.support.oidc_provider import CASES, CLIENT_ID, NAME, OMIT, oidc_provider
 from tests.unit.cli.sso.support import LOGIN, Site, browser, new_site, visit
@@ -122,7 +122,7 @@ def test_other_requests_do_not_end_the_wait(logged_in: Site) -> None:
 
 
 def test_no_answer_times_out(logged_in: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_cli.sso.browser.WAIT_S", 0.01)
+    monkeypatch.setattr("coordd_cli.access.sso.browser.WAIT_S", 0.01)
     with browser(lambda url: None):
         assert "has not answered" in logged_in.user(*LOGIN, status=124)
 
@@ -169,7 +169,7 @@ def test_lost_reply_is_recovered(logged_in: Site, code: str) -> None:
 
 
 def test_lost_request_is_repeated(logged_in: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_cli.sso.tokens._RETRY_S", 0)
+    monkeypatch.setattr("coordd_cli.access.sso.tokens._RETRY_S", 0)
     cluster, files = logged_in.cluster, logged_in.logins
     cluster.errors[Login] = Error("outcome-unknown", "lost")
     logged_in.user(*LOGIN, status=7)
@@ -187,7 +187,7 @@ def test_lost_request_is_repeated(logged_in: Site, monkeypatch: pytest.MonkeyPat
 
 def test_retry_conflicts_with_its_first_attempt(logged_in: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first attempt takes effect, but its token can't be read."""
-    monkeypatch.setattr("coordd_cli.sso.tokens._RETRY_S", 0)
+    monkeypatch.setattr("coordd_cli.access.sso.tokens._RETRY_S", 0)
     find, replies = Mock(wraps=tokens.find, side_effect=chain([NoLeaderError()], repeat(DEFAULT))), list[ReplyBody]()
     monkeypatch.setattr(tokens, "find", find)
 

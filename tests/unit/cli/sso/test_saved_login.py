@@ -14,12 +14,12 @@ from coordd.messages.client import Error, Ok
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import Reload
-from coordd_cli import settings
-from coordd_cli.call import with_saved_login
-from coordd_cli.commands.access import login
-from coordd_cli.settings import Resolved, resolve
-from coordd_cli.setup.layout import HEADER
-from coordd_cli.sso import saved
+from coordd_cli.access.commands import login
+from coordd_cli.core import saved_login as saved
+from coordd_cli.core import settings
+from coordd_cli.core.call import with_saved_login
+from coordd_cli.core.layout import HEADER
+from coordd_cli.core.settings import Resolved, resolve
 from tests.support.oidc_provider import OidcProvider
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.sso.support import LOGIN, ROOT, Site, new_site
@@ -156,7 +156,7 @@ def socket_site(provider: OidcProvider, short_dir: Path) -> Iterator[Site]:
 
 def test_default_socket_needs_an_export(socket_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site = socket_site
-    for module in ("coordd_cli.connect", "coordd_cli.sso.saved"):  # this host may have a real agent
+    for module in ("coordd_cli.core.connect", "coordd_cli.core.saved_login"):  # this host may have a real agent
         monkeypatch.setattr(f"{module}.default_agent_socket", lambda environ: Path(site.cluster.option[1]))
     output = site.cli()(*LOGIN)
     (file,) = site.logins
@@ -220,4 +220,4 @@ def test_command_without_a_saved_login_imports_nothing_for_it(tmp_path: Path) ->
     command = [sys.executable, "-X", "importtime", "-m", "coordd_cli.main", "kv", "get", "a"]
     environment = {"XDG_STATE_HOME": str(tmp_path), "COORD_AGENT": str(tmp_path / "none.sock")}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert ("coordd_cli.connect" in done.stderr, ".sso" in done.stderr) == (True, False)
+    assert ("coordd_cli.core.connect" in done.stderr, ".sso" in done.stderr) == (True, False)

@@ -10,8 +10,8 @@ from coordd.errors import AgentUnreachableError
 from coordd.messages.client import Write
 from coordd.messages.command import Done, KvPut
 from coordd.messages.key_versions import EnableVersions
-from coordd_cli.commands.keys.sync import _apply
-from coordd_cli.sync.plan import Change
+from coordd_cli.keys.commands.sync import _apply
+from coordd_cli.keys.sync.plan import Change
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 

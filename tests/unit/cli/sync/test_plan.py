@@ -14,9 +14,9 @@ from coordd.messages.command import KvDelete, KvPut, Transaction
 from coordd.messages.query import KvPair
 from coordd.state.keys import transactions
 from coordd.state.limits import Limits
-from coordd_cli.sync.diff import change_lines
-from coordd_cli.sync.matching import BoundedMatcher
-from coordd_cli.sync.plan import MAX_KEY_BYTES, MAX_STEPS, Change, make_plan, split_into_transactions, with_prefix
+from coordd_cli.keys.sync.diff import change_lines
+from coordd_cli.keys.sync.matching import BoundedMatcher
+from coordd_cli.keys.sync.plan import MAX_KEY_BYTES, MAX_STEPS, Change, make_plan, split_into_transactions, with_prefix
 
 
 def pair(key: str, value: bytes = b"old", flags: int = 0, session: str = "") -> KvPair:

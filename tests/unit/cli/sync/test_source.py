@@ -10,8 +10,8 @@ import pytest
 from coordd import limits
 from coordd.errors import ConfigError
 from coordd.messages.codec import MAX_VALUE_BYTES
-from coordd_cli.sync import source
-from coordd_cli.sync.source import read_source
+from coordd_cli.keys.sync import source
+from coordd_cli.keys.sync.source import read_source
 
 SAME_KEYS = {
     "app.json": '{"on": true, "db": {"v": 1.10, "hosts": ["é", 80, {"a": 1e3}]}, "a/b": "x\\ny\\n", "none": {}}',

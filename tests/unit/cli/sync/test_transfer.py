@@ -19,8 +19,8 @@ from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import AclBootstrap, CreateSession, KvDelete, KvPut, Register
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import KvChange, Put, SetHistory
-from coordd_cli.connect import Link
-from coordd_cli.sync import cluster, plan
+from coordd_cli.core.connect import Link
+from coordd_cli.keys.sync import cluster, plan
 from tests.support.seeds import SEED, seeds
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli

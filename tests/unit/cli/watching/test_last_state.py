@@ -13,11 +13,11 @@ from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
 from coordd.messages import query as q
 from coordd.messages.client import ReadResult
-from coordd_cli import connect
-from coordd_cli.call import Call
-from coordd_cli.commands import template, watch
-from coordd_cli.settings import resolve
-from coordd_cli.signals import Reload
+from coordd_cli.core import connect
+from coordd_cli.core.call import Call
+from coordd_cli.core.settings import resolve
+from coordd_cli.core.signals import Reload
+from coordd_cli.watching.commands import template, watch
 from coordd_cli.watching.subscriber import Subscriber
 from tests.support.seeds import seeds
 

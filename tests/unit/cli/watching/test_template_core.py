@@ -9,9 +9,9 @@ import pytest
 from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages import command as c
 from coordd.messages import query as q
-from coordd_cli.consul import cluster_functions
 from coordd_cli.watching import changes
 from coordd_cli.watching.batches import Planner, divide
+from coordd_cli.watching.go import cluster_functions
 from coordd_cli.watching.templates import ConsulTemplate, Template
 from tests.unit.cli.support import instance
 from tests.unit.cli.watching.driver import Driver

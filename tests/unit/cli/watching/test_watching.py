@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages import query as q
 from coordd.messages.keyspace import KvEvent, KvPair
-from coordd_cli.documents import key_document
-from coordd_cli.files import replace_file
+from coordd_cli.core.documents import key_document
+from coordd_cli.core.files import replace_file
 from coordd_cli.watching import changes
 from coordd_cli.watching.changes import ITEMS, QUERIES, Change, changes_of, difference, fingerprints, items_of
 from coordd_cli.watching.templates import ConsulTemplate, Template, _Functions

@@ -17,7 +17,7 @@ import typer
 from coordd.client._sync.requests import Requests
 from coordd.client.aio import AsyncClient
 from coordd.client.request_types import ClientRequest
-from coordd_cli.parsing import typer_compat
+from coordd_cli.core.parsing import typer_compat
 from coordd_cli.program import app
 from tests.correctness.sim.agents.loop import VirtualLoop
 

@@ -5,7 +5,7 @@ import uuid
 from collections.abc import Callable, Sequence
 
 from coordd.messages.command import CreateSession, KvPut, LockAcquire, LockGrant
-from coordd_cli.exits import ExitCode
+from coordd_cli.core.exits import ExitCode
 from tests.correctness.sim.agents.operator.admin import SETTLE_S, Admin
 from tests.correctness.sim.agents.operator.coordctl import BlockingClient
 from tests.correctness.sim.agents.operator.site import Host

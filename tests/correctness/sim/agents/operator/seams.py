@@ -24,7 +24,7 @@ from coordd.server import daemon as product
 from coordd.server import listeners
 from coordd.server.runtime.tasks import Budget
 from coordd.transport.clients import Connection
-from coordd_cli import connect
+from coordd_cli.core import connect
 from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.operator import daemon

@@ -1,0 +1,1 @@
+"""Access control: tokens, policies, key pairs, certificates and logins."""

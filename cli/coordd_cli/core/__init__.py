@@ -1,0 +1,1 @@
+"""What all commands share: settings, the connection, parsing and output."""

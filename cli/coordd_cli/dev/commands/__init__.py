@@ -1,0 +1,1 @@
+"""The commands `dev` and `demo`."""

@@ -1,0 +1,1 @@
+"""Keys: `kv` and `txn`, with `kv sync` in `sync/` and the versions of keys in `versions/`."""

@@ -1,0 +1,74 @@
+"""`coordctl session`: list and destroy sessions. Destroying one releases its locks and deletes its
+ephemeral keys."""
+
+from typing import Annotated
+
+import typer
+
+from coordd.errors import ConflictError, DeniedError
+from coordd.messages.command import DestroySession, Done
+from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
+from coordd.processes.advice import shell_command
+from coordd_cli.core.call import Call, command
+from coordd_cli.core.parsing import completion
+from coordd_cli.core.parsing.command_groups import noun
+from coordd_cli.core.render import as_object
+
+app = noun()
+
+
+@app.command("list")
+@command
+def list_(call: Call, node: Annotated[str, typer.Option(help="Only sessions of this node.")] = "") -> None:
+    """List sessions."""
+    sessions = call.link.read(ListSessions(node=node), Sessions).sessions
+    rows = [as_object(session) for session in sessions]
+    call.render.rows(rows, ["id", "name", "node", "ttl_ms", "lock_delay_ms", "behavior"])
+
+
+@app.command("destroy")
+@command
+def destroy(
+    call: Call,
+    id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)],
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Destroy it even if it holds a lock, whose holder may overlap with the next one."),
+    ] = False,
+) -> None:
+    """Destroy a session, which deletes its ephemeral keys. Succeeds even if the session does not exist.
+
+    A session that holds a lock or a key is refused without --force, because the next waiter would get it while its
+    holder is still working. To stop the holder first, use `coordctl lock release`.
+    """
+    existed = bool(call.link.read(ListSessions(id=id), Sessions, "default").sessions)
+    may_be_hidden = not existed and call.link.filtered
+    if (existed or may_be_hidden) and not force:
+        _require_no_locks(call, id)
+    done = call.link.write(DestroySession(id), Done)
+    if may_be_hidden:
+        call.render.done(f"session {id} has ended, if it existed", id=id, index=done.index, ended=None)
+    else:
+        message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
+        call.render.done(message, id=id, index=done.index, ended=existed)
+
+
+def _require_no_locks(call: Call, session: str) -> None:
+    """Raise ConflictError if the session holds a lock or a key, and DeniedError if the token can't rule that out."""
+    for lock in call.link.read(ListLocks(keys=True), Locks, "default").locks:
+        tokens = {lock.holder: lock.token} | {holder.session: holder.token for holder in lock.holders}
+        if session in tokens:
+            if lock.key:
+                release = shell_command("coordctl lock release {} --key --reason TEXT", lock.name)
+            else:
+                token = str(tokens[session])
+                release = shell_command("coordctl lock release {} --token {} --reason TEXT", lock.name, token)
+            raise ConflictError(
+                f"session {session} holds {'key' if lock.key else 'lock'} {lock.name!r}, which the next holder could "
+                f"get before this one has stopped: use `{release}`, or add --force if the holder has stopped"
+            )
+    if call.link.filtered:
+        raise DeniedError(
+            f"can't check whether session {session} holds a lock: that requires lock:read, key:read and session:read "
+            "on all names. Use `coordctl lock release`, or add --force if its holder has stopped"
+        )

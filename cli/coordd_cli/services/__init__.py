@@ -1,0 +1,1 @@
+"""Services and checks: registration, drains and rolling restarts."""

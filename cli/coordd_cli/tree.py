@@ -1,0 +1,150 @@
+"""Build the tree of commands lazily: only the commands on the command line are imported and built.
+
+`index.py` lists the top-level commands. A command with subcommands, such as `kv`, is made by
+`noun` (`command_groups.py`). typer would build all its subcommands at once, at a millisecond or two each.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
+from copy import copy
+from functools import cache, partial
+from importlib import import_module
+from inspect import getdoc
+from typing import Any, cast
+
+import typer
+from typer.core import TyperCommand
+from typer.models import CommandInfo, TyperInfo
+
+from coordd_cli.core.exits import ExitCode
+from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing.command_groups import Noun, complete, explain_options
+from coordd_cli.core.render import Renderer
+from coordd_cli.index import COMMANDS, GROUPS
+
+
+class CommandTree(Noun):
+    """The command `coordctl` itself. It loads the others when they are used."""
+
+    def __init__(self, **given: Any) -> None:
+        super().__init__(**given)
+        _set_subcommands(self, {name: partial(_load, name) for name in COMMANDS})
+        explain_options(self)
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: typer_compat.Context | None = None, **extra: Any
+    ) -> typer_compat.Context:
+        with _usage_errors_as_json():
+            return super().make_context(info_name, args, parent, **extra)
+
+    def invoke(self, ctx: typer_compat.Context) -> Any:
+        with _usage_errors_as_json():
+            return super().invoke(ctx)
+
+    def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
+        return GROUPS
+
+    def help_of(self, name: str) -> str:
+        return COMMANDS[name].help
+
+    def shell_complete(self, ctx: typer_compat.Context, incomplete: str) -> list[Any]:
+        """Complete commands and options as click does, but without loading the commands."""
+        from click.shell_completion import CompletionItem
+
+        names = [
+            CompletionItem(name, help=TyperCommand(name, help=entry.help).get_short_help_str())
+            for name, entry in COMMANDS.items()
+            if name.startswith(incomplete)
+        ]
+        return [*names, *typer_compat.Command.shell_complete(self, ctx, incomplete)]
+
+
+@contextmanager
+def _usage_errors_as_json() -> Iterator[None]:
+    """Print the errors that click finds as JSON if that was asked for. Without arguments, the error is the help."""
+    try:
+        yield
+    except typer_compat.UsageError as error:
+        if not sys.argv[1:] or not _wants_json(sys.argv[1:], os.environ):
+            raise
+        Renderer("json").error(error.format_message(), "usage", ExitCode.USAGE)
+        raise typer.Exit(ExitCode.USAGE) from error
+
+
+def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether a command line asks for JSON. Words after `--` are another program's."""
+    words = words[: words.index("--")] if "--" in words else words
+    formats = [
+        word.partition("=")[2] or following
+        for word, following in zip(words, [*words[1:], ""], strict=False)
+        if word.partition("=")[0] in ("-o", "--output", "-output")
+    ]
+    return (formats or [environ.get("COORD_OUTPUT", "")])[-1] == "json"
+
+
+class _LazyCommands(Mapping[str, typer_compat.Command]):
+    """The subcommands of a command by name. Each is built on first access."""
+
+    def __init__(self, builders: Mapping[str, Callable[[], typer_compat.Command]]) -> None:
+        self._builders = {name: cache(build) for name, build in builders.items()}
+
+    def __getitem__(self, name: str) -> typer_compat.Command:
+        return self._builders[name]()
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._builders
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._builders)
+
+    def __len__(self) -> int:
+        return len(self._builders)
+
+
+def _set_subcommands(noun: Noun, builders: Mapping[str, Callable[[], typer_compat.Command]]) -> None:
+    noun.commands = cast(MutableMapping[str, typer_compat.Command], _LazyCommands(builders))  # click only reads it
+
+
+def _load(name: str) -> typer_compat.Command:
+    """Import and build a top-level command."""
+    entry = COMMANDS[name]
+    module, _, member = entry.target.rpartition(".")
+    target = getattr(import_module(f"coordd_cli.{module}"), member)
+    if isinstance(target, typer.Typer):
+        return _build_noun(TyperInfo(target, name=name, help=entry.help))
+    return _build_verb(CommandInfo(name, callback=target, help=f"{entry.help}\n\n{getdoc(target) or ''}"))
+
+
+def _build_verb(declared: CommandInfo) -> typer_compat.Command:
+    parent = typer.Typer(rich_markup_mode=None)
+    parent.registered_commands.append(declared)
+    return _build_only_child(parent)
+
+
+def _build_noun(declared: TyperInfo) -> typer_compat.Command:
+    """Build a noun, and leave its subcommands for later."""
+    assert declared.typer_instance is not None
+    verbs, nouns = declared.typer_instance.registered_commands, declared.typer_instance.registered_groups
+    bare = copy(declared)
+    bare.typer_instance = copy(declared.typer_instance)
+    bare.typer_instance.registered_commands, bare.typer_instance.registered_groups = [], []
+    parent = typer.Typer(rich_markup_mode=None)
+    parent.registered_groups.append(bare)
+    noun = _build_only_child(parent)
+    assert isinstance(noun, Noun)
+    builders = {_name_of(verb): partial(_build_verb, verb) for verb in verbs}
+    _set_subcommands(noun, builders | {str(inner.name): partial(_build_noun, inner) for inner in nouns})
+    return noun
+
+
+def _name_of(verb: CommandInfo) -> str:
+    assert verb.callback is not None
+    return verb.name or typer.main.get_command_name(verb.callback.__name__)
+
+
+def _build_only_child(parent: typer.Typer) -> typer_compat.Command:
+    (command,) = typer.main.get_group(parent).commands.values()
+    complete(command)
+    return command

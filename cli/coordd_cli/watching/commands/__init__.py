@@ -1,0 +1,1 @@
+"""The commands `watch` and `template`."""
